@@ -11,7 +11,7 @@ import click
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from raftstore.cli.exits import Failure
-from raftstore.cli.status import ask_all
+from raftstore.cli.status import NOT_IN_FILE, ask_all
 from raftstore.cli.target import OPERATOR, Target, common_options, node_option
 from raftstore.config import ClusterConfig
 from raftstore.transport import certs
@@ -169,6 +169,8 @@ def _check_nodes(target: Target, ca_path: Path, key: str, remedy: str) -> None:
         return  # No node can answer until it has the new certificates.
 
     for node_id, status in asyncio.run(ask_all(target)).items():
+        if status.get("unanswered") == NOT_IN_FILE:
+            raise Failure(f"{node_id} belongs to the cluster, but {NOT_IN_FILE}. Add one, and type this command again.")
         if "unanswered" in status:
             raise Failure(f"{node_id} does not answer. Start it, and type this command again.")
         if short(certificates_in(ca_path)[0]) not in (status.get(key) or ()):

@@ -144,7 +144,7 @@ class Watch:
             "is_sure": bool(best.get("quorum")),
             "sure_ms": self._sure_ms,
             **verdict(views)._asdict(),
-            "notes": remarks(views, self._target.config.node_ids),
+            "notes": remarks(views),
             "nodes": [row._asdict() for row in rows(views)],
             "past": await self._past(find, best),
         }

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
@@ -26,6 +26,7 @@ SERVES, DRAINING, GONE, NO_MEMBER = "serves", "draining", "gone", "no member"
 NO_ANSWER, NOT_STARTED = "no answer", "not started"
 ORDINARY = {"SNAPSHOT_INSTALLED", "AUDIT_GAP"}  # Every node that starts with an empty directory reports these events.
 WHY_NOT = {"stopped": "has stopped serving", "unanswered": "does not answer", "not_ready": "cannot serve now"}
+NOT_IN_FILE = "cluster.conf has no [[node]] table for it"  # why a member cannot be asked
 CROWD = 0.7  # `raftstore status` warns when living sessions take more than this part of sessions.sessions_max
 CERTIFICATE_SOON_MS = 30 * 86_400_000  # how long before its end `raftstore status` speaks of a certificate
 HEAD_SHOWN = 12  # digits of the chain head, which are enough to compare nodes by eye
@@ -57,9 +58,8 @@ def status(target: Target, watch: bool, wide: bool) -> None:
         return
     views = asyncio.run(ask_all(target))
     found = verdict(views)
-    in_file = target.config.node_ids
     nodes = [view | {"node": name} for name, view in views.items()]
-    show(target.output, {"nodes": nodes, "notes": [*remarks(views, in_file), str(found)]}, render(views, in_file, wide))
+    show(target.output, {"nodes": nodes, "notes": [*remarks(views), str(found)]}, render(views, wide))
     if found.exit_code != OK:
         raise click.exceptions.Exit(found.exit_code)
 
@@ -67,25 +67,31 @@ def status(target: Target, watch: bool, wide: bool) -> None:
 def _watch(target: Target, wide: bool) -> None:
     with suppress(KeyboardInterrupt), Live(console=console(), auto_refresh=False) as live:
         while True:
-            live.update(render(asyncio.run(ask_all(target)), target.config.node_ids, wide), refresh=True)
+            live.update(render(asyncio.run(ask_all(target)), wide), refresh=True)
             time.sleep(WATCH_EVERY_S)
 
 
 async def ask_all(target: Target) -> dict[str, dict[str, Any]]:
-    """The status of each node, as `Target.status_of` returns it."""
+    """Return the status of each node, as `Target.status_of` does.
+
+    The cluster map says who the members are. If one was added from another machine, cluster.conf here may not say where
+    its API is. Such a member counts as one that does not answer, so that no command overlooks it.
+    """
     answers = await asyncio.gather(*map(target.status_of, target.nodes))
-    return {node.id: answer for node, answer in zip(target.nodes, answers, strict=True)}
+    views = {node.id: answer for node, answer in zip(target.nodes, answers, strict=True)}
+    missing = [name for name in _members(views) if name not in views and target.node_id is None]
+    return views | {name: {"unanswered": NOT_IN_FILE} for name in missing}
 
 
-def render(views: dict[str, dict[str, Any]], in_file: Collection[str], wide: bool = False) -> Group:
-    """The table, what deserves attention, and the verdict. `in_file` are the ids of the nodes in cluster.conf."""
+def render(views: dict[str, dict[str, Any]], wide: bool = False) -> Group:
+    """The table, what deserves attention, and the verdict."""
     lines = []
     for row in rows(views):
         state = Text(row.state, {SERVES: "", NO_MEMBER: "dim"}.get(row.state, "red"))
         more = _wide_cells(views[row.node], row) * wide
         lines.append([row.node, row.role, state, row.sessions, duration(row.lease_ms), row.lag, *more])
     table = table_of(HEADINGS + WIDE_HEADINGS * wide, lines)
-    return Group(table, "", *map(Text, remarks(views, in_file)), Text(str(verdict(views)), "bold"))
+    return Group(table, "", *map(Text, remarks(views)), Text(str(verdict(views)), "bold"))
 
 
 class Row(NamedTuple):
@@ -146,20 +152,19 @@ def _wide_cells(view: dict[str, Any], row: Row) -> list[Any]:
     return [*numbers, duration(row.last_contact_ms), view.get("quorum"), head]
 
 
-def remarks(views: dict[str, dict[str, Any]], in_file: Collection[str]) -> list[str]:
-    """What deserves attention beside the verdict, in sentences. `in_file` are the ids of the nodes in cluster.conf."""
+def remarks(views: dict[str, dict[str, Any]]) -> list[str]:
+    """What deserves attention beside the verdict, in sentences."""
     members = _members(views)
     notes = []
     for name, view in views.items():
         if name not in members:
             advice = "Delete its [[node]] table, or use `raftstore member add`"
             notes.append(f"{name} does not belong to the cluster. {advice}.")
+        elif view.get("unanswered") == NOT_IN_FILE:
+            notes.append(f"{name} belongs to the cluster, but {NOT_IN_FILE}. Add one.")
         elif view.get("quorum", True) or view["stopped"]:  # Without a majority, the nodes would all say the same.
             notes.append(_why_not(name, view))
         notes += _about_node(name, view)
-    for name in members:
-        if name not in in_file:
-            notes.append(f"{name} belongs to the cluster, but cluster.conf has no [[node]] table for it. Add one.")
     if not any(view.get("quorum") for view in views.values()):  # So one of them says it here.
         notes += [str(view["not_ready"]) for view in views.values() if view.get("not_ready")][:1]
     notes.append(next(filter(None, map(_crowd, views.values())), ""))  # All nodes know of the same sessions.

@@ -85,6 +85,15 @@ def test_status_compares_the_members_with_cluster_conf(begun: FakeCluster) -> No
     assert "vpn-4 belongs to the cluster, but cluster.conf has no [[node]] table for it." in shown
 
 
+def test_status_shows_a_dead_member_that_was_added_from_another_machine(begun: FakeCluster) -> None:
+    """cluster.conf of this machine does not name the member. Its sessions wait all the same."""
+    begun.stop("vpn-3")
+    forget(Target(begun.path), "vpn-3")
+    result = begun.run("status")
+    assert result.exit_code == 6
+    assert result.stdout.endswith("\nvpn-3 is gone; 3 sessions wait: raftstore failover --from vpn-3\n")
+
+
 # --- add, promote and update
 
 

@@ -10,9 +10,12 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from raftstore.cli.node_files import forget
+from raftstore.cli.target import Target
 from raftstore.transport import certs
 from raftstore.transport.certs import OPERATOR, Issued, create_ca, issue_client, issue_node
 from raftstore.transport.tls import TlsContexts, TlsFiles, certificates_in, short
+from tests.admin.fake_node import first_map
 
 if TYPE_CHECKING:
     from tests.cli.conftest import FakeCluster
@@ -131,3 +134,14 @@ def test_without_the_old_key_nothing_begins(machines: Machines) -> None:
         code, said = machines.type()
         assert code == 1 and "ca.key: No such file" in said
     assert not list(machines.here.glob("ca-new*"))
+
+
+def test_a_member_that_was_added_from_another_machine_is_not_left_behind(machines: Machines) -> None:
+    """cluster.conf of this machine does not name the member. It would refuse the new certificates of the others."""
+    machines.cluster.maps.append(first_map())
+    forget(Target(machines.cluster.path), "vpn-3")
+    assert machines.type() == (0, "Step 1 of 3")
+    for name in ("vpn-1", "vpn-2"):
+        machines.copy(name, "ca.pem")
+    code, said = machines.type()
+    assert code == 1 and "vpn-3 belongs to the cluster, but cluster.conf has no [[node]] table for it" in said
