@@ -6,7 +6,6 @@ import asyncio
 import itertools
 import os
 import random
-import shutil
 import sys
 import time
 import traceback
@@ -21,13 +20,13 @@ from rich.console import Console
 from rich.table import Table
 
 from jepsen_like.commands import CRASH, FAIL, UNKNOWN, timing_option
-from jepsen_like.store import write_json
-from jepsen_like.tunnel import keepalived
+from jepsen_like.store import make_directory, write_json
+from jepsen_like.tunnel import keepalived, plot
 from jepsen_like.tunnel.trials import FAULTS, Laboratory, Trial, TrialError
 from jepsen_like.tunnel.user import why_no_laboratory
 from raftstore.demo.network import which
 from raftstore.errors import ConfigError
-from raftstore.local import NodeFailed, temporary_directory
+from raftstore.local import NodeFailed
 
 LONGEST = ("silent_ms", "tcp_silent_ms", "last_ms", "later_ms")  # the fields of a trial that the table shows
 CLIENTS_MAX = 1_000  # Each has a process with some threads, and a network device.
@@ -69,7 +68,13 @@ CLIENTS_MAX = 1_000  # Each has a process with some threads, and a network devic
     type=click.Choice(["keepalived"]),
     help="Break gateways without raftstore as well, as often as --tries says.",
 )
-@click.option("--output", type=click.Path(dir_okay=False, path_type=Path), help="Write all figures to this JSON file.")
+@click.option(
+    "--store",
+    type=click.Path(file_okay=False, path_type=Path),
+    default=Path("store"),
+    show_default=True,
+    help="Keep the figures, their picture and the logs of the gateways in STORE/tunnel/TIME.",
+)
 def tunnel_command(
     tries: int,
     faults: tuple[str, ...],
@@ -79,7 +84,7 @@ def tunnel_command(
     rtt_ms: int,
     timing: dict[str, int],
     beside: str | None,
-    output: Path | None,
+    store: Path,
 ) -> None:
     """Break WireGuard gateways, and measure for how long a client's tunnel is silent.
 
@@ -101,7 +106,7 @@ def tunnel_command(
         end_s = time.monotonic() + 60 * minutes
         plan = itertools.takewhile(lambda _: time.monotonic() < end_s, at_random(chosen, seed))
     trials: list[Trial] = []
-    directory = temporary_directory()
+    directory = make_directory(store, "tunnel", is_test=False)
     problems: list[str] = []
     try:
         asyncio.run(_run(Laboratory.open(directory, timing, others=size - 1, rtt_ms=rtt_ms), plan, trials))
@@ -109,29 +114,27 @@ def tunnel_command(
             trials.append(trial := keepalived.run(fault))
             click.echo(f"{trial.fault}: silent for {trial.silent_ms:.0f} ms", err=True)
     except ConfigError as problem:
-        shutil.rmtree(directory)
         raise click.UsageError(str(problem)) from None
     except (TrialError, TimeoutError, NodeFailed) as problem:
         problems.append(str(problem))
     except KeyboardInterrupt:
         click.echo("interrupted; nothing is left running", err=True)
-        shutil.rmtree(directory)
         sys.exit(CRASH)
     except Exception:
         traceback.print_exc()
         sys.exit(CRASH)
     problems += [f"{trial.fault}: {problem}" for trial in trials for problem in trial.problems]
-    if output is not None:
-        machine = {"cpus": os.cpu_count(), "load_average": os.getloadavg()[0]}
-        found = {"machine": machine, "timing": timing, "clients": size, "rtt_ms": rtt_ms, "problems": problems}
-        write_json(output, {**found, "trials": [asdict(trial) for trial in trials]})
+    machine = {"cpus": os.cpu_count(), "load_average": os.getloadavg()[0]}
+    found = {"machine": machine, "timing": timing, "clients": size, "rtt_ms": rtt_ms, "problems": problems}
+    write_json(directory / "tunnel.json", {**found, "trials": [asdict(trial) for trial in trials]})
     Console().print(table_of(trials))
+    if why := plot.write(trials, directory / "tunnel.png"):
+        click.echo(f"There is no picture, because {why}.")
+    click.echo(f"The results and the logs of the gateways are in {directory}.")
     for line in problems:
         click.echo(f"FAILED: {line}")
     if problems:
-        click.echo(f"The logs of the gateways are in {directory}.")
         sys.exit(FAIL)
-    shutil.rmtree(directory)
     click.echo("No two gateways carried a client at the same time.")
 
 

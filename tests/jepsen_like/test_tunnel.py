@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 import itertools
+import json
 import re
 from dataclasses import replace
 from pathlib import Path
@@ -13,8 +14,8 @@ import pytest
 from click.testing import CliRunner
 from rich.console import Console
 
-from jepsen_like.commands import UNKNOWN
-from jepsen_like.tunnel import command
+from jepsen_like.commands import FAIL, UNKNOWN
+from jepsen_like.tunnel import command, plot
 from jepsen_like.tunnel.command import at_random, table_of
 from jepsen_like.tunnel.traffic import longest_gap_ms
 from jepsen_like.tunnel.trials import CLIENT, Laboratory, Trial, until
@@ -78,6 +79,29 @@ def test_the_table_shows_the_longest_of_all_tries() -> None:
         ["off (keepalived)", "1", "10 ms", "10 ms", "20 ms", "", ""],
     ]
     assert "2 TCP connections broke" in shown.getvalue()
+
+
+def test_the_picture_has_each_try_in_the_row_of_its_fault() -> None:
+    first = Trial("off", "A", "B", 10, 20, 1, broken=0, last_ms=None, problems=())
+    [axes] = plot.figure_of([first, replace(first, fault="move", silent_ms=3), replace(first, tcp_silent_ms=40)]).axes
+    faults = [label.get_text() for label in axes.get_yticklabels()]
+    dots = {line.get_label(): [(faults[round(row)], ms) for ms, row in line.get_xydata()] for line in axes.lines}
+    assert dots == {
+        "datagrams": [("off", 10), ("move", 3), ("off", 10)],
+        "TCP": [("off", 20), ("move", 20), ("off", 40)],
+    }
+
+
+def test_a_run_is_kept_even_if_it_fails(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    async def run(_opening: object, _plan: object, trials: list[Trial]) -> None:
+        trials.append(Trial("off", "A", "B", 10, 20, 1, broken=0, last_ms=None, problems=("A and B had alice",)))
+
+    monkeypatch.setattr(command, "why_no_laboratory", lambda: "")
+    monkeypatch.setattr(command, "_run", run)
+    assert CliRunner().invoke(command.tunnel_command, ["--store", str(tmp_path)]).exit_code == FAIL
+    kept = tmp_path / "tunnel" / "latest"
+    assert json.loads((kept / "tunnel.json").read_text())["problems"] == ["off: A and B had alice"]
+    assert (kept / "tunnel.png").read_bytes().startswith(b"\x89PNG")
 
 
 def test_the_comparison_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
