@@ -86,7 +86,7 @@ class Laboratory:
 
     def __init__(self, site: Site, user: User, crowd: Crowd) -> None:
         self.site, self.user, self._crowd = site, user, crowd
-        self._entries = {CLIENT: clients.ClientEntry(user.key, user.addresses), **crowd.entries}
+        self._entries = {CLIENT: user.entry, **crowd.entries}
         self._known_overlaps = 0
         self.traffic: Traffic
         self.watch: Watch

@@ -29,6 +29,7 @@ from raftstore.demo.network import (
 )
 from raftstore.wireguard import clients
 
+SERVER = clients.public_key(SERVER_KEY)  # what all clients expect of their gateway
 ARRIVES_S = 60.0  # how long a packet that must arrive may take
 _NAT = """
 table ip nat {
@@ -59,14 +60,14 @@ class User:
         self._private = clients.new_key()
         self.key = clients.public_key(self._private)
         self.addresses = clients.free_addresses(CLIENTS, [])
+        self.entry = clients.ClientEntry(self.key, self.addresses, SERVER)
         self.client, self._host, self._inside = Client(host), host, net.inside
         self._pairs: list[tuple[socket.socket, socket.socket]] = []
 
     def connect(self, endpoint: str) -> None:
-        server = clients.public_key(SERVER_KEY)
         self.client.connect(
             clients.configuration(
-                self._private, self.addresses, server_key=server, endpoint=endpoint, networks=INNER_NETWORKS
+                self._private, self.addresses, server_key=SERVER, endpoint=endpoint, networks=INNER_NETWORKS
             )
         )
         for address, inside in zip(self.addresses, INSIDE, strict=True):
@@ -113,15 +114,15 @@ class Crowd:
             key, [address] = clients.new_key(), clients.free_addresses(CLIENTS[:1], used)
             used.append(address)
             self._members.append((f"m{number}", key, address))
-            self.entries[f"client-{number}"] = clients.ClientEntry(clients.public_key(key), (address,))
+            self.entries[f"client-{number}"] = clients.ClientEntry(clients.public_key(key), (address,), SERVER)
 
     def connect(self) -> None:
         """Start all clients. A hundred of them take a few seconds."""
-        server, lines = clients.public_key(SERVER_KEY), []
+        lines = []
         peer = {"endpoint": f"{SHARED[0]}:{PORT}", "allowed_ip": f"{INSIDE[0]}/32"}
         peer["persistent_keepalive_interval"] = str(clients.KEEPALIVE_S)
         for device, key, address in self._members:
-            devices.configure(WireguardProcess(self._host, device), key, server, **peer)
+            devices.configure(WireguardProcess(self._host, device), key, SERVER, **peer)
             lines.append(f"address add {address} dev {device}\nlink set {device} mtu 1420 up")
         self._host.run("ip", "-batch", "-", text="\n".join(lines))
 

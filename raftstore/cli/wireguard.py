@@ -65,7 +65,7 @@ def add(target: Target, name: str, qr: bool, public_key: str | None, wanted: tup
     clients.check_name(name)
     private_key = None if public_key else clients.new_key()
     key = clients.check_key(public_key) if public_key else clients.public_key(str(private_key))
-    if key == (server_key := _server_key(gateways)):
+    if key == (server_key := clients.public_key(clients.read_key(gateways.key))):
         raise refused("this is the key of the gateways. Use the one that belongs to the client.")
     if qr:
         clients.qr_code("")  # Complain about a missing library before the client exists.
@@ -82,7 +82,7 @@ def add(target: Target, name: str, qr: bool, public_key: str | None, wanted: tup
             addresses = clients.check_addresses(wanted, gateways.clients, taken)
         else:
             addresses = clients.free_addresses(gateways.clients, taken)
-        return {CLIENTS + name: ClientEntry(key, addresses).pack()}
+        return {CLIENTS + name: ClientEntry(key, addresses, server_key).pack()}
 
     changes = target.ask(lambda client: change_table(client, edit))
     entry = clients_in(changes)[name]
@@ -103,16 +103,6 @@ def _gateways(target: Target) -> WireguardTable:
         problem = "the nodes are no WireGuard gateways. Add a table [wireguard], as docs/wireguard.md explains."
         raise ConfigError(f"{target.config_path}: wireguard: {problem}")
     return target.config.wireguard
-
-
-def _server_key(gateways: WireguardTable) -> str:
-    """The public key of the gateways."""
-    with open(gateways.key, encoding="utf-8", errors="replace") as file:
-        text = file.read(100).strip()
-    try:
-        return clients.public_key(text)
-    except ValueError:
-        raise ConfigError(f"{gateways.key}: this is no WireGuard key. `wg genkey` prints one.") from None
 
 
 def _unknown(name: str) -> Failure:

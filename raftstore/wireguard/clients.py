@@ -9,13 +9,14 @@ from base64 import b64decode, b64encode
 from collections.abc import Collection, Iterable, Mapping
 from ipaddress import ip_address, ip_network
 from itertools import chain
+from pathlib import Path
 from typing import NamedTuple
 
 import orjson
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from raftstore.commands import CommandError
-from raftstore.errors import InvalidArgument
+from raftstore.errors import ConfigError, InvalidArgument
 
 KEEPALIVE_S = 25  # Most NATs forget a client that is silent for longer than 30 seconds.
 
@@ -33,6 +34,7 @@ class ClientEntry(NamedTuple):
 
     key: str  # the client's public key
     addresses: tuple[str, ...]  # on the inside, such as "10.0.0.129" and "fd00::8:1"
+    server_key: str  # the public key that the client expects of its gateway
 
     def pack(self) -> bytes:
         """Return the value for the table. It is a new one each time.
@@ -46,7 +48,7 @@ class ClientEntry(NamedTuple):
     def read(cls, value: bytes) -> ClientEntry:
         """Return what `pack` has packed. Fields of a newer release are ignored."""
         fields = orjson.loads(value)
-        return cls(fields["key"], tuple(fields["addresses"]))
+        return cls(fields["key"], tuple(fields["addresses"]), fields["server_key"])
 
 
 def clients_in(entries: Mapping[str, bytes]) -> dict[str, ClientEntry]:
@@ -70,6 +72,14 @@ def public_key(private_key: str) -> str:
     """Return the public key that belongs to this private key."""
     raw = b64decode(check_key(private_key))
     return b64encode(X25519PrivateKey.from_private_bytes(raw).public_key().public_bytes_raw()).decode()
+
+
+def read_key(path: str) -> str:
+    """Return the private key in this file. Raises ConfigError if the file holds something else."""
+    try:
+        return check_key(Path(path).read_text(encoding="utf-8").strip())
+    except ValueError:
+        raise ConfigError(f"{path}: this is no WireGuard key. `wg genkey` prints one.") from None
 
 
 def check_key(key: str) -> str:

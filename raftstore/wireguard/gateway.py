@@ -14,7 +14,6 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from ipaddress import ip_address
-from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 from raftstore.commands import CommandError, run
@@ -24,7 +23,7 @@ from raftstore.gatekeeper import NOWHERE
 from raftstore.gateway import Gateway
 from raftstore.node.node import Node
 from raftstore.types import Session
-from raftstore.wireguard.clients import CLIENTS, ClientEntry, check_addresses, check_key
+from raftstore.wireguard.clients import CLIENTS, ClientEntry, check_addresses, check_key, public_key, read_key
 from raftstore.wireguard.device import AT_ONCE, ClientAddresses, Device, Peer, SharedAddress, has_link
 
 AGAIN_AFTER_S = (0.25, 0.75, 1.75, 3.75)  # when a new client is called and announced again
@@ -47,6 +46,7 @@ class WireguardGateway(Gateway):
         self._settings = settings
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="wireguard")
         self._device: Device
+        self._server_key: str  # the public key of the device
         self._addresses: ClientAddresses
         self._shared: SharedAddress
         self._sockets: list[socket.socket] = []
@@ -75,7 +75,9 @@ class WireguardGateway(Gateway):
         settings = self._settings
         if settings.health_address:
             run("ping", "-V")  # If the command is missing, say so before anybody is served.
-        self._device = Device(settings.device, key=Path(settings.key).read_text().strip(), port=settings.port)
+        key = read_key(settings.key)
+        self._device = Device(settings.device, key=key, port=settings.port)
+        self._server_key = public_key(key)
         if self.gate is not None:  # before the device gets its first peer
             self.gate.attach_tunnel(settings.device)
             self.gate.attach_port(settings.outer, settings.port)
@@ -105,6 +107,9 @@ class WireguardGateway(Gateway):
     async def carry(self, session: Session, entry: bytes) -> None:
         """Set the peer, which calls the client, and then announce its addresses."""
         client = ClientEntry.read(entry)
+        if client.server_key != self._server_key:  # WireGuard would ignore the client without a word.
+            advice = "copy it from where the client was added and restart this gateway, or add the client again"
+            raise CommandError(f"{self._settings.key} is not the key that this client expects; {advice}")
         check_key(client.key)  # Otherwise one damaged entry would spoil the command for all.
         addresses = frozenset(check_addresses(client.addresses, ("0.0.0.0/0", "::/0"), ()))
         self._peers.setdefault(session.session_id, {})[client.key] = addresses

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from tests.cli.conftest import FakeCluster
 
 SERVER_KEY = clients.new_key()
+SERVER = clients.public_key(SERVER_KEY)
 OTHER_KEY = clients.public_key(clients.new_key())
 
 
@@ -53,11 +54,11 @@ def test_a_new_client_gets_all_that_it_needs(gateways: FakeCluster) -> None:
     """The cluster knows the public key only."""
     text = gateways.run("wireguard", "add", "alice").stdout
     private = re.findall("PrivateKey = (.*)", text)[0]
-    assert entries(gateways) == {"alice": ClientEntry(clients.public_key(private), ("10.0.0.9",))}
+    assert entries(gateways) == {"alice": ClientEntry(clients.public_key(private), ("10.0.0.9",), SERVER)}
     assert private.encode() not in gateways.nodes["vpn-1"].shared_table.entries[CLIENTS + "alice"]
     for line in (
         "Address = 10.0.0.9",
-        f"PublicKey = {clients.public_key(SERVER_KEY)}",
+        f"PublicKey = {SERVER}",
         "Endpoint = 198.51.100.10:51820",
         "AllowedIPs = 10.0.0.8/29, 10.0.0.0/24",
     ):
@@ -67,7 +68,7 @@ def test_a_new_client_gets_all_that_it_needs(gateways: FakeCluster) -> None:
 
 def test_a_client_may_keep_its_private_key(gateways: FakeCluster) -> None:
     found = gateways.json("wireguard", "add", "alice", "--public-key", OTHER_KEY, "--address", "10.0.0.14")
-    assert entries(gateways) == {"alice": ClientEntry(OTHER_KEY, ("10.0.0.14",))}
+    assert entries(gateways) == {"alice": ClientEntry(OTHER_KEY, ("10.0.0.14",), SERVER)}
     assert (found["client"], found["public_key"], found["addresses"]) == ("alice", OTHER_KEY, ["10.0.0.14"])
     assert "PrivateKey = YOUR-PRIVATE-KEY\n" in found["configuration"]
 
@@ -96,7 +97,7 @@ def test_two_operators_never_give_out_one_address(gateways: FakeCluster, monkeyp
 
     async def overtaken(expected_version: int, changes: Mapping[str, bytes | None]) -> int:
         monkeypatch.setattr(node, "change_table", change)
-        bob = ClientEntry(OTHER_KEY, ("10.0.0.9",))
+        bob = ClientEntry(OTHER_KEY, ("10.0.0.9",), SERVER)
         await change(expected_version, {CLIENTS + "bob": bob.pack()})
         return await change(expected_version, changes)
 

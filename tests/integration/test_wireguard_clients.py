@@ -49,7 +49,7 @@ def test_operators_at_all_nodes_give_out_different_addresses() -> None:
     async def add(client: Client, name: str) -> None:
         def edit(entries: Mapping[str, bytes]) -> dict[str, bytes | None]:
             taken = [address for entry in clients_in(entries).values() for address in entry.addresses]
-            return {CLIENTS + name: ClientEntry(new_key(), free_addresses(["10.0.0.128/25"], taken)).pack()}
+            return {CLIENTS + name: ClientEntry(new_key(), free_addresses(["10.0.0.128/25"], taken), new_key()).pack()}
 
         await change_table(client, edit)
 

@@ -21,7 +21,7 @@ def test_the_public_key_belongs_to_the_private_key() -> None:
 
 def test_all_gateways_read_the_same_clients_from_the_shared_table() -> None:
     """Other programs may keep other things in the table, and a newer release may say more about a client."""
-    alice = clients.ClientEntry(ALICE_PUBLIC, ("10.0.0.129", "fd00::8:1"))
+    alice = clients.ClientEntry(ALICE_PUBLIC, ("10.0.0.129", "fd00::8:1"), clients.new_key())
     newer = alice.pack()[:-1] + b',"more":1}'
     entries = {clients.CLIENTS + "alice": alice.pack(), "other": b"\xff", clients.CLIENTS + "bob": newer}
     assert clients.clients_in(entries) == {"alice": alice, "bob": alice}
@@ -29,7 +29,7 @@ def test_all_gateways_read_the_same_clients_from_the_shared_table() -> None:
 
 def test_a_client_that_is_added_again_gets_another_entry() -> None:
     """Otherwise a gateway that was cut off would not notice that the client was gone for a while."""
-    alice = clients.ClientEntry(ALICE_PUBLIC, ("10.0.0.129",))
+    alice = clients.ClientEntry(ALICE_PUBLIC, ("10.0.0.129",), clients.new_key())
     first, second = alice.pack(), alice.pack()
     assert first != second
     assert clients.ClientEntry.read(first) == clients.ClientEntry.read(second) == alice

@@ -20,6 +20,7 @@ import pytest
 
 from jepsen_like.tunnel.user import (
     ARRIVES_S,
+    SERVER,
     SlowPath,
     User,
     behind_nat,
@@ -91,7 +92,7 @@ class Gateway(Loop):
 
     async def carry(self, key: str, addresses: tuple[str, ...] = (), endpoint: str | None = None) -> None:
         """Serve a client. The id of its session is its key."""
-        entry = clients.ClientEntry(key, addresses).pack()
+        entry = clients.ClientEntry(key, addresses, SERVER).pack()
         self.path.clients = {**self.path.clients, key: entry}
         self.path._inside[key] = Inside(entry)
         binding = Binding("gateway", "udp", endpoint or "none")
@@ -167,6 +168,16 @@ def test_a_client_follows_its_peer_from_gateway_to_gateway(site: Site, place: st
         user.talk()
         assert user.key not in old.peers()
         assert old.host.inside(old.path._addresses.claimed) == set()
+
+
+def test_a_gateway_with_the_wrong_key_refuses_the_client(site: Site, tmp_path: Path) -> None:
+    """WireGuard would ignore the client without a word. After a refusal, another gateway gets the client."""
+    user = site.user(site.net.near)
+    (tmp_path / "server.key").write_text(clients.new_key())
+    site.second.run(site.second.path.prepare())
+    with pytest.raises(CommandError, match=r"server\.key is not the key that this client expects"):
+        site.second.take(user, site.first.give_up(user))
+    assert not site.second.peers()
 
 
 def test_a_silent_client_is_called_five_times(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -43,7 +43,7 @@ def test_a_client_survives_the_death_of_its_gateway(monkeypatch: pytest.MonkeyPa
     async def main() -> None:
         async with Site(TIMING) as site:
             with contextlib.closing(User(site.net, site.net.near)) as user:
-                entry = {clients.CLIENTS + "alice": clients.ClientEntry(user.key, user.addresses).pack()}
+                entry = {clients.CLIENTS + "alice": user.entry.pack()}
                 await change_table(site.clients["vpn-1"], lambda _: {**entry})
                 await asyncio.to_thread(user.connect, f"{SHARED[0]}:{PORT}")
                 is_known = lambda session: session.binding and session.binding.remote != "none"  # noqa: E731
