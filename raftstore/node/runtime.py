@@ -41,6 +41,7 @@ from raftstore.node.persistence import LOOKS_PER_S, Persistence
 from raftstore.node.requests import Requests
 from raftstore.ownership import Machine, SessionRecord, to_session
 from raftstore.ports import Clock
+from raftstore.storage.worker import CLOSE_MAX_S
 from raftstore.transport.links import PeerLinks
 from raftstore.types import Reason
 
@@ -117,11 +118,13 @@ class Runtime(Callers):
             on_trouble=lambda kind, detail: self.post(lambda: self.report(kind, detail)),
             disk=self.environment.disk(),
         )
+        opening = loop.run_in_executor(None, self.audit.open)
         try:
-            await loop.run_in_executor(None, self.audit.open)
+            await asyncio.shield(opening)
             self.audit.skip_to(machine.event_seq, machine.index, machine.head)
             await self._open_core(machine)
         except BaseException:
+            await asyncio.wait((opening,), timeout=CLOSE_MAX_S)  # If this start was cancelled, that thread goes on.
             await self._close_files()
             raise
 

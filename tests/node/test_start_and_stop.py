@@ -166,6 +166,37 @@ def test_a_cancelled_start_leaves_the_directory_free(tmp_path: Path, syncs: int)
     asyncio.run(main())
 
 
+def test_a_cancelled_start_closes_the_audit_files_only_when_they_are_open(tmp_path: Path) -> None:
+    """Otherwise a thread would go on to write them while the next node has the directory."""
+    steps: list[str] = []
+    goes_on = threading.Event()
+
+    class SlowTrail(AuditTrail):
+        def open(self, *, start_writer: bool = True) -> None:
+            steps.append("opens")
+            goes_on.wait(PATIENCE_S)
+            super().open(start_writer=start_writer)
+            steps.append("is open")
+
+        def close(self, timeout_s: float) -> None:
+            steps.append("closes")
+            super().close(timeout_s)
+
+    async def main() -> None:
+        environment = Environment(audit_trail=SlowTrail)
+        node = LocalNode(config_in(tmp_path), "vpn-1", insecure=True, own_thread=False, environment=environment)
+        start = asyncio.create_task(node.start())
+        await until(lambda: bool(steps))
+        start.cancel()
+        await asyncio.sleep(0)
+        await asyncio.to_thread(goes_on.set)  # This comes after all that the cancelled start has given to a thread.
+        with pytest.raises(asyncio.CancelledError):
+            await start
+
+    asyncio.run(main())
+    assert steps == ["opens", "is open", "closes"]
+
+
 @pytest.mark.plain
 def test_an_op_posted_as_the_loop_ends_is_answered(tmp_path: Path) -> None:
     """A caller that comes at the last moment learns that the outcome is unknown, and does not wait for ever."""
