@@ -287,7 +287,8 @@ class DueIndex:
         visits = self._visit(self._living, now_ms, now_ms, limit, found, 0)
         until_ms = max(now_ms, self._ended.first_ms()) if is_crowded(self._machine) else now_ms
         visits = self._visit(self._ended, until_ms, now_ms, limit, found, visits)
-        self._visit_scan(now_ms, limit, found, visits)
+        visits = self._visit_scan(now_ms, limit, found, visits)
+        self._visit(self._ended, now_ms, now_ms, limit, found, visits)  # The scan may have filed old tombstones.
         return list(found.items())
 
     def _visit(
@@ -318,7 +319,8 @@ class DueIndex:
             self._file(record, now_ms // SLOT_MS + RETRY_SLOTS)
         return is_due
 
-    def _visit_scan(self, now_ms: int, limit: int, found: dict[str, int], visits: int) -> None:
+    def _visit_scan(self, now_ms: int, limit: int, found: dict[str, int], visits: int) -> int:
+        """Go on through all sessions, if a node has restarted or was lost. Returns what `_visit` does."""
         if not length_hint(self._scan):
             seen = tuple(
                 (
@@ -330,7 +332,7 @@ class DueIndex:
                 for node in self._machine.nodes.values()
             )
             if seen == self._seen_nodes:
-                return
+                return visits
             self._seen_nodes = seen
             self._scan = reversed(self._machine.sessions.ids())
         while length_hint(self._scan) and visits < VISITS_MAX and len(found) < limit:
@@ -340,3 +342,4 @@ class DueIndex:
                 continue
             if record.session_id not in self._filed:
                 self.note((record,))
+        return visits

@@ -250,6 +250,15 @@ def test_the_index_offers_a_tombstone_until_it_is_forgotten_and_no_other(driver)
     assert index.due(driver.now_ms, 9) == []
 
 
+def test_a_new_index_offers_an_old_tombstone_at_once(driver):
+    """A node makes a new index when it has loaded a snapshot."""
+    driver.change_map(tombstone_keep_ms=1_000)
+    driver.do("a", ops.create, "s", B1, 600_000)
+    driver.do("a", ops.terminate, "s", 1, "X")
+    driver.pass_ms(2_000, alive="a")
+    assert DueIndex(driver.machine).due(driver.now_ms, 9) == [("s", 2)]
+
+
 def test_the_index_finds_a_session_that_began_again_and_is_due_later_than_its_tombstone(driver):
     driver.change_map(tombstone_keep_ms=1_000)
     index = DueIndex(driver.machine)
