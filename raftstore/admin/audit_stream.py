@@ -60,8 +60,8 @@ class AuditStream:
             await response.prepare(request)
             if last is None or after < last:
                 await self._copy(reader, response, self._node.events(after), last)
-        except (ConnectionError, TimeoutError):
-            response.force_close()  # the caller has left or takes nothing; it knows the last number that it got
+        except (ConnectionError, TimeoutError, Unavailable):  # The caller has left or hangs, or the node has stopped.
+            response.force_close()  # The caller knows the last number that it got.
         finally:
             self._readers.remove(reader)
         return response

@@ -152,6 +152,12 @@ class EventStream:
         self._arrived = asyncio.Event()
         self._turns = Turns()
         self._reader = ThreadPoolExecutor(1)  # If the disk hangs, other work must still find a thread.
+        self._waits: set[asyncio.Timeout] = set()  # one for each reader, by which `close` interrupts it
+
+    def close(self) -> None:
+        """Let all who wait raise Unavailable, because the node has stopped."""
+        for wait in self._waits:
+            wait.reschedule(self._loop.time())
 
     def wake(self) -> None:
         """Tell all who wait that there may be new events."""
@@ -163,6 +169,16 @@ class EventStream:
         Events that memory no longer holds come from the audit files, once they are on disk there. If events are missing
         in the files, one event called "AuditGap" stands for them.
         """
+        try:
+            async with asyncio.timeout(None) as wait:
+                self._waits.add(wait)
+                return await self._next(after, replica, audit)
+        except TimeoutError:
+            raise Unavailable(Reason.NODE_STOPPING, "the node has stopped, so there are no more events") from None
+        finally:
+            self._waits.discard(wait)
+
+    async def _next(self, after: int, replica: Replica, audit: AuditTrail) -> list[dict[str, Any]]:
         while True:
             await self._turns.next()
             recent = replica.recent_events.after(after, EVENTS_AT_ONCE_MAX)

@@ -354,9 +354,9 @@ class Node(SessionOps):
         return self._call(status.alive)
 
     async def events(self, after: int = 0) -> AsyncIterator[dict[str, Any]]:
-        """The audit events after number `after`, in their order. It goes on for ever and waits for new ones."""
-        runtime = self._opened()
+        """Yield the audit events after number `after`, and wait for new ones. Raises Unavailable after a stop."""
         while True:
+            runtime = self._opened()
             batch = await self._bridge.run(runtime.events_stream.next(after, runtime.core.replica, runtime.audit))
             for event in batch:
                 after = event["number"]

@@ -232,6 +232,7 @@ class Runtime(Callers):
         self.is_open = False
         self._housekeeping.cancel()
         self._watchdog.stop()
+        self.events_stream.close()
         await self.links.close()
         await self._close_files()
 

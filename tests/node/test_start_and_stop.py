@@ -288,6 +288,25 @@ def test_readers_of_audit_files_that_hang_keep_nobody_from_stopping(
         answers.set()
 
 
+@pytest.mark.parametrize("own_thread", [True, False])
+def test_readers_of_events_hear_that_the_node_has_stopped(tmp_path: Path, own_thread: bool) -> None:
+    """One of them waits for an event at that moment. The other one is busy, and asks again later."""
+
+    async def main() -> None:
+        async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True, own_thread=own_thread) as node:
+            waiting, busy = asyncio.ensure_future(anext(node.events(after=1_000))), node.events()
+            await anext(busy)
+            await node.create("s")
+        async with asyncio.timeout(PATIENCE_S):
+            with pytest.raises(Unavailable, match="NODE_STOPPING"):
+                await waiting
+            with pytest.raises(Unavailable, match="NODE_STOPPING"):
+                async for _ in busy:
+                    pass
+
+    asyncio.run(main())
+
+
 def test_a_failed_node_that_is_stopped_ends_no_more_sessions(tmp_path: Path) -> None:
     """Otherwise a task would keep trying for ever on the loop of the embedding program."""
 
