@@ -21,15 +21,17 @@ sys.dont_write_bytecode = False
 # starts. No test talks to a public server, so the tests and the nodes that they start find none.
 os.environ["SSL_CERT_FILE"] = os.environ["SSL_CERT_DIR"] = os.devnull
 
+calm_collector()  # This makes the imports of all tests faster.
+
 # The tests in these folders and files start real nodes, and some of them take long.
 SLOW = {"integration", "jepsen_like", "wireguard", "gateway", "test_hook.py"}
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
-    """Run two processes for each core, because many tests wait. If files are named, run them in this one."""
+    """Run three processes for each core, because many tests wait. If files are named, run them in this one."""
     if all(Path(argument.partition("::")[0]).is_file() for argument in config.args):
         return 0
-    return 2 * len(os.sched_getaffinity(0))
+    return 3 * len(os.sched_getaffinity(0))
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:

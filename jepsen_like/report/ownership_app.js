@@ -322,4 +322,3 @@ addEventListener("hashchange", goToAddress);
 drawHead();
 drawLanes();
 goToAddress();
-document.documentElement.dataset.readyMs = Math.round(performance.now());

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import ssl
+from functools import cache
 from itertools import permutations
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -46,7 +47,9 @@ class Machines:
 
     def copy(self, node_id: str, *files: str) -> None:
         for file in files:
-            shutil.copy(self.here / file, self.here / f"of-{node_id}")
+            source, copy = self.here / file, self.here / f"of-{node_id}" / file
+            if source.read_bytes() != copy.read_bytes():
+                shutil.copy(source, copy)
         self.check()
 
     def check(self) -> None:
@@ -64,6 +67,7 @@ class Machines:
         return done.exit_code, done.stdout[:11] or done.stderr
 
 
+@cache  # A node keeps its contexts until its files change.
 def shake_hands(server: ssl.SSLContext, client: ssl.SSLContext) -> None:
     """Connect two sides in memory. Raises SSLError if one does not accept the certificate of the other."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()

@@ -23,6 +23,7 @@ from raftstore.routing import Placement
 
 TIMING = {"lease_ttl_ms": 1_200}  # Some tests wait until a lost gateway may not act any more.
 PATIENCE_S = 60.0
+POLL_S = 0.02
 now = SystemClock.now_ns
 
 
@@ -128,7 +129,7 @@ class DataPath(Gateway):
 async def until(condition: Callable[[], Any]) -> None:
     async with asyncio.timeout(PATIENCE_S):
         while not condition():  # noqa: ASYNC110 - what it looks at has no event
-            await asyncio.sleep(0.005)
+            await asyncio.sleep(POLL_S)
 
 
 async def until_session(path: DataPath, session_id: str, condition: Callable[[Session], bool]) -> Session:
@@ -137,7 +138,7 @@ async def until_session(path: DataPath, session_id: str, condition: Callable[[Se
             with contextlib.suppress(Unavailable):  # A busy machine can cause an election.
                 if condition(session := await path.node.get(session_id)):
                     return session
-            await asyncio.sleep(0.005)
+            await asyncio.sleep(POLL_S)
 
 
 async def change(node: Node, changes: Mapping[str, bytes | None]) -> None:
@@ -156,7 +157,7 @@ async def end(node: Node, session_id: str) -> None:
             if session.state is not SessionState.TERMINATED:
                 await node.terminate(session_id, expected_version=session.state_version, operator=True)
             return
-        await asyncio.sleep(0.005)
+        await asyncio.sleep(POLL_S)
 
 
 async def order_failover(node: Node, gone: str) -> None:
@@ -165,7 +166,7 @@ async def order_failover(node: Node, gone: str) -> None:
         with contextlib.suppress(Rejected, Unavailable):
             await node.failover_all(gone)
             return
-        await asyncio.sleep(0.005)
+        await asyncio.sleep(POLL_S)
 
 
 @contextlib.asynccontextmanager

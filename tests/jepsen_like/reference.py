@@ -10,6 +10,7 @@ own computation is tested against that.
 
 from __future__ import annotations
 
+from itertools import groupby
 from random import Random
 from typing import Any, NamedTuple
 
@@ -415,12 +416,12 @@ class World:
 def seal(events: list[dict[str, Any]]) -> None:
     """Put the head of the chain behind each batch, computed by the production code."""
     head = GENESIS_HEAD
-    for place, event in enumerate(events):
-        event.pop("head", None)
-        if place + 1 == len(events) or events[place + 1]["index"] != event["index"]:
-            batch = [event_from_dict(other) for other in events if other["index"] == event["index"]]
-            head = chain_next(head, event["index"], pack_events(batch))
-            event["head"] = head.hex()
+    for index, found in groupby(events, lambda event: event["index"]):
+        batch = list(found)
+        for event in batch:
+            event.pop("head", None)
+        head = chain_next(head, index, pack_events([event_from_dict(event) for event in batch]))
+        batch[-1]["head"] = head.hex()
 
 
 def run(seed: int, ops: int = 120, *, processes: int = 6, sessions: int = 3, know_ids: bool = True) -> Run:

@@ -77,6 +77,7 @@ def test_the_floor_is_the_least_that_a_sync_took() -> None:
     assert results.floor_us("owns/1/leader", limits) is None
 
 
+@pytest.mark.usefixtures("no_pictures")
 def test_a_run_is_told_as_table_and_as_json(tmp_path: Path) -> None:
     """The table names cases, peers and missing peers, and shows unknown values as a question mark.
 

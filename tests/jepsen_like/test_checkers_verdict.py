@@ -83,6 +83,7 @@ def test_an_error_of_linearizable_is_in_words() -> None:
 # -- what a run covered ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.usefixtures("no_pictures")
 def test_a_verdict_comes_with_what_the_run_covered(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The console and the page show the outcomes of operations, the faults, and the changes of owners."""
     run = write_run(tmp_path / "run", reference.run(11).history)
@@ -124,6 +125,7 @@ def test_unknown_outcomes_that_happened_after_all_are_counted(know_ids: bool) ->
 # -- what a verdict does not rest on -----------------------------------------------------------------------------------
 
 
+@pytest.mark.usefixtures("no_pictures")
 def test_the_verdict_on_the_stock_library_says_that_its_reads_may_be_old(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -159,6 +159,7 @@ def test_an_interrupted_run_leaves_nothing_behind(short_tmp: Path, tmp_path: Pat
     assert (directory / "n1.log").exists()
 
 
+@pytest.mark.usefixtures("no_pictures")
 def test_a_cluster_that_does_not_start_is_a_failure_and_leaves_nothing_behind(
     short_tmp: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -175,6 +176,7 @@ def test_a_cluster_that_does_not_start_is_a_failure_and_leaves_nothing_behind(
     assert descendants() <= before and temporary(short_tmp) == []
 
 
+@pytest.mark.usefixtures("no_pictures")
 def test_stock_pysyncobj_runs_under_the_same_faults_and_the_same_judge(short_tmp: Path, tmp_path: Path) -> None:
     """Only longer runs show that it lets two nodes own one session.
 

@@ -23,6 +23,7 @@ def test_a_seed_that_passes_exits_with_0() -> None:
     assert "seed 1: passed, digest" in done.output
 
 
+@pytest.mark.usefixtures("no_pictures")
 def test_a_seed_that_fails_exits_with_1_and_says_how_to_repeat_it(tmp_path: Path) -> None:
     """The history and the verdict are kept in the directory that was asked for."""
     options = ["sim", "--seeds", "10:13", "--mutant", "commit-by-a-minority", "--time-limit", "12"]

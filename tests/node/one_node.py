@@ -21,7 +21,8 @@ def config_in(directory: Path) -> ClusterConfig:
     """A cluster of one node on a free loopback port, with short election timeouts."""
     timing = {"election_timeout_min_ms": 50, "election_timeout_max_ms": 100, "heartbeat_interval_ms": 10}
     node = {"id": "vpn-1", "peer": f"127.0.0.1:{free_ports(1)[0]}", "api": f"unix:{directory}/api.sock"}
-    data = {"cluster": "one", "timing": timing, "node": [node], "storage": {"disk_free_min_bytes": 0}}
+    storage = {"disk_free_min_bytes": 0, "wal_segment_bytes": 4 << 20}  # A restart reads the whole segment.
+    data = {"cluster": "one", "timing": timing, "node": [node], "storage": storage}
     return ClusterConfig.from_dict(data, base_dir=directory)
 
 
