@@ -273,6 +273,32 @@ def damaged_snapshot(run: ScriptedRun) -> None:
     run.wait(5_000)
 
 
+def vote_that_comes_a_term_late(run: ScriptedRun) -> None:
+    """A vote reaches its candidate only in the next term, which the voter itself has won by then."""
+
+    def campaign(process: Process) -> None:
+        async def begin() -> None:
+            process.core.raft._campaign(process.core.clock.now_ns(), transfer=True)
+            process.core.ask_step()
+
+        run.world.steer(process, begin)
+        run.wait(20)
+
+    run.until_ready()
+    run.until("all logs are equal", lambda: len({process.core.journal.last_index for process in run.others()}) == 1)
+    voter = run.leader
+    candidate, third = run.others(voter)
+    let_votes_come = run.world.network.block([(voter.node_id, candidate.node_id), (third.node_id, candidate.node_id)])
+    campaign(candidate)
+    heal = run.cut(candidate)
+    campaign(candidate)
+    campaign(voter)
+    run.until("the voter leads", lambda: voter.core.raft.is_leader_ready)
+    let_votes_come()
+    heal()
+    run.until_ready()
+
+
 GATEWAYS = replace(quiet_plan(), workload="gateway", takeover="auto")
 SCHEDULES: dict[str, Schedule] = {
     **MEMBER_SCHEDULES,
@@ -289,6 +315,7 @@ SCHEDULES: dict[str, Schedule] = {
     "struck-off-after-answers": Schedule(
         quiet_plan(gather_ms=10, op_timeout_ms=10_000), failover_and_renewal_in_one_entry
     ),
+    "vote-of-any-term-counts": Schedule(quiet_plan(), vote_that_comes_a_term_late),
 }
 
 
