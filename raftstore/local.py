@@ -23,9 +23,9 @@ import tempfile
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
-from raftstore.client import Client, NoAnswer, Unreachable
+from raftstore.client import NoAnswer, Unreachable
 from raftstore.config import ClusterConfig
 from raftstore.config.addresses import UNIX_PATH_BYTES_MAX
 from raftstore.errors import ChangeUnknown, RaftstoreError, TransportError, Unavailable
@@ -33,13 +33,16 @@ from raftstore.node.blocking import BlockingNode
 from raftstore.node.node import START_TIMEOUT_MS, Node
 from raftstore.transport.certs import create_ca, issue_node
 
+if TYPE_CHECKING:
+    from raftstore.client import Client
+
 CONFIG_NAME = "cluster.conf"
 SMALL_DISK = {"disk_free_min_bytes": 16 << 20, "wal_segment_bytes": 8 << 20}  # temporary directories are often small
 SOCKET_ROOM = 60  # how many bytes the path of a socket has behind the temporary directory
 EXIT_WAIT_S = 10.0
 READY_WAIT_S = 30.0
 CALL_TIMEOUT_S = 12.0  # longer than a node takes to begin a cluster, or to say why it cannot
-POLL_S = 0.02
+POLL_S = 0.05
 LOG_SHOWN_CHARS = 3_000
 
 Nodes = int | Sequence[str] | Mapping[str, Mapping[str, Any]]
@@ -181,6 +184,8 @@ class LocalProcesses:
 
     def client(self, node_id: str) -> Client:
         """Return a new client of that node's API. The caller must close it."""
+        from raftstore.client import Client  # This import takes long, and embedded nodes do not need it.
+
         return Client(self.endpoint(node_id), timeout_s=CALL_TIMEOUT_S, node_id=node_id)
 
     async def bootstrap(self) -> None:
