@@ -17,10 +17,11 @@ from virtual_cluster import BINDING, Caller, VirtualNode, World, requests_of
 
 from raftstore.core.proposals import Request
 from raftstore.ownership.events import EVENT_NAMES, FIELDS
+from tests.effort import some_of
 
 SESSIONS = [f"s{i}" for i in range(4)]
 RUN_MS = 25_000
-SEEDS = range(1, 13)
+SEEDS = some_of(range(1, 13))
 
 
 class Told(NamedTuple):

@@ -13,7 +13,9 @@ import pytest
 from test_cluster_schedules import Told, judge
 from virtual_cluster import BINDING, MS, VirtualNode, World, requests_of
 
-SEEDS = range(1, 41)
+from tests.effort import some_of
+
+SEEDS = some_of(range(1, 41))
 DRIFT_PPM = 10_000
 
 

@@ -13,7 +13,7 @@ from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailab
 from raftstore.types import Binding, Reason, Session
 
 WAIT_S = 30.0  # This is generous, because the machine may be busy.
-POLL_S = 0.02
+POLL_S = 0.05
 LOG_SHOWN_CHARS = 3_000
 
 

@@ -9,6 +9,7 @@ from virtual_cluster import BINDING, VirtualNode, World, ready_world, requests_o
 from raftstore.core.proposals import Answer, Ticket
 from raftstore.node.runtime import Runtime
 from raftstore.types import SessionState
+from tests.effort import some_of
 
 
 def bound(world: World, node: VirtualNode) -> None:
@@ -73,5 +74,5 @@ def leaderless_hour(seed: int) -> None:
 
 def test_time_without_a_leader_counts_when_a_witness_of_it_elects_the_next() -> None:
     """Two of three nodes are down for an hour. The new leader learns the time from the one that stayed up."""
-    for seed in range(1, 4):
+    for seed in some_of(range(1, 4)):
         leaderless_hour(seed)

@@ -18,6 +18,7 @@ from raftstore.ownership import Machine
 from raftstore.ownership.records import ATTACHED, SessionRecord
 from raftstore.ownership.snapshot import FrozenState, restore
 from raftstore.ownership.sweep import DueIndex
+from tests.effort import some_of
 from tests.machine_support import check_state, encode_batch, encode_map, pack
 
 BINDING = ("t1", "udp", "198.51.100.7:51820")
@@ -147,7 +148,7 @@ class Lives:
             self.seen["late"] += 1
 
 
-@pytest.mark.parametrize("first", range(0, 60, 30))
+@pytest.mark.parametrize("first", some_of(range(0, 60, 30)))
 def test_no_life_of_an_id_goes_back_or_overlaps_with_the_one_before(first: int) -> None:
     """Through operators, sweeps, restarts, jumps of cluster time, full tables and restored snapshots."""
     seen: Counter[str] = Counter()

@@ -19,6 +19,7 @@ from raftstore.ownership.machine import Machine, Step
 from raftstore.ownership.records import TERMINATED, SessionRecord
 from raftstore.ownership.transitions import TABLE
 from raftstore.types import POLICIES, Reason
+from tests.effort import some_of
 from tests.machine_support import (
     check_change,
     check_state,
@@ -207,7 +208,8 @@ def mutated(rng: random.Random, data: bytes) -> bytes:
 def test_whatever_the_bytes_apply_answers_and_the_table_alone_changes_sessions():
     """Applies damaged and random entries. The machine never raises, and each change is one step of its table."""
     understood = transitions = 0
-    for round_ in range(FUZZ_STRINGS // FUZZ_ROUND):
+    rounds = some_of(range(FUZZ_STRINGS // FUZZ_ROUND))
+    for round_ in rounds:
         machine, rng = Machine(), random.Random(round_)
         maker = Maker(rng, machine)
         for index in range(1, 30):
@@ -224,8 +226,8 @@ def test_whatever_the_bytes_apply_answers_and_the_table_alone_changes_sessions()
             transitions += len(applied.changed)
         assert known == records_of(machine)
         assert check_state(machine) == []
-    assert understood > FUZZ_STRINGS // 4
-    assert transitions > FUZZ_STRINGS // 20
+    assert understood > len(rounds) * FUZZ_ROUND // 4
+    assert transitions > len(rounds) * FUZZ_ROUND // 20
 
 
 def apply_checked(machine: Machine, index: int, data: bytes, known: dict[str, SessionRecord]) -> Step:

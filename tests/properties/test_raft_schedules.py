@@ -39,9 +39,10 @@ def test_the_same_seed_is_the_same_run():
     assert one.cluster.now == two.cluster.now
 
 
-def fails_within(seeds: int, *modes: str, **kwargs: object) -> bool:
+def fails_within(seeds: int, *modes: str, first: int = 0, **kwargs: object) -> bool:
+    """Return whether one of so many seeds fails. To save time, the search begins with `first`, which failed before."""
     for mode in modes:
-        for seed in range(seeds):
+        for seed in (*range(first, seeds), *range(first)):
             try:
                 run(seed, mode, **kwargs)
             except SafetyViolation:
@@ -90,7 +91,7 @@ def test_the_checker_sees_wiped_members_that_count():
         def _is_seated(self, peer_id):
             return peer_id in self.seats
 
-    assert fails_within(40, "wipe", "wipe-5", node_class=Forgetful)
+    assert fails_within(40, "wipe", "wipe-5", first=5, node_class=Forgetful)
 
 
 def refuse_all_but(monkeypatch, allowed):
@@ -106,13 +107,13 @@ def refuse_all_but(monkeypatch, allowed):
 def test_the_checker_sees_two_changes_of_the_map_at_a_time(monkeypatch):
     """Then two leaders can count votes by maps that have nothing in common."""
     refuse_all_but(monkeypatch, "the change before this one is not committed yet")
-    assert fails_within(60, "change", "change-wipe")
+    assert fails_within(60, "change", "change-wipe", first=33)
 
 
 def test_the_checker_sees_a_map_that_changes_two_seats(monkeypatch):
     """A majority of the former seats and one of the new seats need not have a common member."""
     refuse_all_but(monkeypatch, "at most one member can get or lose its vote")
-    assert fails_within(60, "change", "change-wipe")
+    assert fails_within(60, "change", "change-wipe", first=16)
 
 
 def test_the_checker_sees_a_read_lease_that_counts_anybody():
@@ -127,7 +128,7 @@ def test_the_checker_sees_a_read_lease_that_counts_anybody():
             for peer, match in matches.items():
                 self._progress[peer].match = match
 
-    assert fails_within(60, "lease", node_class=Trusting)
+    assert fails_within(60, "lease", first=25, node_class=Trusting)
 
 
 def test_the_checker_sees_voters_that_forget_their_leader():
@@ -137,7 +138,7 @@ def test_the_checker_sees_voters_that_forget_their_leader():
         def _hears_leader(self, now):
             return self.role == LEADER
 
-    assert fails_within(40, "lease", node_class=Disloyal)
+    assert fails_within(40, "lease", first=5, node_class=Disloyal)
 
 
 def test_the_checker_sees_voters_that_forget_their_leader_in_a_restart():
@@ -147,7 +148,7 @@ def test_the_checker_sees_voters_that_forget_their_leader_in_a_restart():
         def _may_have_heard_leader(self, now):
             """Wait for nothing."""
 
-    assert fails_within(120, "lease", node_class=Forgetful)
+    assert fails_within(120, "lease", first=5, node_class=Forgetful)
 
 
 def test_the_checker_sees_a_founding_that_does_not_wait_for_all():
@@ -157,7 +158,7 @@ def test_the_checker_sees_a_founding_that_does_not_wait_for_all():
         def _is_founded(self):
             return True
 
-    assert fails_within(200, "new-wipe", node_class=Hasty)
+    assert fails_within(200, "new-wipe", first=12, node_class=Hasty)
 
 
 def test_the_checker_sees_a_map_of_a_leader_without_an_entry_of_its_term(monkeypatch):

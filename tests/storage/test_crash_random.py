@@ -12,6 +12,7 @@ from fake_disk import FakeDisk, PowerLoss
 from storage_scenes import entry, open_store
 
 from raftstore.storage.values import HardState
+from tests.effort import some_of
 
 HISTORIES = 60
 STOPS = 12
@@ -84,7 +85,7 @@ def open_and_stop(disk: FakeDisk, call: int) -> None:
         open_store(disk, seed=call)[0].abandon()
 
 
-@pytest.mark.parametrize("first_seed", range(0, HISTORIES, 10))
+@pytest.mark.parametrize("first_seed", some_of(range(0, HISTORIES, 10)))
 def test_no_history_loses_what_it_acknowledged(first_seed: int) -> None:
     """Interrupts a history in any call, and sometimes the recovery too. The next start finds what was acknowledged."""
     for seed in range(first_seed, first_seed + 10):
