@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from raftstore.cli.exits import OUTPUT, RENEW, Failure
-from raftstore.client import CertificateEnded
+from raftstore.client import CertificateEnded, Forbidden
 from raftstore.config import STRATEGIES, ClusterConfig, NodeConfig
 from raftstore.errors import RaftstoreError
 
@@ -80,6 +80,8 @@ class Target:
         try:
             async with asking as client:
                 return await client.status()
+        except Forbidden:
+            raise  # The node runs, and our own certificate is revoked.
         except RaftstoreError as problem:
             has_ended = isinstance(problem, CertificateEnded)
             return {"unanswered": getattr(problem, "detail", "") or str(problem), "has_ended": has_ended}

@@ -13,6 +13,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from raftstore.client import Client, Forbidden
 from raftstore.config import Address, ApiEndpoint
 from raftstore.transport.certs import issue_node
 from raftstore.transport.tls import server_context
@@ -80,6 +81,14 @@ def test_status_tells_lost_quorum_and_silence_apart(cluster: FakeCluster) -> Non
     assert (result.exit_code, "No node has a majority" in result.stdout) == (3, True)
     cluster.stop()
     assert cluster.run("status").exit_code == 1
+
+
+def test_a_revoked_operator_is_not_told_to_start_nodes(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The nodes run, and have said what is wrong."""
+    monkeypatch.setattr(Client, "status", Mock(side_effect=Forbidden("this certificate is revoked")))
+    for command in (["status"], ["member", "list"]):
+        result = cluster.run(*command)
+        assert (result.exit_code, result.output) == (1, "raftstore: this certificate is revoked\n")
 
 
 def test_status_shows_divergence_and_troubles(cluster: FakeCluster) -> None:
