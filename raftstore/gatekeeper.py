@@ -10,11 +10,12 @@ import contextlib
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
+from functools import partial
 from weakref import WeakValueDictionary
 
 import orjson
 
-from raftstore.errors import InvalidArgument, RaftstoreError, Rejected
+from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
 from raftstore.gate import FOR_GOOD, Gate, GateError
 from raftstore.node.dispatch import RELEASE_MAX_S
 from raftstore.node.node import Node
@@ -30,10 +31,25 @@ COMPARE_S = 1.0
 WELL_FOR_MS = 10_000  # A gateway gets the clients of another one only after it has been well for so long.
 REFUSED_BY = "refused-by"  # begins the binding of a client that could not be served by the gateways named after it
 REPORT_TRIES = 5  # how often a gateway tries to report about itself before it does something else
+RESUME_PAUSES_S = (0.01, 0.01, 0.02, 0.04, 0.08, 0.16, 0.32, 0.64)  # Together they outlast an election.
 
 log = logging.getLogger("raftstore.gateway")
 
 Step = Callable[[], Awaitable[object]]
+
+
+async def take_up(node: Node, session: Session, binding: Binding | None) -> Session:
+    """Resume a session that was moved here. If the node refuses for the moment, try again, because a client waits.
+
+    A leader that is drained and then stopped causes an election just when its sessions arrive. A refused attempt has no
+    effect, and each one names the same version. So the session is resumed only if nothing has happened to it since.
+    """
+    resume = partial(node.resume, session.session_id, expected_version=session.state_version, binding=binding)
+    for pause_s in RESUME_PAUSES_S:
+        with contextlib.suppress(Unavailable):
+            return await resume()
+        await asyncio.sleep(pause_s)
+    return await resume()
 
 
 class GateKeeper(ABC):

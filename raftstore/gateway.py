@@ -49,7 +49,7 @@ from typing import Any, ClassVar, Self
 
 from raftstore.errors import RaftstoreError
 from raftstore.gate import FOR_GOOD, Gate
-from raftstore.gatekeeper import COMPARE_S, GUARD_S, NOWHERE, GateKeeper, Step
+from raftstore.gatekeeper import COMPARE_S, GUARD_S, NOWHERE, GateKeeper, Step, take_up
 from raftstore.node.dispatch import RELEASE_MAX_S
 from raftstore.node.node import Node
 from raftstore.node.procedures import GatewayReport
@@ -357,8 +357,7 @@ class Gateway(GateKeeper):
             return partial(node.terminate, session_id, expected_version=version, reason="REMOVED")
         last = session.last_binding or NOWHERE
         if session.state is SessionState.FROZEN:
-            resume = partial(node.resume, session_id, expected_version=version, binding=last)
-            return resume if session.target == me else None
+            return partial(take_up, node, session, last) if session.target == me else None
         if not node.owns(session_id):
             return partial(self._bind_again, session, last)
         if self._problem is not None and (refuge := self._refuges.preferred_node(session_id)) is not None:

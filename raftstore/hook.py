@@ -40,7 +40,7 @@ import orjson
 
 from raftstore.errors import RaftstoreError
 from raftstore.gate import Gate
-from raftstore.gatekeeper import COMPARE_S, GUARD_S, GateKeeper
+from raftstore.gatekeeper import COMPARE_S, GUARD_S, GateKeeper, take_up
 from raftstore.node.dispatch import RELEASE_MAX_S
 from raftstore.node.node import Node
 from raftstore.types import Session, SessionState
@@ -154,8 +154,7 @@ class Hook(GateKeeper):
         await self._is_reset.wait()
         try:
             if session.state is SessionState.FROZEN:
-                version, last = session.state_version, session.last_binding
-                session = await node.resume(session_id, expected_version=version, binding=last)
+                session = await take_up(node, session, session.last_binding)
             try:
                 async with self._lock(session_id):
                     if node.owns(session_id, session.epoch):

@@ -30,6 +30,7 @@ from raftstore.cli.target import Target, common_options, node_option
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.errors import RaftstoreError
 from raftstore.gate import Gate
+from raftstore.gatekeeper import take_up
 from raftstore.gateway import Gateway
 from raftstore.hook import GatedPlace, Hook
 from raftstore.members import WITNESS
@@ -277,7 +278,7 @@ class Resumer:
 
     async def _take_up(self, session: Session) -> None:
         try:
-            await self._node.resume(session.session_id, expected_version=session.state_version)
+            await take_up(self._node, session, None)
         except RaftstoreError as outcome:
             log.info("session %s was handed over to this node, but not resumed: %s", session.session_id, outcome)
 

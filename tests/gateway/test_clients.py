@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from itertools import chain, repeat
+from unittest.mock import DEFAULT, AsyncMock
 
 import pytest
 
-from raftstore import Binding, SessionState, Unavailable, gatekeeper, gateway, local_cluster
+from raftstore import Binding, Reason, SessionState, Unavailable, gatekeeper, gateway, local_cluster
 from raftstore.node import dispatch
 from tests.gateway.data_path import (
     PATIENCE_S,
@@ -57,6 +59,27 @@ def test_a_wrong_name_in_the_table_concerns_nobody_else() -> None:
         async with gateways(1) as (path,):
             await change(path.node, {"client/": b""})
             await serve([path], "alice")
+
+    asyncio.run(main())
+
+
+def test_a_client_that_arrives_during_an_election_waits_for_no_comparison(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This happens when the leader is drained and then stopped. The next comparison could come a second later."""
+
+    async def main() -> None:
+        async with gateways(3) as paths:
+            first, second, _ = paths
+            (name,) = names_for(paths, "vpn-1")
+            await serve(paths, name)
+            session = await until_session(first, name, lambda session: session.binding != gatekeeper.NOWHERE)
+            await until(lambda: second._is_settled(name))
+            second.may_look.clear()  # So it compares no more.
+            refusals = [Unavailable(Reason.NO_QUORUM, "an election is under way")] * 3
+            resume = AsyncMock(wraps=second.node.resume, side_effect=chain(refusals, repeat(DEFAULT)))
+            monkeypatch.setattr(second.node, "resume", resume)
+            await first.node.migrate(name, expected_version=session.state_version, to="vpn-2")
+            await until(lambda: name in second.kernel)
+            assert resume.await_count > len(refusals)
 
     asyncio.run(main())
 
