@@ -282,7 +282,8 @@ class Laboratory:
         enough = len(traffic.answers) + FLOWING
 
         async def have_come() -> bool:
-            is_heard = len(traffic.answers) >= enough and traffic.tcp_answers[-1:] > [now_s]
+            # If she is far away, her first answers may have left the gateway before the fault.
+            is_heard = len(traffic.answers) >= enough and traffic.tcp_answers[-1:] > [traffic.answers[enough - 1]]
             return is_heard and all(traffic.served[a].at_s > now_s for a in traffic.addresses)
 
         await until("packets of all clients pass", have_come)
