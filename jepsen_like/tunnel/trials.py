@@ -49,7 +49,6 @@ FAULTS = {
 CONCERN_ONE = ("move", "end", "remove")  # All other faults concern all clients of the gateway.
 PATIENCE_S = 60.0
 POLL_S = 0.02
-ADDED_AT_ONCE = 8  # clients in one change of the table
 FLOWING = 100  # So many answers mean that packets pass.
 # Loses all packets between one node and the others. Clients' packets still pass.
 _CUT_OFF = f"""
@@ -118,9 +117,8 @@ class Laboratory:
 
     async def _begin(self, endpoint: str) -> None:
         await until("all gateways are well", self._are_well)
-        names = list(self._entries)
-        for some in (names[i : i + ADDED_AT_ONCE] for i in range(0, len(names), ADDED_AT_ONCE)):
-            await until("clients can be added", partial(self._change, {name: self._entries[name] for name in some}))
+        for name, entry in self._entries.items():
+            await until(f"{name} can be added", partial(self._change, {name: entry}))
         self._crowd.connect()
         await asyncio.to_thread(self.user.connect, endpoint)
 
