@@ -23,8 +23,9 @@ import tempfile
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
+import raftstore.client  # It loads `Client` only when that is used, which takes long. Embedded nodes do not need it.
 from raftstore.client import NoAnswer, Unreachable
 from raftstore.config import ClusterConfig
 from raftstore.config.addresses import UNIX_PATH_BYTES_MAX
@@ -32,9 +33,6 @@ from raftstore.errors import ChangeUnknown, RaftstoreError, TransportError, Unav
 from raftstore.node.blocking import BlockingNode
 from raftstore.node.node import START_TIMEOUT_MS, Node
 from raftstore.transport.certs import create_ca, issue_node
-
-if TYPE_CHECKING:
-    from raftstore.client import Client
 
 CONFIG_NAME = "cluster.conf"
 SMALL_DISK = {"disk_free_min_bytes": 16 << 20, "wal_segment_bytes": 8 << 20}  # temporary directories are often small
@@ -148,7 +146,7 @@ class LocalProcesses:
     def __init__(self, nodes: Nodes = 3, *, directory: Path | None = None, **settings: Any) -> None:
         self.node_ids = default_ids(nodes) if isinstance(nodes, int) else list(nodes)
         self.directory = directory or temporary_directory()
-        self.clients: dict[str, Client] = {}
+        self.clients: dict[str, raftstore.client.Client] = {}
         self.processes: dict[str, ChildProcess] = {}
         try:
             tables = nodes if isinstance(nodes, Mapping) else loopback_nodes(self.node_ids)
@@ -182,11 +180,9 @@ class LocalProcesses:
         """Where the node's API listens, in the form that `Client` takes."""
         return f"unix:{self.directory}/run/{node_id}.sock"
 
-    def client(self, node_id: str) -> Client:
+    def client(self, node_id: str) -> raftstore.client.Client:
         """Return a new client of that node's API. The caller must close it."""
-        from raftstore.client import Client  # This import takes long, and embedded nodes do not need it.
-
-        return Client(self.endpoint(node_id), timeout_s=CALL_TIMEOUT_S, node_id=node_id)
+        return raftstore.client.Client(self.endpoint(node_id), timeout_s=CALL_TIMEOUT_S, node_id=node_id)
 
     async def bootstrap(self) -> None:
         """Begin the cluster, when all nodes have been started. Sticky nodes need no such order."""
