@@ -217,10 +217,9 @@ class Ending:
     def _are_clients_served(self) -> bool:
         """Whether one gateway serves each client in the end."""
         bound_ms = self._recovery_bound_ms()
-        for process in self._working():
-            if process.core.membership.is_witness and process.node_id == self.world.kernels.without_gate:
-                owning = self._owning()[0]
-                owning.loop.run(owning.loop.create_task, self._end_gateway(process, owning))
+        for process in self._former_gateways():
+            owning = self._owning()[0]
+            owning.loop.run(owning.loop.create_task, self._end_gateway(process, owning))
 
         def wrong() -> list[str]:
             return self.load.unserved(self._working()[0].core.replica.machine.table)
@@ -228,6 +227,11 @@ class Ending:
         if not self.world.scheduler.run_until(self.world.scheduler.now + bound_ms * MS, lambda: not wrong()):
             self.world.violation("liveness", f"{bound_ms} ms after the last fault: {wrong()}")
         return not self.world.violations
+
+    def _former_gateways(self) -> list[Process]:
+        """The witnesses that were gateways without a gate. Their sessions must wait for an operator."""
+        witnesses = [process for process in self._working() if process.core.membership.is_witness]
+        return [process for process in witnesses if process.node_id == self.world.kernels.without_gate]
 
     async def _end_gateway(self, witness: Process, owning: Process) -> None:
         """Say that a gateway without a gate serves nobody, because it is a witness now. Only an operator can know."""
@@ -289,11 +293,12 @@ class Ending:
         if self.world.plan.takeover != "auto":
             return {}
         machines = [process.core.replica.machine for process in self._owning()]
+        by_order = [process.node_id for process in self._former_gateways()]
         return {
             node_id: machine.tally.owned[node_id]
             for machine in machines
             for node_id, node in machine.nodes.items()
-            if is_lost(node, machine.clock_ms) and machine.tally.owned.get(node_id)
+            if is_lost(node, machine.clock_ms) and machine.tally.owned.get(node_id) and node_id not in by_order
         }
 
     def _has_seat(self, process: Process) -> bool:
