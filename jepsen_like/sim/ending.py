@@ -293,12 +293,12 @@ class Ending:
         if self.world.plan.takeover != "auto":
             return {}
         machines = [process.core.replica.machine for process in self._owning()]
-        by_order = [process.node_id for process in self._former_gateways()]
+        by_order = self.world.kernels.without_gate  # Nobody may take over from it before an operator says so.
         return {
             node_id: machine.tally.owned[node_id]
             for machine in machines
             for node_id, node in machine.nodes.items()
-            if is_lost(node, machine.clock_ms) and machine.tally.owned.get(node_id) and node_id not in by_order
+            if is_lost(node, machine.clock_ms) and machine.tally.owned.get(node_id) and node_id != by_order
         }
 
     def _has_seat(self, process: Process) -> bool:
