@@ -217,6 +217,8 @@ class Ending:
     def _are_clients_served(self) -> bool:
         """Whether one gateway serves each client in the end."""
         bound_ms = self._recovery_bound_ms()
+        if len(self._owning()) == 1:
+            self.world.kernels.never = ("", b"")  # No other gateway is left for a client that this one refuses.
         for process in self._former_gateways():
             owning = self._owning()[0]
             owning.loop.run(owning.loop.create_task, self._end_gateway(process, owning))
