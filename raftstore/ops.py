@@ -267,12 +267,15 @@ OP_NAMES: Final[dict[int, str]] = {number: op.name for number, op in BY_NUMBER.i
 # -- what stands in the log ------------------------------------------------------------------------------------------
 
 
-def is_well_formed(op: Any, level: int) -> bool:
+def is_well_formed(found: Any, level: int) -> bool:
     """Whether a decoded value is an operation of this protocol level with allowed fields.
 
     This is the machine's first check.
     """
-    if type(op) is not list or len(op) < 3 or type(op[0]) is not int:
+    if type(found) is not list:
+        return False
+    op: list[Any] = found  # Compiled code reads the items faster if it knows that this is a list.
+    if len(op) < 3 or type(op[0]) is not int:
         return False
     kind = BY_NUMBER.get(op[0])
     if kind is None or kind.level > level or len(op) != 3 + len(kind.fields):

@@ -154,7 +154,7 @@ class Ending:
 
     def _owning(self) -> list[Process]:
         """Those that may own sessions."""
-        return [process for process in self._working() if not process.core.membership.is_witness]
+        return [process for process in self._working() if not process.core.is_witness]
 
     def _converges(self) -> bool:
         """Whether all nodes are ready in time, answer an operation each, and have applied the same log."""
@@ -232,7 +232,7 @@ class Ending:
 
     def _former_gateways(self) -> list[Process]:
         """The witnesses that were gateways without a gate. Their sessions must wait for an operator."""
-        witnesses = [process for process in self._working() if process.core.membership.is_witness]
+        witnesses = [process for process in self._working() if process.core.is_witness]
         return [process for process in witnesses if process.node_id == self.world.kernels.without_gate]
 
     async def _end_gateway(self, witness: Process, owning: Process) -> None:

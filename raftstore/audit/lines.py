@@ -34,7 +34,6 @@ GAP_EVENT = "AuditGap"
 _FILE_NAME = re.compile(r"audit-(\d{16,19})\.jsonl(\.gz)?")
 COLUMNS = (*FIELDS, "time", "head")  # of an event. Only the last line of a batch has a head.
 TIME_ENDS = (b'Z"]\n', b'""]\n')  # the end of a line whose last column is the time
-_BETWEEN_ROWS = b"],["
 _encode = json.JSONEncoder(separators=(",", ":"), ensure_ascii=True, check_circular=False).encode
 
 
@@ -110,19 +109,8 @@ def batch_lines(events: Sequence[Event], head: bytes, pause: Callable[[], None] 
         rows = rows_of(events[begin : begin + RENDER_SLICE_EVENTS])
         if begin + RENDER_SLICE_EVENTS >= len(events):
             rows[-1] = (*rows[-1], head.hex())
-        parts.append(_lines(rows))
+        parts += [b"\n".join(map(orjson.dumps, rows)), b"\n"]
     return b"".join(parts)
-
-
-def _lines(rows: Sequence[tuple[Any, ...]]) -> bytes:
-    """Encode all rows in one call, and cut the result between them.
-
-    If a text in a row looks like the end of a row, each row is encoded on its own.
-    """
-    together = orjson.dumps(rows)
-    if together.count(_BETWEEN_ROWS) != len(rows) - 1:
-        return b"".join(orjson.dumps(row) + b"\n" for row in rows)
-    return together[1:-1].replace(_BETWEEN_ROWS, b"]\n[") + b"\n"
 
 
 def parse_line(line: bytes) -> Line | None:

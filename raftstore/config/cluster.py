@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Self
 
@@ -13,7 +14,7 @@ from raftstore.errors import ConfigError
 from raftstore.members import LEARNER, ClusterMap, Member
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class ClusterConfig(Tables):
     """What `cluster.conf` says. Make it with `load`, which checks that all values are allowed and fit together.
 
@@ -50,7 +51,7 @@ class ClusterConfig(Tables):
         """How many of the new sessions should begin at each node, compared with the others. This is advice only."""
         return {node.id: node.weight for node in self.nodes}
 
-    @property
+    @cached_property  # because each operation asks several times
     def is_sticky(self) -> bool:
         """Whether the id of a session says for ever which node owns it, so that nodes need no agreement."""
         return self.strategy == "sticky"

@@ -98,6 +98,7 @@ class Core:
     ) -> None:
         self.file_config = config  # what cluster.conf says
         self.config = config  # the same with the settings of the newest cluster map in the log
+        self.is_witness = False  # whether that map lets this node only vote, and own no sessions
         # The nodes that begin a cluster together. In the sticky strategy each node decides alone.
         self.founders = (node_id,) if config.is_sticky else config.node_ids
         self.store_id = store_id
@@ -227,6 +228,8 @@ class Core:
 
     def _use_settings(self, cluster_map: ClusterMap | None) -> RaftTiming:
         """Go by the settings of the newest cluster map in the log, in place of those in cluster.conf."""
+        member = None if cluster_map is None else cluster_map.member(self.node_id)
+        self.is_witness = member is not None and not member.owns
         if cluster_map is not None:
             self.config = self.file_config.with_settings(dict(cluster_map.settings))
         return raft_timing(self.config)
@@ -352,7 +355,7 @@ class Core:
         while len(self._seen) > 1 and self._seen[1][0] <= now - STAYS_MS * 1_000_000:
             self._seen.popleft()
         # A witness owns nothing. The machine would refuse it a lease, and each refusal would be an audit event.
-        may_have_lease = raft.has_quorum and not self.membership.is_witness
+        may_have_lease = raft.has_quorum and not self.is_witness
         self.lease.tick(has_quorum=may_have_lease, keeps_up=not stuck)
         self.leader.tick()
         self.membership.tick()

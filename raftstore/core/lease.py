@@ -30,7 +30,7 @@ and times to live.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from raftstore import ops
 from raftstore.core.proposals import Answer, Request, Ticket
@@ -43,8 +43,8 @@ if TYPE_CHECKING:
 # Compiled code accepts nothing but a `Core` for an argument of that type. Tests of single parts have something smaller.
 AnyCore: TypeAlias = "Core | Any"
 
-EPOCH_BITS = 64  # more than any epoch has
-EPOCH_MASK = (1 << EPOCH_BITS) - 1
+EPOCH_BITS: Final = 64  # more than any epoch has
+EPOCH_MASK: Final = (1 << EPOCH_BITS) - 1
 AFTER_ALL_NS = 1 << 100  # later than any lease and any TTL can end
 
 LEASE_LAPSED = "LEASE_LAPSED"

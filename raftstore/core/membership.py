@@ -47,13 +47,6 @@ class Membership:
         self._removal_due_ns = 0  # when this node believes them
         self._named_in = 0  # the newest map that names this node, as far as other nodes have shown
 
-    @property
-    def is_witness(self) -> bool:
-        """Whether this node votes only, and may not own sessions."""
-        cluster_map = self._core.raft.journal.map
-        member = None if cluster_map is None else cluster_map.member(self._core.node_id)
-        return member is not None and not member.owns
-
     # --- the beginning ---------------------------------------------------------------------------------------
     def why_not_begun(self) -> str:
         """Say what a node waits for that does not belong to a running cluster yet."""
@@ -117,7 +110,7 @@ class Membership:
         now = raft.journal.map
         if raft.role != LEADER or now is None or not raft.takes_proposals:
             return
-        if self.is_witness:
+        if self._core.is_witness:
             # Only a node that has joined can end sessions whose time is over, and a witness never joins. While a node
             # is asked to take over, nobody can change anything. So only those are asked that can do it at once.
             ready = {node_id for node_id, _ in raft.caught_up()}

@@ -22,7 +22,7 @@ So a caller learns one of three things:
 
 from __future__ import annotations
 
-import heapq
+from bisect import insort
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -138,7 +138,7 @@ class Proposals:
         self.next_seq = 1  # the number that the next operation will get
         self._pending: dict[int, Ticket] = {}  # operations with a caller that waits, by number, in order
         self._unsent: deque[Ticket] = deque()  # those of them that must be sent, or sent again
-        self._patience: list[tuple[int, int]] = []  # heap of (patience_ns, seq)
+        self._patience: deque[tuple[int, int]] = deque()  # (patience_ns, seq), in order
         self._groups_in_flight = 0
         self._unknown: OrderedDict[int, Ticket] = OrderedDict()  # undecided operations for which nobody waits any more
         self._decided: OrderedDict[int, Answer] = OrderedDict()  # what has become of such operations
@@ -175,8 +175,15 @@ class Proposals:
         ticket.deadline_ms, ticket.begun_ns = deadline_ms, begun_ns
         ticket.op = pack_op(request.op, seq, deadline_ms, request.fields, request.asked_by)
         self._pending[seq] = ticket
-        (self._unsent.append if _has_time(ticket) else self._unsent.appendleft)(ticket)
-        heapq.heappush(self._patience, (patience_ns, seq))
+        if _has_time(ticket):
+            self._unsent.append(ticket)
+        else:
+            self._unsent.appendleft(ticket)
+        # Most callers wait equally long, so the newest one is the last. A heap would sort all of them for nothing.
+        if self._patience and patience_ns < self._patience[-1][0]:
+            insort(self._patience, (patience_ns, seq))
+        else:
+            self._patience.append((patience_ns, seq))
 
     def take(self, ops_max: int, bytes_max: int) -> list[bytes]:
         """Return the next operations to send, packed and in their order, or none if too many are on their way.
@@ -243,7 +250,7 @@ class Proposals:
         """
         answers: list[tuple[Ticket, Answer]] = []
         while self._patience and self._patience[0][0] <= now_ns:
-            _, seq = heapq.heappop(self._patience)
+            _, seq = self._patience.popleft()
             ticket = self._pending.pop(seq, None)
             if ticket is None:
                 continue
@@ -298,7 +305,7 @@ class Proposals:
     def next_patience_ns(self) -> int | None:
         """Return when `out_of_patience` must be called next, by this node's clock, or None if nobody waits."""
         while self._patience and self._patience[0][1] not in self._pending:
-            heapq.heappop(self._patience)
+            self._patience.popleft()
         return self._patience[0][0] if self._patience else None
 
     def abandon(self) -> list[Ticket]:
@@ -333,7 +340,8 @@ class Proposals:
 
 def _has_time(ticket: Ticket) -> bool:
     """Whether others may go first. The renewal of the lease is always the next, or a busy node would lose its lease."""
-    return ticket.request.op not in (join, renew_lease)
+    op = ticket.request.op
+    return op is not join and op is not renew_lease
 
 
 def why_refused(core: Core) -> Unavailable | None:
@@ -347,14 +355,14 @@ def why_refused(core: Core) -> Unavailable | None:
         return Unavailable(Reason.NODE_STOPPING, f"{node_id} is stopping, so ask another node")
     if core.stopped is not None or not core.raft.has_quorum:
         return _out_of_service(core)
-    if core.membership.is_witness:
+    if core.is_witness:
         detail = f"{node_id} is a witness, which votes and owns no sessions, so ask another node"
         return Unavailable(Reason.LEASE_LOST, detail)
     if not core.lease.is_held:
         return _disagreement(core) or Unavailable(
             Reason.LEASE_LOST, f"{node_id} holds no lease at the moment and has asked for one"
         )
-    if core.membership.next_of_sticky() is not None:
+    if core.config.is_sticky and core.membership.next_of_sticky() is not None:
         return Unavailable(Reason.LEASE_LOST, f"{node_id} has not stored the settings of its cluster.conf yet")
     problem = core.why_storage_refuses()
     if problem is None and core.proposals.is_full:

@@ -147,7 +147,8 @@ class Replica:
             self._observer.assigned(transferred)
         if applied.node_changed:
             self._note_nodes()
-        self.due.note(applied.due_earlier)
+        if applied.due_earlier:
+            self.due.note(applied.due_earlier)
         self.recent_events.add(first_event, len(applied.events), applied.events_packed)
         self._observer.audited(index, first_event, applied.events, applied.head)
 

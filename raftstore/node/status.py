@@ -74,7 +74,7 @@ def node_status(runtime: Runtime, why_not_serving: str | None = None) -> dict[st
         "node": runtime.node_id,
         "incarnation": f"{runtime.incarnation:016x}",
         "role": role(runtime),
-        "is_witness": core.membership.is_witness,
+        "is_witness": core.is_witness,
         "leader": raft.leader_id,
         "term": raft.term,
         "commit_index": raft.commit_index,

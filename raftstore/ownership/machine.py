@@ -50,6 +50,7 @@ STAMP_LEAP_MAX_MS: Final = 365 * 86_400_000  # Cluster time never advances by mo
 
 Handler = Callable[["Step", NodeRecord, Op], Result]
 
+# What applies each operation that has no row in `TABLE`.
 HANDLERS: Final[dict[int, Handler]] = {
     ops.join.number: nodes.join_again,
     ops.renew_lease.number: nodes.renew_lease,
@@ -59,7 +60,6 @@ HANDLERS: Final[dict[int, Handler]] = {
     ops.revive.number: revive,
     ops.change_table.number: nodes.change_table,
     ops.sweep.number: sweep,
-    **dict.fromkeys(TABLE, change),
 }
 _WITHOUT_LEASE: Final = (ops.join.number, ops.renew_lease.number)
 
@@ -233,10 +233,9 @@ class Machine:
         """
         if index <= self.index:
             raise ValueError(f"Entry {index} cannot be applied, because entry {self.index} was applied before it.")
-        entry = read_map_entry(data)
-        if entry is not None:
-            return self._apply_map(index, entry)
         batch = batches.decode_batch(data)
+        if batch is None and (entry := read_map_entry(data)) is not None:
+            return self._apply_map(index, entry)
         # Cluster time never goes back. So if one wrong stamp could move it very far ahead, all later operations would
         # come after their deadlines, for ever. An entry with such a stamp counts as malformed.
         if batch is None or batch[0] - self.clock_ms > STAMP_LEAP_MAX_MS:
@@ -315,12 +314,13 @@ class Machine:
         level = 1 if self.cluster_map is None else self.cluster_map.level
         results: list[tuple[int, Result]] = []
         for found in ops:
-            step.asked_by, op = batches.who_asked(found)
+            step.asked_by, asked = batches.who_asked(found)
             # A malformed operation spoils only itself. The others in its group count.
-            if not is_well_formed(op, level):
-                named = readable_id(op, level)
+            if not is_well_formed(asked, level):
+                named = readable_id(asked, level)
                 results.append((named[1], step.refuse([*named], Reason.MALFORMED)))
                 continue
+            op: Op = asked
             node = self.nodes.get(node_id)  # again for each operation, because the one before may have been the join
             if node is None or node.incarnation != incarnation:
                 results.append((op[1], self._newcomer(step, node, low_seq, op)))
@@ -345,6 +345,8 @@ class Machine:
             not self._may_own(node.node_id) if kind in _WITHOUT_LEASE else node.lease_until_ms <= step.now_ms
         ):
             result = step.refuse(op, Reason.NODE_NOT_LIVE, None, _session_of(op))
+        elif kind in TABLE:
+            result = change(step, node, op)
         else:
             result = HANDLERS[kind](step, node, op)
         # Refusals are remembered as well. Otherwise a second copy could succeed after the caller was told "refused".
