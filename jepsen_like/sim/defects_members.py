@@ -12,7 +12,7 @@ from raftstore.members import ClusterMap, LeaderView, MapEntry, pack_map_entry
 from raftstore.ownership.machine import Machine
 from raftstore.raft import election, reads, seams
 from raftstore.raft.journal import NEW_MAP
-from raftstore.raft.progress import quorum_value
+from raftstore.raft.replication import quorum_value
 
 
 def _propose(self: Any, wanted: ClusterMap, asked_by: str) -> str | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from jepsen_like.sim.defects import Mutant, attribute, several
-from raftstore.raft import election, messages, progress, reads, replication, seams, snapshots
+from raftstore.raft import election, messages, reads, replication, seams, snapshots
 from raftstore.raft.hardened import HardenedSyncObj
 
 
@@ -20,7 +20,7 @@ def _at_once(self: Any) -> None:
 def _counts_itself(self: Any) -> int:
     """The leader counts its whole log, not only the durable part."""
     matches = [self.journal.last_index] + [p.match if p.votes else 0 for p in self._progress.values()]
-    return progress.quorum_value(matches, self.quorum)
+    return replication.quorum_value(matches, self.quorum)
 
 
 def _any_term(self: Any) -> None:
@@ -32,7 +32,7 @@ def _any_term(self: Any) -> None:
 def _minority(self: Any) -> int:
     """A commit needs one member less than a majority."""
     matches = [self.journal.durable_index] + [p.match if p.votes else 0 for p in self._progress.values()]
-    return progress.quorum_value(matches, max(1, self.quorum - 1))
+    return replication.quorum_value(matches, max(1, self.quorum - 1))
 
 
 def _counts_who_is_served_later(self: Any) -> int:
@@ -41,7 +41,7 @@ def _counts_who_is_served_later(self: Any) -> int:
     for held in self._progress.values():
         rests = self._may_rest(held) and held.next <= self.journal.last_index
         matches.append(self.journal.last_index if rests else held.match if held.votes else 0)
-    return progress.quorum_value(matches, self.quorum)
+    return replication.quorum_value(matches, self.quorum)
 
 
 def _read_at_once(self: Any, callback: Any) -> bool:
@@ -108,7 +108,7 @@ def _again_from_the_past(original: Any) -> Any:
         original(self, peer)
         held = self._progress.get(peer)
         if held is not None and self._snapshots.latest() is not None:
-            held.state = progress.SNAPSHOT
+            held.state = replication.SNAPSHOT
             held.snapshot_index = 0
 
     return restart_probes

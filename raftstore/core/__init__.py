@@ -3,7 +3,8 @@
 `Core` in `core.py` puts the parts together, and its step says in which order they work. An operation of a caller meets
 them in this order:
 
-1. `proposals.py`: whether the node takes the operation, and how long the caller waits for its answer.
+1. `proposals.py`: whether the arguments are allowed, whether the node takes the operation, and how long the caller
+   waits for its answer.
 2. `peer_exchange.py`: how a follower sends it to the leader, and how reads ask the leader for an index.
 3. `leader.py`: how the leader joins the operations of all nodes into entries of the log.
 4. `replica.py`: what an entry means for this process once the cluster has committed it.

@@ -1,7 +1,8 @@
 """Operations on their way from a caller to the log and back.
 
-`why_refused` says why this node takes no operation right now. It is asked before anything is proposed, so an operation
-that it refuses certainly has no effect.
+`Requests` checks what a caller gave against the definition of the operation and against cluster.conf. `why_refused`
+says why this node takes no operation right now. Both come before anything is proposed, so an operation that they refuse
+certainly has no effect.
 
 `Proposals` holds the operations that this node has taken. Each gets a number, and this node sends it to the leader. If
 the leader is lost, the node sends the operation again to the next one. No message brings an answer back, because an
@@ -11,7 +12,7 @@ operation of its own, its result is the answer.
 Sending twice is safe, because the machine applies each number only once. Giving up is possible, because each operation
 has a deadline in cluster time. The machine refuses what it first sees in an entry that was made after the deadline.
 
-So a caller learns one of three things:
+So a caller learns one of three things, and `error_of` makes the errors that tell it:
 
 - The operation was decided, and this is its result.
 - It will never be applied. Either it was never sent, or this replica's clock has passed the deadline without having
@@ -27,10 +28,14 @@ from collections import OrderedDict, deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from raftstore.errors import Unavailable
-from raftstore.ops import Operation, join, renew_lease
+from raftstore import ops
+from raftstore.config import ClusterConfig
+from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
+from raftstore.members import ClusterMap
+from raftstore.ownership import to_session
 from raftstore.ownership.batches import pack_op
-from raftstore.types import Reason
+from raftstore.ownership.nodes import TABLE_ENTRIES_MAX
+from raftstore.types import OpId, Reason
 
 if TYPE_CHECKING:
     from raftstore.core.core import Core
@@ -38,6 +43,31 @@ if TYPE_CHECKING:
 GROUPS_IN_FLIGHT_MAX = 4  # With so many groups on their way, operations gather for the next one.
 UNKNOWN_OPS_MAX = 65_536  # how many operations of unknown outcome are remembered. With so many, no new one is taken.
 DECIDED_OPS_MAX = 4_096  # how many results are kept for `outcome`, after their callers had heard "unknown"
+
+TTL_MAX: Final = "sessions.ttl_max_ms"
+_MOVES: Final = (ops.migrate, ops.freeze, ops.failover)  # these give a session to another node
+
+# With these reasons a node refuses before it has proposed anything. So the operation has no effect, now or later.
+BEFORE_PROPOSAL = frozenset(
+    {
+        Reason.NO_QUORUM,
+        Reason.LEASE_LOST,
+        Reason.NODE_STOPPING,
+        Reason.OVERLOADED,
+        Reason.CHANGE_REFUSED,
+        Reason.NOT_RELEASED,
+    }
+)
+
+# What a refusal of the ownership machine means, where the reason alone does not say it.
+_MEANING: Final = {
+    Reason.LIMIT_EXCEEDED: "living and ended sessions together have reached sessions.sessions_max, or the time to live "
+    "is above sessions.ttl_max_ms; end sessions that nobody needs, or raise the limit with 'raftstore config set'",
+}
+_MEANING_FOR_TABLE: Final = {
+    Reason.VERSION_MISMATCH: "somebody else has changed the table; read it and decide again",
+    Reason.LIMIT_EXCEEDED: f"the table would have more than {TABLE_ENTRIES_MAX} entries; remove some that nobody needs",
+}
 
 
 class Answer(NamedTuple):
@@ -78,7 +108,7 @@ class Request:
 
     def __init__(
         self,
-        op: Operation,
+        op: ops.Operation,
         fields: tuple[Any, ...] = (),
         timeout_ms: int | None = None,
         asked_by: str | None = None,
@@ -91,6 +121,69 @@ class Request:
         self.session_id: str | None = fields[0] if op.is_of_session else None
         self.binds = op.binding_at > 0 and self.fields[op.binding_at] is not None  # whether it lets this node act
         self.gives_up = op.gives_up  # whether this node stops acting for the session before it sends the operation
+
+
+class Requests:
+    """Makes the requests of one node.
+
+    `present_map` returns the cluster map that the node has applied, or None. `asked_by` is who wants the requests, or
+    None if it is the node itself or the program that embeds it.
+    """
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        present_map: Callable[[], ClusterMap | None] = lambda: None,
+        asked_by: str | None = None,
+    ) -> None:
+        self.asked_by = asked_by
+        self._config = config
+        self._present_map = present_map
+        # The bounds of a time to live, and the cluster map from which they are. Any thread may replace both at once.
+        first = ops.Number("ttl_ms", 1, config.sessions.ttl_max_ms)
+        self._ttl_ms: tuple[ClusterMap | None, ops.Number] = None, first
+        self.timeout_ms = ops.Number("timeout_ms", 1, config.timing.op_timeout_max_ms, optional=True)
+
+    def make(self, op: ops.Operation, fields: tuple[Any, ...] = (), timeout_ms: Any = None) -> Request:
+        """Return a request for that operation. In place of a time to live or a timeout, None stands for the default.
+
+        Callers may give anything, so the types are `Any`, and the operation's definition decides. If they were
+        declared, the compiled code would check them by itself, raise TypeError, and take True for 1.
+        """
+        if self._config.is_sticky and op in _MOVES:
+            raise InvalidArgument("strategy", "is sticky, and there a session stays at the node that its id names")
+        if self._config.is_sticky and op is ops.revive:
+            problem = "must be left out in the sticky strategy, because there every session gets a new id"
+            raise InvalidArgument("expected_version", problem)
+        if self._config.is_sticky and op is ops.change_table:
+            raise InvalidArgument("strategy", "is sticky, and there each node decides alone, so they share no table")
+        if op.ttl_at:
+            fields = self._with_ttl(fields, op.ttl_at)
+        if op.target_at:
+            self.check_node(fields[op.target_at])
+        op.validate(fields)
+        self.timeout_ms.validate(timeout_ms)
+        return Request(op, fields, timeout_ms, self.asked_by)
+
+    def check_node(self, node_id: Any) -> None:
+        """Raise InvalidArgument unless the cluster has a node with that id.
+
+        Without a cluster map this node has just started. It refuses the operation for that reason, and cluster.conf may
+        lack nodes that were added later.
+        """
+        now = self._present_map()
+        if now is not None and node_id not in now.node_ids:
+            raise InvalidArgument("to", f"there is no node {node_id!r}. Use one of: {', '.join(now.node_ids)}")
+
+    def _with_ttl(self, fields: tuple[Any, ...], at: int) -> tuple[Any, ...]:
+        ttl_ms = self._config.sessions.ttl_default_ms if fields[at] is None else fields[at]
+        now = self._present_map()
+        known_map, allowed = self._ttl_ms
+        if now is not None and now is not known_map:
+            allowed = ops.Number("ttl_ms", 1, int(dict(now.settings)[TTL_MAX]))
+            self._ttl_ms = now, allowed
+        allowed.validate(ttl_ms)
+        return (*fields[:at], ttl_ms, *fields[at + 1 :])
 
 
 class Ticket:
@@ -193,25 +286,25 @@ class Proposals:
         """
         if not self._unsent or self._groups_in_flight >= GROUPS_IN_FLIGHT_MAX:
             return []
-        ops: list[bytes] = []
+        packed: list[bytes] = []
         size = 0
         group = _Group()
-        while self._unsent and len(ops) < ops_max:
+        while self._unsent and len(packed) < ops_max:
             ticket = self._unsent[0]
             if ticket.seq not in self._pending:
                 self._unsent.popleft()  # Its caller has given up, or it was answered before it could be sent again.
                 continue
             size += len(ticket.op)
-            if size > bytes_max and ops:
+            if size > bytes_max and packed:
                 break
             self._unsent.popleft()
             ticket.proposed = True
             ticket.group = group
             group.left += 1
-            ops.append(ticket.op)
-        if ops:
+            packed.append(ticket.op)
+        if packed:
             self._groups_in_flight += 1
-        return ops
+        return packed
 
     def send_again(self) -> None:
         """Queue everything unanswered once more, because the leader or the connection to it has changed.
@@ -341,7 +434,19 @@ class Proposals:
 def _has_time(ticket: Ticket) -> bool:
     """Whether others may go first. The renewal of the lease is always the next, or a busy node would lose its lease."""
     op = ticket.request.op
-    return op is not join and op is not renew_lease
+    return op is not ops.join and op is not ops.renew_lease
+
+
+def error_of(answer: Answer, request: Request, op_id: OpId) -> OutcomeUnknown | Unavailable | Rejected:
+    """Return the error that tells a caller why its operation was not committed."""
+    reason = answer.reason or Reason.DEADLINE_PASSED
+    if not answer.decided:
+        return OutcomeUnknown(op_id, reason, request.session_id)
+    if reason in BEFORE_PROPOSAL:
+        return Unavailable(reason, answer.detail)
+    session = None if answer.record is None else to_session(answer.record)
+    meaning = _MEANING_FOR_TABLE if request.op is ops.change_table else _MEANING
+    return Rejected(reason, session, owner=answer.owner, detail=answer.detail or meaning.get(reason, ""))
 
 
 def why_refused(core: Core) -> Unavailable | None:

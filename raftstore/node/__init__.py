@@ -5,7 +5,7 @@ The node runs on an event loop of its own, in a thread of its own. An operation 
 order:
 
 1. `raftstore/session_ops.py` has its method, which `Node` inherits. The method calls `Node._do`.
-2. `requests.py` checks what the caller gave.
+2. `Requests` in `raftstore/core/proposals.py` checks what the caller gave.
 3. `bridge.py` takes the request to the node's thread, and the answer back.
 4. `callers.py` refuses what this node cannot take, and passes the rest to the core (`raftstore/core`).
 

@@ -33,7 +33,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftstore import ops
 from raftstore.core.peer_exchange import HAND_OVER_AGAIN_MS, HandOverAnswer
-from raftstore.core.proposals import Answer, Ticket
+from raftstore.core.proposals import BEFORE_PROPOSAL, Answer, Requests, Ticket
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
 from raftstore.node.bridge import settle
 from raftstore.node.procedures import (
@@ -46,7 +46,6 @@ from raftstore.node.procedures import (
     successors,
     usable,
 )
-from raftstore.node.requests import BEFORE_PROPOSAL, Requests
 from raftstore.ownership import ATTACHED, SessionRecord, to_session
 from raftstore.ownership.records import acts_until_ms
 from raftstore.types import Binding, Reason, Session, SessionState

@@ -28,11 +28,10 @@ from functools import partial
 from raftstore import ops
 from raftstore.config import ClusterConfig
 from raftstore.core.core import Core
-from raftstore.core.proposals import Answer, Request, Ticket
+from raftstore.core.proposals import BEFORE_PROPOSAL, Answer, Request, Ticket, error_of
 from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
 from raftstore.members import ClusterMap
 from raftstore.node.bridge import settle
-from raftstore.node.requests import BEFORE_PROPOSAL, error_of
 from raftstore.ownership import Machine
 from raftstore.routing import Placement, mint
 from raftstore.types import OpId, Reason

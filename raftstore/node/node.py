@@ -18,7 +18,7 @@ from uvloop import new_event_loop
 
 from raftstore import ops
 from raftstore.config import ClusterConfig
-from raftstore.core.proposals import Answer, Request, Ticket
+from raftstore.core.proposals import Answer, Request, Requests, Ticket, error_of
 from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.members import ClusterMap
 from raftstore.node import procedures, status
@@ -34,7 +34,6 @@ from raftstore.node.dispatch import (
     TableCallback,
 )
 from raftstore.node.environment import PRODUCTION, Environment
-from raftstore.node.requests import Requests, error_of
 from raftstore.node.runtime import Runtime
 from raftstore.ownership import to_session
 from raftstore.ports import Clock, SystemClock

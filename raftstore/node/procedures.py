@@ -21,10 +21,9 @@ import orjson
 from raftstore import ops
 from raftstore.core.core import Core
 from raftstore.core.membership import BUSY
-from raftstore.core.proposals import Request
+from raftstore.core.proposals import Request, Requests
 from raftstore.errors import ChangeUnknown, InvalidArgument, RaftstoreError, Rejected, Unavailable
 from raftstore.members import ClusterMap
-from raftstore.node.requests import Requests
 from raftstore.ownership import TERMINATED, Machine, SessionRecord, to_session
 from raftstore.raft.seams import LEADER
 from raftstore.routing import Placement

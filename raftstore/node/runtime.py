@@ -28,7 +28,7 @@ from raftstore.config import ClusterConfig
 from raftstore.core.core import INCARNATION_BITS, Core
 from raftstore.core.lease import Owned
 from raftstore.core.peer_exchange import HAND_OVERS_MAX, HandOverAnswer
-from raftstore.core.proposals import Ticket
+from raftstore.core.proposals import Requests, Ticket
 from raftstore.core.replica import LATE_COMMIT
 from raftstore.errors import RaftstoreError, StorageError, Unavailable
 from raftstore.node import procedures
@@ -38,7 +38,6 @@ from raftstore.node.dispatch import Dispatcher, Releases
 from raftstore.node.environment import Environment
 from raftstore.node.listing import EventStream, Listings
 from raftstore.node.persistence import LOOKS_PER_S, Persistence
-from raftstore.node.requests import Requests
 from raftstore.ownership import Machine, SessionRecord, to_session
 from raftstore.ports import Clock
 from raftstore.storage.worker import CLOSE_MAX_S

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from raftstore.core.proposals import BEFORE_PROPOSAL
 from raftstore.errors import Rejected, Unavailable
-from raftstore.node.requests import BEFORE_PROPOSAL
 from raftstore.ops import SESSION_ID
 from raftstore.ownership import to_session
 from raftstore.ownership.records import acts_until_ms

@@ -5,8 +5,7 @@ Read them in this order:
 
 1. `seams.py`: what is left of PySyncObj, under readable names.
 2. `election.py`: who may become leader, and when.
-3. `replication.py`: how entries reach the followers, and when one is committed. `progress.py` holds what the leader
-   knows of one follower.
+3. `replication.py`: how entries reach the followers, and when one is committed.
 4. `reads.py`: how a leader answers reads that are never out of date.
 5. `snapshots.py`: how a node that is far behind gets the whole state.
 6. `hardened.py`: the inputs, and the step that calls all the others.

@@ -37,11 +37,11 @@ from typing import Any
 
 from raftstore.members import read_map_entry
 from raftstore.raft.journal import NEW_MAP, DiskState
-from raftstore.raft.progress import LONG_AGO_NS
 from raftstore.raft.seams import CANDIDATE, FOLLOWER, LEADER, InvariantViolation, Seams
 
 Message = dict[str, Any]
 
+LONG_AGO_NS = -(1 << 62)  # before any time that a clock shows
 FOUNDING_INDEX = FOUNDING_TERM = 1  # where the first cluster map stands in the log, and its term
 
 

@@ -33,8 +33,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
-from raftstore.raft.progress import quorum_value
-from raftstore.raft.replication import Replication
+from raftstore.raft.replication import Replication, quorum_value
 from raftstore.raft.seams import LEADER
 
 ReadCallback = Callable[[int | None], None]  # gets the entry to wait for, or None if this node does not lead any more

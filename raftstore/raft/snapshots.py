@@ -19,8 +19,8 @@ from typing import Protocol
 from raftstore.members import ClusterMap
 from raftstore.raft.election import Message
 from raftstore.raft.journal import DiskState
-from raftstore.raft.progress import PROBE, Progress
 from raftstore.raft.reads import Reads
+from raftstore.raft.replication import PROBE, Progress
 from raftstore.raft.seams import InvariantViolation
 from raftstore.storage.values import SnapshotInfo
 

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from raftstore.core.proposals import BEFORE_PROPOSAL
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
-from raftstore.node.requests import BEFORE_PROPOSAL
 from raftstore.routing import Placement
 from raftstore.types import Binding, OpId, Reason, SessionState
 

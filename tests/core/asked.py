@@ -4,8 +4,7 @@ from collections.abc import Callable
 from typing import Any
 
 from raftstore import ops
-from raftstore.core.proposals import Request
-from raftstore.node.requests import Requests
+from raftstore.core.proposals import Request, Requests
 
 
 class Asked:

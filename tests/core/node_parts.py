@@ -13,10 +13,9 @@ from virtual_cluster import make_config
 from raftstore import ops
 from raftstore.core.agreement import Agreement
 from raftstore.core.lease import ClusterClock, Owned
-from raftstore.core.proposals import Answer, Proposals, Request, Ticket
+from raftstore.core.proposals import Answer, Proposals, Request, Requests, Ticket
 from raftstore.core.replica import Replica
 from raftstore.members import Member
-from raftstore.node.requests import Requests
 from raftstore.ownership import Machine, SessionRecord
 from raftstore.ownership.snapshot import FrozenState, restore
 from tests.machine_support import encode_batch, encode_map, pack

@@ -18,11 +18,10 @@ from virtual_disk import VirtualDisk
 
 from raftstore.config import Address, ClusterConfig
 from raftstore.core.core import Core
-from raftstore.core.proposals import Answer, Request, Ticket
+from raftstore.core.proposals import Answer, Request, Requests, Ticket
 from raftstore.errors import Unavailable
 from raftstore.members import ClusterMap, Hello
 from raftstore.node.environment import local_identity
-from raftstore.node.requests import Requests
 from raftstore.ownership import SessionRecord
 from raftstore.transport.hello import judge
 from raftstore.types import Binding

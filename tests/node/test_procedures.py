@@ -8,11 +8,10 @@ from node_parts import INCARNATION, ME, REQUESTS, ReplicaRig
 from virtual_cluster import BINDING
 
 from raftstore import ops
-from raftstore.core.proposals import Answer, Request
+from raftstore.core.proposals import Answer, Request, error_of
 from raftstore.errors import Rejected
 from raftstore.members import Member
 from raftstore.node.procedures import SESSIONS_AT_ONCE, Drain, Emptying, migrate, successors, usable
-from raftstore.node.requests import error_of
 from raftstore.ownership import Machine
 from raftstore.types import OpId, Reason, SessionState
 

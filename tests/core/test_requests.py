@@ -7,10 +7,9 @@ import pytest
 from node_parts import REQUESTS
 from virtual_cluster import BINDING, make_config
 
-from raftstore.core.proposals import Request
+from raftstore.core.proposals import Request, Requests
 from raftstore.errors import InvalidArgument
 from raftstore.members import ClusterMap, Member
-from raftstore.node.requests import Requests
 from raftstore.types import Binding
 
 BAD_IDS = ["", "x" * 65, "caf\u00e9", "a\nb", "tab\t", None, 7, b"s", ["s"]]
