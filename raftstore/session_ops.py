@@ -8,6 +8,7 @@ node.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Awaitable
 from typing import Any
 
 from raftstore import ops
@@ -32,7 +33,7 @@ class SessionOps(ABC):
     """
 
     @abstractmethod
-    async def _do(self, op: ops.Operation, fields: tuple[Any, ...], timeout_ms: int | None) -> Session:
+    def _do(self, op: ops.Operation, fields: tuple[Any, ...], timeout_ms: int | None) -> Awaitable[Session]:
         """Carry out one operation. `fields` are in the order of `op.fields`, and None stands for a default."""
 
     async def create(

@@ -102,15 +102,17 @@ def batch_lines(events: Sequence[Event], head: bytes, pause: Callable[[], None] 
     The bytes are those of `event_line`, but this function is several times as fast. That matters, because it runs for
     every event and takes the interpreter from the event loop.
     """
-    parts: list[bytes] = []
+    lines = bytearray()
     for begin in range(0, len(events), RENDER_SLICE_EVENTS):
         if begin and pause is not None:
             pause()
         rows = rows_of(events[begin : begin + RENDER_SLICE_EVENTS])
         if begin + RENDER_SLICE_EVENTS >= len(events):
             rows[-1] = (*rows[-1], head.hex())
-        parts += [b"\n".join(map(orjson.dumps, rows)), b"\n"]
-    return b"".join(parts)
+        for row in rows:  # Each result of orjson has much spare room. A list of them would cost many fresh pages.
+            lines += orjson.dumps(row)
+            lines += b"\n"
+    return bytes(lines)
 
 
 def parse_line(line: bytes) -> Line | None:

@@ -10,7 +10,7 @@ import asyncio
 import copy
 import functools
 import importlib
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Any, Self, TypeVar
 
@@ -191,7 +191,7 @@ class Node(SessionOps):
         return links.certificates
 
     # --- operations: SessionOps has their methods ----------------------------------------------------------------
-    async def _do(self, op: ops.Operation, fields: tuple[Any, ...], timeout_ms: int | None) -> Session:
+    def _do(self, op: ops.Operation, fields: tuple[Any, ...], timeout_ms: int | None) -> Awaitable[Session]:
         if op is ops.create:
             session_id = id_of_new_session(fields[0], self.config, self.node_id, self._runtime.environment.entropy)
             fields = (session_id, *fields[1:])
@@ -200,17 +200,20 @@ class Node(SessionOps):
         if op is ops.migrate:  # It takes several operations.
             session_id, version, to = fields
             steps = procedures.migrate(runtime, self._requests, session_id, version, to, "MIGRATION", timeout_ms)
-            return await self._bridge.run(steps)
+            return self._bridge.run(steps)
         if op is ops.attach:
             session_id, binding, nonce = fields
             timeout = self.config.timing.op_timeout_ms if timeout_ms is None else timeout_ms
-            return await Attachment(self, session_id, Binding(*binding), nonce).run(timeout)
+            return Attachment(self, session_id, Binding(*binding), nonce).run(timeout)
         if request.gives_up and (runtime.dispatcher.on_release or request.asked_by):  # The program must hear of it.
-            return to_session((await self._bridge.run(runtime.give_up(request))).record)
-        return to_session((await self._propose(runtime, request)).record)
+            return self._give_up(runtime, request)
+        return self._propose(runtime, request)
 
-    async def _propose(self, runtime: Runtime, request: Request) -> Answer:
-        """Propose an operation to the cluster, and return its answer when it is committed."""
+    async def _give_up(self, runtime: Runtime, request: Request) -> Session:
+        return to_session((await self._bridge.run(runtime.give_up(request))).record)
+
+    async def _propose(self, runtime: Runtime, request: Request) -> Any:
+        """Propose an operation to the cluster. When it is committed, return its session, or None if it has none."""
         refusal = runtime.core.known_refusal
         if refusal is not None:
             # Without a majority all callers try again and again. The answer is known, so it is given here, and the
@@ -225,7 +228,7 @@ class Node(SessionOps):
             self._bridge.inbox.post(lambda: runtime.caller_left(ticket))
             raise
         if answer.decided and answer.reason is None:
-            return answer
+            return None if answer.record is None else to_session(answer.record)
         raise error_of(answer, request, runtime.op_id(ticket.seq))
 
     # --- reading ---------------------------------------------------------------------------------------------------
