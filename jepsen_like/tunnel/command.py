@@ -89,7 +89,8 @@ def tunnel_command(
     """Break WireGuard gateways, and measure for how long a client's tunnel is silent.
 
     Three gateways run in network namespaces on this machine, and stock clients talk to an inside host. Each fault hits
-    the gateway that serves the first client. Meanwhile the command watches all gateways.
+    the gateway that serves the first client, and in every other try that gateway also leads the cluster. Meanwhile the
+    command watches all gateways.
 
     The exit status is 1 if two gateways ever carried a client at the same time, or if one was not served again. It is 2
     if this machine cannot run gateways.
@@ -142,9 +143,9 @@ async def _run(opening: AbstractAsyncContextManager[Laboratory], plan: Iterable[
     click.echo("The gateways start.", err=True)
     async with opening as laboratory:
         for number, fault in enumerate(plan, 1):
-            trial = await laboratory.run(fault)
+            trial = await laboratory.run(fault, as_leader=sum(done.fault == fault for done in trials) % 2 == 0)
             trials.append(trial)
-            moved = f"{trial.gateway} -> {trial.successor}"
+            moved = f"{trial.gateway}{' (leader)' * trial.was_leader} -> {trial.successor}"
             click.echo(f"{number}: {fault}, {moved}, silent for {trial.silent_ms:.0f} ms", err=True)
         click.echo(f"Each gateway was looked at {laboratory.watch.looks_per_s:.0f} times per second.", err=True)
 

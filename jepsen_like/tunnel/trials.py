@@ -9,7 +9,7 @@ import shutil
 import subprocess
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Set
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -78,6 +78,7 @@ class Trial:
     # user had to leave it
     last_ms: float | None
     problems: tuple[str, ...]  # what shows that two gateways carried a client at the same time
+    was_leader: bool = False  # whether the broken gateway also led the cluster
 
 
 class Laboratory:
@@ -129,9 +130,15 @@ class Laboratory:
         await api.change_table((await api.read_table()).version, changes)
         return True
 
-    async def run(self, fault: str) -> Trial:
-        """Break the gateway that serves the user, wait until she is served anew, and heal."""
+    async def run(self, fault: str, *, as_leader: bool = False) -> Trial:
+        """Break the gateway that serves the user, wait until she is served anew, and heal.
+
+        With `as_leader` that gateway also leads the cluster, so that the others have an election on top of the fault.
+        Otherwise another one leads.
+        """
         before = await self._settled()
+        wanted = {before.owner} if as_leader else self.site.hosts.keys() - {before.owner}
+        await until(f"{' or '.join(sorted(wanted))} leads", partial(self._leads, wanted))
         await asyncio.sleep(random.random())  # Otherwise all faults would come at the same moment of a lease.
         begin_s = time.monotonic()
         if fault == "rolling":
@@ -171,7 +178,15 @@ class Laboratory:
             broken=traffic.broken - broken,
             last_ms=last_ms,
             problems=tuple(problems),
+            was_leader=as_leader,
         )
+
+    async def _leads(self, wanted: Set[str]) -> bool:
+        """Return whether one of these gateways leads the cluster. If none does, ask the leader to hand over to one."""
+        leader = (await self.site.clients["vpn-1"].status())["leader"]
+        if leader is not None and leader not in wanted:
+            await self.site.clients[leader].transfer_leadership(min(wanted))
+        return leader in wanted
 
     async def _break(self, fault: str, session: Session) -> None:
         owner = session.owner

@@ -118,7 +118,8 @@ def test_a_killed_gateway_is_replaced_and_a_second_carrier_is_found(tmp_path: Pa
 
     async def main() -> None:
         async with Laboratory.open(tmp_path, others=2) as laboratory:
-            trial = await laboratory.run("kill")
+            trial = await laboratory.run("kill", as_leader=True)
+            assert f"{trial.gateway} is the leader" in (laboratory.site.directory / f"{trial.gateway}.log").read_text()
             assert trial.successor != trial.gateway
             assert trial.silent_ms > 0
             assert trial.last_ms > 0
