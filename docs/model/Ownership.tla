@@ -84,9 +84,8 @@ Init ==
 ---------------------------------------------------------------------------------
 (* Time passes. Nothing changes any more once a whole lease has passed, so the model counts no further. *)
 
-KnowsTime(p) == anchored[p] /\ (behind[p] = 0 \/ p = leader \/ ~Keeps("anchor"))
 NeedsClock(p) == /\ life[p] = "runs"
-                 /\ lease[p] > 0 \/ waits[p] >= 0 \/ (KnowsTime(p) /\ estimate[p] < ClusterLease)
+                 /\ lease[p] > 0 \/ waits[p] >= 0 \/ (anchored[p] /\ estimate[p] < ClusterLease)
 
 Tick ==
   /\ \E steps \in [{p \in Processes : NeedsClock(p)} -> {1, 2}] :
@@ -97,7 +96,7 @@ Tick ==
             ELSE IF waits[p] + passed(p) < HolderLease THEN waits[p] + passed(p)
             ELSE IF Keeps("send") THEN -1 ELSE HolderLease]   \* An answer that comes so late gives no lease.
        /\ estimate' = [p \in Processes |->
-            IF KnowsTime(p) THEN Min(ClusterLease, estimate[p] + passed(p)) ELSE estimate[p]]
+            IF anchored[p] THEN Min(ClusterLease, estimate[p] + passed(p)) ELSE estimate[p]]
   /\ UNCHANGED <<machine, log, leader, life, behind, seen, held, giving, anchored>>
 
 ---------------------------------------------------------------------------------
@@ -256,7 +255,9 @@ Apply(p) ==
      /\ waits' = [waits EXCEPT ![p] = IF renewed THEN -1 ELSE @]
      /\ anchored' = [anchored EXCEPT ![p] =
           @ \/ (own /\ entry.kind = "join") \/ (p = leader /\ entry.kind = "clock")]
-     /\ estimate' = [estimate EXCEPT ![p] = IF anchored[p] /\ (p = leader \/ ~Keeps("anchor")) THEN @ ELSE 0]
+     \* A follower counts from when it received the newest entry. That is as early as the entry was made, or only now.
+     /\ \E early \in BOOLEAN :
+          estimate' = [estimate EXCEPT ![p] = IF anchored[p] /\ (p = leader \/ early \/ ~Keeps("anchor")) THEN @ ELSE 0]
      /\ life' = [life EXCEPT ![p] = IF replaced THEN "dead" ELSE @]
   /\ UNCHANGED <<machine, leader>>
 

@@ -33,8 +33,8 @@ def _from_the_answer(original: Any) -> Any:
 
 
 def _ahead(original: Any) -> Any:
-    def anchor(self: Any, cluster_ms: int) -> None:
-        original(self, cluster_ms + AHEAD_MS)
+    def anchor(self: Any, cluster_ms: int, had_ns: int | None = None) -> None:
+        original(self, cluster_ms + AHEAD_MS, had_ns)
 
     return anchor
 

@@ -345,9 +345,10 @@ class Core:
         self._timer.set(due)
 
     def _tick(self, now: int) -> None:
-        # The application must hear at once when the lease ends, so the next round comes at that time at the latest.
-        lapse = self.owned.lease_until_ns
-        self._tick_due_ns = min(now + TICK_NS, lapse) if lapse > now else now + TICK_NS
+        # The application must hear at once when the lease ends, and the cluster when that of another node does. So the
+        # next round comes at that time at the latest.
+        lapses = [self.owned.lease_until_ns, *self.leader.lapses_ns(now)]
+        self._tick_due_ns = min([now + TICK_NS, *(lapse for lapse in lapses if lapse > now)])
         self.last_pulse_ns = now
         raft = self.raft
         stuck = raft.last_applied == self._seen[-1][1] and raft.commit_index > raft.last_applied

@@ -27,7 +27,7 @@ from raftstore.core.proposals import Request, Ticket
 from raftstore.ownership.batches import is_well_formed_group, join_batch
 from raftstore.ownership.machine import STAMP_LEAP_MAX_MS
 from raftstore.ownership.nodes import removable
-from raftstore.ownership.records import is_lost
+from raftstore.ownership.records import acts_until_ms, is_lost
 from raftstore.raft.seams import LEADER
 
 ENTRIES_IN_FLIGHT_MAX = 4  # With so many entries on their way, operations gather for the next one.
@@ -161,6 +161,12 @@ class LeaderDuties:
         return True
 
     # --- house-keeping -----------------------------------------------------------------------------------------
+    def lapses_ns(self, now_ns: int) -> list[int]:
+        """Return when the leases of all nodes end, by this node's clock. Only a leader has to act at these times."""
+        now_ms = self._cluster_clock.at_ms(now_ns)
+        nodes = self._replica.machine.nodes.values() if self._raft.is_leader_ready else ()
+        return [now_ns + (acts_until_ms(node) - now_ms) * 1_000_000 for node in nodes]
+
     def tick(self) -> None:
         """Propose a sweep if sessions are due, if a lease has ended, or if a removed node can be forgotten."""
         raft, replica = self._raft, self._replica

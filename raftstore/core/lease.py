@@ -56,9 +56,9 @@ class ClusterClock:
     """Estimates cluster time in milliseconds, with this node's monotonic clock.
 
     Cluster time moves on only when a leader writes it into an entry of the log. When a node applies an entry, it notes
-    the entry's time and its own clock. That is its anchor, from which it counts on. The leader wrote the time before
-    this node applied the entry, so the estimate is never ahead of cluster time by more than the drift of the clocks. A
-    new leader continues from its estimate.
+    the entry's time and a time of its own clock at which it had the entry. That is its anchor, from which it counts on.
+    The leader wrote the time before this node had the entry, so the estimate is never ahead of cluster time by more
+    than the drift of the clocks. A new leader continues from its estimate.
 
     A follower takes a new anchor with each entry, so that the drift does not add up. A leader keeps the anchor that it
     has. If it took anchors from its own entries, cluster time would lose the latency of a commit each time.
@@ -71,10 +71,13 @@ class ClusterClock:
         # know only an old entry, and nobody can say how long ago that was made.
         self.is_live = False
 
-    def anchor(self, cluster_ms: int) -> None:
-        """Count on from `cluster_ms`, which is the time of the entry that was just applied."""
+    def anchor(self, cluster_ms: int, had_ns: int | None = None) -> None:
+        """Count on from `cluster_ms`, the time of the entry that was just applied. This node had it at `had_ns`.
+
+        Without `had_ns` that is now. It must never be a time at which the entry did not exist yet.
+        """
         self._anchor_ms = cluster_ms
-        self._anchor_ns = self._clock.now_ns()
+        self._anchor_ns = self._clock.now_ns() if had_ns is None else had_ns
 
     def witnessed_ms(self) -> int | None:
         """Return the cluster time that this node may tell to a new leader, or None if it does not know it."""

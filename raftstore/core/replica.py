@@ -153,12 +153,19 @@ class Replica:
         self._observer.audited(index, first_event, applied.events, applied.head)
 
     def _take_anchor(self, applied: Step) -> None:
-        """Let the cluster clock count on from this entry, unless this node leads and has an anchor."""
-        leading = self._core.raft.is_leader_ready
-        if not leading or not self._clock.is_live:
+        """Let the cluster clock count on from this entry, unless this node leads and has an anchor.
+
+        The last entries of a dead leader are applied only after the election. If the clock counted from then, the
+        leases of that leader would last longer by the time of the election, and nobody would serve its clients. So the
+        clock counts from when the newest entry was received. A node that has just started does not, because its
+        entries may be from before a stop of the whole cluster, and only a resume batch says how that time counts.
+        """
+        raft = self._core.raft
+        if not self._clock.is_live:
             self._clock.anchor(applied.now_ms)
-            if leading and applied.resumed:
-                self._clock.is_live = True
+            self._clock.is_live = raft.is_leader_ready and applied.resumed
+        elif not raft.is_leader_ready:
+            self._clock.anchor(applied.now_ms, raft.received_ns)
 
     def holder_lease_ns(self) -> int:
         """Return how long a lease lasts for this node if the entry that is being applied has granted it.

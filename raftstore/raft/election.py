@@ -118,7 +118,7 @@ class Elections(Seams, ABC):
             raise InvariantViolation("a cluster would be founded on a log that is not empty")
         if self.term < FOUNDING_TERM:
             self._set_term(FOUNDING_TERM, None)
-        self.journal.add(NEW_MAP + payload, FOUNDING_INDEX, FOUNDING_TERM)
+        self._add(NEW_MAP + payload, FOUNDING_INDEX, FOUNDING_TERM)
 
     def _go_on_founding(self, peer: str) -> None:
         """Send the first cluster map to a member that does not know it yet. If all know it, campaign at once.

@@ -209,7 +209,7 @@ class Replication(Elections):
 
     def _append_own(self, command: bytes) -> int:
         index = self.journal.last_index + 1
-        self.journal.add(command, index, self.term)
+        self._add(command, index, self.term)
         return index
 
     @property
@@ -501,7 +501,7 @@ class Replication(Elections):
                     )
                 journal.truncate_from(index)
             for entry in entries[position:]:
-                journal.add(*entry)
+                self._add(*entry)
             return
 
     # --- answers at the leader ----------------------------------------------------------------------------------

@@ -23,7 +23,7 @@ from pysyncobj.version import VERSION
 
 from raftstore.members import ClusterMap
 from raftstore.ports import Clock
-from raftstore.raft.journal import HardenedJournal
+from raftstore.raft.journal import NO_OP, HardenedJournal
 
 PINNED_VERSION = "0.3.17"
 if VERSION != PINNED_VERSION:
@@ -131,6 +131,7 @@ class Seams(SyncObj, RaftState):  # type: ignore[misc]  # the library ships no t
 
     def __init__(self, transport: Transport, timing_of: Callable[[ClusterMap | None], RaftTiming]) -> None:
         self.peers: dict[str, Peer] = {}  # the other members, and every other node that is connected
+        self.received_ns = self.clock.now_ns()  # All entries of the log that are not empty were made before this time.
         self._timing_of = timing_of
         self.role = FOLLOWER
         self.leader_id = None
@@ -192,6 +193,12 @@ class Seams(SyncObj, RaftState):  # type: ignore[misc]  # the library ships no t
         if term < self.term:
             raise InvariantViolation(f"the term of this node would go back from {self.term} to {term}")
         self._SyncObj__setCurrentTerm(term, voted_for)
+
+    def _add(self, command: bytes, index: int, term: int) -> None:
+        """Add an entry at the end of the log. This is the only way for an entry to get there while the node runs."""
+        if command[:1] != NO_OP:
+            self.received_ns = self.clock.now_ns()
+        self.journal.add(command, index, term)
 
     def _set_commit(self, index: int) -> None:
         last = self.journal.last_index

@@ -115,12 +115,14 @@ class ReplicaRig:
     # --- making entries
     def entry(self, *groups: tuple[str, int, int, list[bytes]], jump: int | None = None) -> None:
         self.index += 1
+        self.raft.received_ns = self.clock.ns
         data = encode_batch(self.stamp_ms, self.clock.wall, jump, groups)
         self.replica.apply(self.index, 1, data)
 
     def configure(self, members: Sequence[Member] = MEMBERS, **settings: int | str) -> None:
         """Apply a cluster map with these settings, such as `lease_ttl_ms`. The others have their defaults."""
         self.index += 1
+        self.raft.received_ns = self.clock.ns
         self.replica.apply(self.index, 1, encode_map(1, members, settings, stamp_ms=self.stamp_ms))
 
     def submit(self, request: Request, *, timeout_ms: int = 2_000) -> Told:

@@ -2,6 +2,7 @@
 
 import pytest
 from node_parts import FakeClock, ReplicaRig
+from virtual_cluster import MS, ready_world
 
 from raftstore import ops
 from raftstore.core.lease import ClusterClock
@@ -74,3 +75,41 @@ def test_another_leader_s_resume_makes_nobody_else_live() -> None:
     rig.entry(jump=0)
     rig.by("vpn-2", ops.renew_lease)
     assert not rig.cluster_clock.is_live
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_no_node_counts_from_before_an_entry_was_made(seed: int) -> None:
+    """A node that is ahead of its leader would end the leases of others too early if it became the next leader.
+
+    One node is cut off for a while, so that it receives many entries at once, long after the one before them.
+    """
+    world = ready_world(seed)
+    leader = world.nodes[str(world.leader)].cor
+    followers = [node for node in world.nodes.values() if node.cor is not leader]
+
+    def is_ahead() -> bool:
+        return any(node.cor.cluster_clock.now_ms() > leader.cluster_clock.now_ms() + 1 for node in followers)
+
+    world.cut([followers[0].node_id])
+    assert not world.run_until(is_ahead, 2_000)
+    world.heal()
+    assert not world.run_until(is_ahead, 4_000)
+
+
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("is_leader", [False, True], ids=["follower", "leader"])
+def test_a_dead_node_is_gone_as_soon_as_its_lease_has_ended(is_leader: bool, seed: int) -> None:
+    """The node dies right after a renewal. If it led, the others apply that renewal only after their election.
+
+    Its clients wait for every millisecond after the end of the lease. So the time of the election must count, and the
+    leader must not wait for its next round of house-keeping. All of this is virtual time.
+    """
+    world = ready_world(seed)
+    dead = next(node for node in world.nodes.values() if (node.node_id == world.leader) == is_leader)
+    others = [node for node in world.nodes.values() if node is not dead]
+    before_ns = dead.cor.owned.lease_until_ns
+    assert world.run_until(lambda: dead.cor.owned.lease_until_ns > before_ns)
+    died_ns = world.now
+    dead.crash()
+    assert world.run_until(lambda: all((dead.node_id, True) in node.seen_log for node in others))
+    assert 3_000 * MS < world.now - died_ns < 3_050 * MS  # The lease lasts 3,030 ms for the others.
