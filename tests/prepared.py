@@ -6,6 +6,7 @@ this they would take minutes longer. A copy is a process of its own, which can b
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import os
 import runpy
@@ -113,7 +114,8 @@ class _Copy:
 
     def send_signal(self, number: int) -> None:
         if self.poll() is None:
-            os.kill(self.pid, number)
+            with contextlib.suppress(ProcessLookupError):  # It has ended, and the original has not told that yet.
+                os.kill(self.pid, number)
 
 
 def _begin(command: Sequence[str], stdout: str, stderr: str, env: Mapping[str, str], within: Sequence[str]) -> None:
