@@ -100,13 +100,15 @@ def wrong_leader(run: ScriptedRun) -> None:
 def voter_with_an_older_clock(run: ScriptedRun) -> None:
     """An operator ends a session while its owner is cut off, and others begin it again as soon as they may.
 
-    The leader of that time has applied the last entry of the leader before it only after its election. So its cluster
-    time is behind by the length of that election. Then it restarts, and wins with the vote of a node that was apart and
-    has applied that entry at once. That voter tells the new leader a cluster time that is further on.
+    The leader of that time was paused when the last entry of the leader before it came. So its cluster time is behind
+    by the length of that pause. Then it restarts, and wins with the vote of a node that was apart and has received that
+    entry at once. That voter tells the new leader a cluster time that is further on.
     """
     run.until_ready()
     apart = run.others(run.leader)[0]
     former = run.leader
+    for process in run.others(apart, former):
+        process.life.paused_until = run.world.scheduler.now + 200 * MS
     run.create_at_once(apart, 80)  # So large an entry goes to all at once, and only the caller's node applies it.
     heal_apart = run.cut(apart)
     run.world.kill(former.machine)
