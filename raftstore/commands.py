@@ -22,6 +22,15 @@ class CommandError(RaftstoreError):
     """The system cannot do what was asked. The message names the program, device or file, and says what to do."""
 
 
+def _path() -> str:
+    return os.environ.get("PATH", "") + ":/usr/sbin:/sbin"  # Only root has these two by default.
+
+
+def which(program: str) -> str | None:
+    """Return where a program is installed, or None."""
+    return shutil.which(program, path=_path())
+
+
 def run(*command: str, text: str = "", ignore: Sequence[str] = (), within: Sequence[str] = ()) -> str:
     """Run a command with `text` as its input, and return what it prints.
 
@@ -29,13 +38,11 @@ def run(*command: str, text: str = "", ignore: Sequence[str] = (), within: Seque
 
     Raises CommandError if the command reports a problem that contains none of the texts in `ignore`.
     """
-    path = os.environ.get("PATH", "") + ":/usr/sbin:/sbin"
-    program = shutil.which(command[0], path=path)
-    if program is None:
+    if (program := which(command[0])) is None:
         package = _PACKAGES.get(command[0], command[0])
         raise CommandError(f"the command {command[0]} is not installed; run `apt install {package}`")
     shown = " ".join(command[:4])
-    environment = {**os.environ, "PATH": path, "LC_ALL": "C"}
+    environment = {**os.environ, "PATH": _path(), "LC_ALL": "C"}
     environment.pop("LOG_LEVEL", None)  # With it, wireguard-go would keep our pipe open for as long as it runs.
     try:
         done = subprocess.run(

@@ -24,8 +24,9 @@ from typing import Any
 
 import pytest
 
-from raftstore.commands import CommandError
-from raftstore.demo.network import Namespace, why_no_namespaces
+from jepsen_like.cluster.namespaces import why_no_namespaces
+from raftstore.commands import CommandError, which
+from raftstore.demo.network import Namespace
 from raftstore.errors import InvalidArgument
 from raftstore.gate import FOR_GOOD, OPEN_MAX_NS, Gate, GateError
 from raftstore.local import python_environment
@@ -101,7 +102,7 @@ def family(host: str) -> socket.AddressFamily:
 def site() -> Iterator[Site]:
     if why := why_no_namespaces():
         pytest.skip(why)
-    if not shutil.which("tc", path=os.environ["PATH"] + ":/usr/sbin:/sbin"):
+    if not which("tc"):
         pytest.skip("not installed: tc (Debian: iproute2)")
     made = Site()
     yield made

@@ -13,11 +13,12 @@ from __future__ import annotations
 import ctypes
 import fcntl
 import os
-import shutil
 import struct
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
+
+from raftstore.commands import which
 
 DISK_BYTES = 96 << 20  # for each node, in a sparse file
 _CLONE_NEWNS = 0x00020000
@@ -82,9 +83,7 @@ class PowerDisks:
 
 
 def _need(*tools: str) -> None:
-    missing = [
-        tool for tool in tools if shutil.which(tool, path=os.environ.get("PATH", "") + ":/usr/sbin:/sbin") is None
-    ]
+    missing = [tool for tool in tools if which(tool) is None]
     if missing:
         raise DiskError(f"not installed: {', '.join(missing)}")
 

@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import Protocol
 
 from jepsen_like.cluster import namespaces, proxy
+from jepsen_like.cluster.namespaces import why_no_namespaces
 from jepsen_like.cluster.proxy import Shape
 from jepsen_like.cluster.switch_process import SwitchProcess
 from raftstore.commands import CommandError
-from raftstore.demo.network import why_no_namespaces
 from raftstore.local import free_ports
 
 KINDS = ("auto", "namespaces", "loopback")

@@ -12,8 +12,8 @@ import socket
 import struct
 from collections.abc import Sequence
 
-from raftstore.commands import CommandError
-from raftstore.demo.network import Namespace, which
+from raftstore.commands import CommandError, which
+from raftstore.demo.network import Namespace
 
 NODE_NET = "10.97.0"  # the network between the nodes, which can be cut
 SECOND = 100  # Each node has a second address there, whose last number is higher by this.
@@ -32,6 +32,19 @@ table bridge jepsen_like {
   }
 }
 """
+
+
+def why_no_namespaces() -> str:
+    """Return why this process cannot use network namespaces, or an empty text if it can."""
+    try:
+        probe = Namespace()
+        try:
+            probe.run("ip", "link", "add", "probe", "type", "veth", "peer", "name", "eborp")
+        finally:
+            probe.kill()
+    except (CommandError, OSError) as problem:
+        return str(problem)
+    return ""
 
 
 def in_namespace(pid: int | None) -> list[str]:

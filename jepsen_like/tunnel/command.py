@@ -24,7 +24,7 @@ from jepsen_like.store import make_directory, write_json
 from jepsen_like.tunnel import keepalived, plot
 from jepsen_like.tunnel.trials import FAULTS, Laboratory, Trial, TrialError
 from jepsen_like.tunnel.user import why_no_laboratory
-from raftstore.demo.network import which
+from raftstore.commands import which
 from raftstore.errors import ConfigError
 from raftstore.local import NodeFailed
 

@@ -17,7 +17,8 @@ from pathlib import Path
 from jepsen_like.tunnel.traffic import Traffic, longest_gap_ms
 from jepsen_like.tunnel.trials import FLOWING, Trial
 from jepsen_like.tunnel.user import User, plug, udp, wait_until
-from raftstore.demo.network import CLIENTS, PORT, SERVER_KEY, SHARED, SIDES, Network, WireguardProcess, which
+from raftstore.commands import which
+from raftstore.demo.network import CLIENTS, PORT, SERVER_KEY, SHARED, SIDES, Network, WireguardProcess
 from raftstore.local import ChildProcess
 
 FAULTS = ("crash", "off")

@@ -12,7 +12,9 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
+from jepsen_like.cluster.namespaces import why_no_namespaces
 from jepsen_like.tunnel import devices
+from raftstore.commands import which
 from raftstore.demo.network import (
     CLIENTS,
     INNER_NETWORKS,
@@ -20,11 +22,9 @@ from raftstore.demo.network import (
     PORT,
     SERVER_KEY,
     SHARED,
-    Client,
     Namespace,
     Network,
     WireguardProcess,
-    which,
     why_no_tunnel,
 )
 from raftstore.wireguard import clients
@@ -50,7 +50,7 @@ table inet mute {{
 
 def why_no_laboratory() -> str:
     """Return why this process cannot run gateways and faults, which need packet filters. An empty text if it can."""
-    return why_no_tunnel() or ("" if which("nft") else "type `apt install nftables` first")
+    return why_no_tunnel() or why_no_namespaces() or ("" if which("nft") else "type `apt install nftables` first")
 
 
 class User:
@@ -61,7 +61,7 @@ class User:
         self.key = clients.public_key(self._private)
         self.addresses = clients.free_addresses(CLIENTS, [])
         self.entry = clients.ClientEntry(self.key, self.addresses, SERVER)
-        self.client, self._host, self._inside = Client(host), host, net.inside
+        self.client, self._host, self._inside = WireguardProcess(host), host, net.inside
         self._pairs: list[tuple[socket.socket, socket.socket]] = []
 
     def connect(self, endpoint: str) -> None:

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import ctypes
 import os
-import shutil
 import socket
 import time
 from collections.abc import Callable, Mapping
@@ -21,7 +20,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TypeVar
 
-from raftstore.commands import CommandError, run
+from raftstore.commands import CommandError, run, which
 from raftstore.config import GATEWAY_LEASE_MS
 from raftstore.local import ChildProcess, LocalProcesses, default_ids, kill_all
 from raftstore.wireguard.clients import new_key
@@ -41,10 +40,6 @@ INSIDE = ("10.20.0.100", "fd02::100")
 INNER_NETWORKS = ("10.20.0.0/16", "fd02::/64")
 SERVER_KEY = new_key()  # the private key that all gateways share
 PEER_PORT = 7000  # where the nodes listen for each other
-
-
-def which(tool: str) -> str | None:
-    return shutil.which(tool) or shutil.which(tool, path="/usr/sbin:/sbin")
 
 
 def wait_started(process: ChildProcess, is_ready: Callable[[], bool], problem: str) -> None:
@@ -94,26 +89,13 @@ class Namespace(ChildProcess):
         super().kill()
 
 
-def why_no_namespaces() -> str:
-    """Return why this process cannot use network namespaces, or an empty text if it can."""
-    try:
-        probe = Namespace()
-        try:
-            probe.run("ip", "link", "add", "probe", "type", "veth", "peer", "name", "eborp")
-        finally:
-            probe.kill()
-    except (CommandError, OSError) as problem:
-        return str(problem)
-    return ""
-
-
 def why_no_tunnel() -> str:
-    """Return why this process cannot use this network, or an empty text if it can."""
+    """Return what this machine lacks for this network, or an empty text. `Namespace` tells if rights are missing."""
     packages = {"wg": "wireguard-tools", "wireguard-go": "wireguard-go", "tc": "iproute2"}
     missing = [package for program, package in packages.items() if which(program) is None]
     if missing:
         return f"type `apt install {' '.join(missing)}` first"
-    return why_no_namespaces() or ("" if Path("/dev/net/tun").exists() else "there is no /dev/net/tun")
+    return "" if Path("/dev/net/tun").exists() else "there is no /dev/net/tun"
 
 
 class WireguardProcess(ChildProcess):
@@ -122,6 +104,7 @@ class WireguardProcess(ChildProcess):
     def __init__(self, host: Namespace, device: str = "wg0") -> None:
         super().__init__([*host.enter, "wireguard-go", device], env={**os.environ, "WG_PROCESS_FOREGROUND": "1"})
         self.socket = f"/proc/{host.pid}/root/run/wireguard/{device}.sock"  # where it takes orders
+        self._host = host
         host.processes.append(self)
         wait_started(self, self._listens, f"wireguard-go {device} does not start")
 
@@ -129,16 +112,8 @@ class WireguardProcess(ChildProcess):
         with socket.socket(socket.AF_UNIX) as probe:
             return probe.connect_ex(self.socket) == 0
 
-
-class Client(WireguardProcess):
-    """A stock WireGuard client, which knows nothing of a cluster."""
-
-    def __init__(self, host: Namespace) -> None:
-        super().__init__(host)
-        self._host = host
-
     def connect(self, configuration: str) -> None:
-        """Do what `wg-quick up` does with this configuration.
+        """Be a stock client, which knows nothing of a cluster. Do what `wg-quick up` does with this configuration.
 
         `nodad` makes the IPv6 address usable at once. Without it, the kernel allows that only a moment later.
         """

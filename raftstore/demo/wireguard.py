@@ -12,7 +12,7 @@ import time
 from collections.abc import Sequence
 from functools import partial
 
-from raftstore.demo.network import INSIDE, SHARED, Client, Namespace, Site
+from raftstore.demo.network import INSIDE, SHARED, Namespace, Site, WireguardProcess
 from raftstore.demo.scenes import WAIT_S, Scene, Stage
 
 CLIENT = "alice"
@@ -80,7 +80,7 @@ class WireguardDemo(Stage):
         configuration = await self.operate("wireguard", "add", CLIENT)
         self.say("The usual WireGuard program connects with what this prints.")
         self.say("Gateways wait for a moment before they serve a new client ...")
-        Client(self.cluster.net.near).connect(configuration)
+        WireguardProcess(self.cluster.net.near).connect(configuration)
         address = configuration.partition("Address = ")[2].partition(",")[0]
         self._download = Download(self.cluster, address)
         await self._flow()

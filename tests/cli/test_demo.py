@@ -10,6 +10,7 @@ import pytest
 from click.testing import CliRunner
 from rich.console import Console
 
+from jepsen_like.cluster.namespaces import why_no_namespaces
 from raftstore.cli import demo as command
 from raftstore.cli.main import main
 from raftstore.demo import network
@@ -34,7 +35,7 @@ def test_options_without_meaning(other: tuple[str, ...], problem: str) -> None:
 
 def test_wireguard(monkeypatch: pytest.MonkeyPatch) -> None:
     """Real gateways and a real client keep all promises."""
-    if why := network.why_no_tunnel():
+    if why := network.why_no_tunnel() or why_no_namespaces():
         pytest.skip(why)
     monkeypatch.setattr("raftstore.demo.scenes.WAIT_S", PATIENCE_S)
     monkeypatch.setattr("raftstore.local.READY_WAIT_S", PATIENCE_S)

@@ -31,10 +31,10 @@ from jepsen_like.tunnel.user import (
     why_no_laboratory,
 )
 from raftstore import Binding, Node, Session, SessionState
-from raftstore.commands import CommandError, run
+from raftstore.commands import CommandError, run, which
 from raftstore.config import WireguardTable
 from raftstore.demo import network
-from raftstore.demo.network import INSIDE, PORT, SERVER_KEY, SHARED, Namespace, Network, which
+from raftstore.demo.network import INSIDE, PORT, SERVER_KEY, SHARED, Namespace, Network
 from raftstore.gateway import Inside
 from raftstore.local import loopback_nodes, write_config
 from raftstore.wireguard import clients
