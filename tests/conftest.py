@@ -24,7 +24,7 @@ os.environ["SSL_CERT_FILE"] = os.environ["SSL_CERT_DIR"] = os.devnull
 calm_collector()  # This makes the imports of all tests faster.
 
 # The tests in these folders and files start real nodes, and some of them take long.
-SLOW = {"integration", "jepsen_like", "wireguard", "gateway", "test_hook.py"}
+SLOW = {"integration", "jepsen_like", "wireguard", "gateway", "test_hook.py", "test_openvpn.py"}
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
