@@ -85,6 +85,8 @@ class Commands(click.Group):
         """Run the chosen command."""
         try:
             return super().invoke(ctx)
+        except BrokenPipeError:
+            raise  # The reader has seen enough, as `head` does. Then click ends without a word.
         except (Failure, RaftstoreError, OSError) as problem:
             failure = _failure_of(problem)
             if ctx.meta.get(OUTPUT) != "json":

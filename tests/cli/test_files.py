@@ -9,6 +9,8 @@ import shutil
 import signal
 import socket
 import stat
+import subprocess
+import sys
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
@@ -24,7 +26,7 @@ from raftstore.cli.run import LATE_POLLS, _tell_when_ready, serve
 from raftstore.client import Client, Unreachable
 from raftstore.config import ClusterConfig
 from raftstore.errors import StorageError, TransportError
-from raftstore.local import free_ports
+from raftstore.local import free_ports, python_environment
 from raftstore.ports import OsDisk
 from raftstore.storage.store import Store
 from raftstore.transport.tls import TlsFiles, check_files
@@ -394,3 +396,13 @@ def test_a_node_that_is_not_ready_soon_says_why(
     node: Any = SimpleNamespace(node_id="vpn-1", status=lambda: answers.pop(0))
     asyncio.run(asyncio.wait_for(_tell_when_ready(node), WAIT_S))
     assert "vpn-1 is not ready yet: it waits for others" in caplog.text
+
+
+def test_a_reader_that_leaves_early_gets_no_complaint(tmp_path: Path) -> None:
+    """That is usual for `raftstore ... | head`."""
+    reading, writing = os.pipe()
+    os.close(reading)
+    with open(writing, "wb") as pipe:
+        command = [sys.executable, "-m", "raftstore", "init", str(tmp_path / "new")]
+        done = subprocess.run(command, stdout=pipe, stderr=subprocess.PIPE, check=False, env=python_environment())
+    assert (done.returncode, done.stderr) == (1, b"")
