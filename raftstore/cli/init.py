@@ -170,8 +170,9 @@ def _text_of(config: ClusterConfig) -> str:
 
 def _say_what_next(directory: Path, config: ClusterConfig) -> None:
     path = directory / CONFIG_NAME
-    on_this_machine = all(node.peer.is_loopback() for node in config.nodes)
-    if on_this_machine:
+    if config.wireguard is not None:
+        click.echo(f"\nFirst, make sure that outer, inner and networks in {path} fit your machines.")
+    if all(node.peer.is_loopback() for node in config.nodes):
         option = f" --config {path}"
         click.echo("\nNext, start each node in a terminal of its own:")
     else:
@@ -188,7 +189,4 @@ def _say_what_next(directory: Path, config: ClusterConfig) -> None:
         click.echo(f"When all of them run, begin the cluster, once in its life:\n  raftstore bootstrap{option}")
     click.echo(f"Then see whether they work together:\n  raftstore status{option}")
     if config.wireguard is not None:
-        click.echo(
-            f"Look at outer, inner and networks in {path}, and add a client:\n"
-            f"  raftstore wireguard add alice{option} > alice.conf"
-        )
+        click.echo(f"And add a client:\n  raftstore wireguard add alice{option} > alice.conf")

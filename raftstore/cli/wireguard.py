@@ -19,6 +19,7 @@ from raftstore.cli.target import Target, api_command
 from raftstore.client import Client
 from raftstore.config import Address, WireguardTable
 from raftstore.errors import ConfigError, Rejected
+from raftstore.members import WITNESS
 from raftstore.types import Reason, Session, SessionState
 from raftstore.wireguard import clients
 from raftstore.wireguard.clients import CLIENTS, ClientEntry, clients_in
@@ -129,7 +130,8 @@ def list_(target: Target) -> None:
     """Show all clients, the gateways that serve them, and for how long the tunnel was silent at the last move.
 
     The gateways tell the last two columns. Of one that does not answer, they are empty. A gateway with more than 1,000
-    clients tells them of those that have come last.
+    clients tells them of those that have come last. The real silence may have been much shorter, because a gateway
+    looks once a second, and counts from the last sign of life of a lost one.
     """
 
     async def look(client: Client) -> list[dict[str, Any]]:
@@ -168,11 +170,12 @@ def _described(name: str, entry: ClientEntry, session: Session | None, views: di
 
 def _row(found: dict[str, Any]) -> tuple[Any, ...]:
     def ago(moment: float | None) -> str | None:
-        return f"{duration(max(0, round((time.time() - moment) * 1000)))} ago" if moment else None
+        seconds = max(0, int(time.time() - (moment or 0)))  # Gateways tell whole seconds only.
+        return f"{duration(seconds * 1000) if seconds >= 10 else f'{seconds} s'} ago" if moment else None
 
     move, silent_s = ago(found["arrived_at"]), found["silent_s"]
     if move and silent_s is not None:
-        move += f", silent for {duration(silent_s * 1000) if silent_s else 'less than 1 s'}"
+        move += f", silent for less than {silent_s + 1} s"
     known = found["client"], " ".join(found["addresses"]), found["gateway"], found["epoch"], found["endpoint"]
     return *known, ago(found["last_handshake"]), f"cannot be served: {found['problem']}" if found["problem"] else move
 
@@ -194,7 +197,8 @@ async def _session(client: Client, name: str) -> Session | None:
 @api_command
 def move(target: Target, name: str, to: str) -> None:
     """Let another gateway serve the client. Its connections go on."""
-    target.config.node(to)
+    if target.config.node(to).role == WITNESS:
+        raise refused(f"{to} is a witness, which serves no clients. Name a gateway.")
 
     async def run(client: Client) -> Session:
         if CLIENTS + name not in (await client.read_table()).entries:

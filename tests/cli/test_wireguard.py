@@ -181,7 +181,7 @@ def test_the_list_joins_what_cluster_and_gateways_know(gateways: FakeCluster, mo
     lines = gateways.run("wireguard", "list").stdout.splitlines()
     assert [re.split("  +", line.strip()) for line in lines] == [
         ["CLIENT", "ADDRESS", "GATEWAY", "EPOCH", "ENDPOINT", "LAST HANDSHAKE", "LAST MOVE"],
-        ["alice", "10.0.0.9", "vpn-2", "1", "203.0.113.9:4500", "30 s ago", "2 h ago, silent for 2000 ms"],
+        ["alice", "10.0.0.9", "vpn-2", "1", "203.0.113.9:4500", "30 s ago", "2 h ago, silent for less than 3 s"],
         ["bob", "10.0.0.10", "vpn-3", "1", "203.0.113.9:4500", "-", "-"],
         ["new", "10.0.0.11", "-", "-", "-", "-", "-"],
     ]
@@ -204,6 +204,16 @@ def test_a_client_moves_from_its_present_gateway(gateways: FakeCluster) -> None:
     assert [call[0] for call in gateways.nodes["vpn-3"].calls][-1] == "migrate"
     result = gateways.run("wireguard", "move", "alice", "--to", "vpn-3")
     assert (result.exit_code, "vpn-3 serves alice already" in result.stderr) == (1, True)
+
+
+def test_a_client_is_not_moved_to_a_witness(gateways: FakeCluster) -> None:
+    """The cluster would refuse that too. But the client would be interrupted, and the refusal would blame a lease."""
+    gateways.run("wireguard", "add", "alice")
+    serve(gateways, "alice")
+    gateways.path.write_text(gateways.path.read_text().replace('id = "vpn-3"', 'id = "vpn-3"\nrole = "witness"'))
+    result = gateways.run("wireguard", "move", "alice", "--to", "vpn-3")
+    assert (result.exit_code, "vpn-3 is a witness" in result.stderr) == (1, True)
+    assert "migrate" not in [call[0] for call in gateways.nodes["vpn-1"].calls]
 
 
 def test_an_expired_session_is_asked_about_now_and_then(gateways: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
