@@ -84,8 +84,8 @@ class Field(ABC):
 class Word(Field):
     """The id of a session or a node, or a reason for the audit trail."""
 
-    def __init__(self, name: str) -> None:
-        super().__init__(name, f"must be 1 to {ID_CHARS_MAX} printable ASCII characters without spaces")
+    def __init__(self, name: str, optional: bool = False) -> None:
+        super().__init__(name, f"must be 1 to {ID_CHARS_MAX} printable ASCII characters without spaces", optional)
 
     def _is_valid(self, value: Any) -> bool:
         return is_id(value)
@@ -117,8 +117,8 @@ class Choice(Field):
 class Flag(Field):
     """True or false."""
 
-    def __init__(self, name: str) -> None:
-        super().__init__(name, "must be true or false")
+    def __init__(self, name: str, optional: bool = False) -> None:
+        super().__init__(name, "must be true or false", optional)
 
     def _is_valid(self, value: Any) -> bool:
         return type(value) is bool
@@ -196,6 +196,10 @@ class Operation:
     acting before it sends the operation, and does not wait for the machine's decision. So it has certainly stopped when
     the operation takes effect.
 
+    The names of some fields have a meaning. An operation on a session begins with `session_id`, and one that gives it
+    up goes on with `expected_version`. With a `binding`, `owns()` becomes true when the operation is committed.
+    `ttl_ms` gets its default and its limit from the settings, and `to` must name a node of the cluster.
+
     `level` is the first protocol level that has the operation. Before that, every release treats it as malformed, as
     the older ones do that do not know it.
     """
@@ -217,9 +221,9 @@ class Operation:
             BY_NUMBER[number] = self
 
     def validate(self, fields: tuple[Any, ...]) -> None:
-        """Raise InvalidArgument for the first field that may not hold its value."""
+        """Raise InvalidArgument for the first field that may not hold its value. One that is left out holds None."""
         for at, field in enumerate(self.fields):
-            field.validate(fields[at])
+            field.validate(fields[at] if at < len(fields) else None)
 
 
 SESSION_ID: Final = Word("session_id")

@@ -198,11 +198,11 @@ class Node(SessionOps):
         request = self._requests.make(op, fields, timeout_ms)
         runtime = self._opened()
         if op is ops.migrate:  # It takes several operations.
-            session_id, version, to = fields
+            session_id, version, to = fields[:3]
             steps = procedures.migrate(runtime, self._requests, session_id, version, to, "MIGRATION", timeout_ms)
             return self._bridge.run(steps)
         if op is ops.attach:
-            session_id, binding, nonce = fields
+            session_id, binding, nonce = fields[:3]
             timeout = self.config.timing.op_timeout_ms if timeout_ms is None else timeout_ms
             return Attachment(self, session_id, Binding(*binding), nonce).run(timeout)
         if request.gives_up and (runtime.dispatcher.on_release or request.asked_by):  # The program must hear of it.

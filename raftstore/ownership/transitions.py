@@ -367,7 +367,7 @@ def revive(step: Step, actor: NodeRecord, op: Op) -> Result:
     refusal: Reason | None = None
     if record.state != r.TERMINATED:
         refusal = standing(record, step.now_ms) or Reason.SESSION_EXISTS
-    elif record.state_version != op[7]:
+    elif record.state_version != op[-1]:  # It stands behind all fields of `create`.
         refusal = Reason.VERSION_MISMATCH
     elif not has_stopped(record, step.now_ms, step.machine.jumped_ms):
         refusal = Reason.OWNER_STILL_LIVE

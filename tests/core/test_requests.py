@@ -7,6 +7,7 @@ import pytest
 from node_parts import REQUESTS
 from virtual_cluster import BINDING, make_config
 
+from raftstore import ops
 from raftstore.core.proposals import Request, Requests
 from raftstore.errors import InvalidArgument
 from raftstore.members import ClusterMap, Member
@@ -136,3 +137,11 @@ def test_what_binds_and_what_gives_up() -> None:
     assert {r.op.name for r in made if r.gives_up} == {"detach", "freeze", "transfer", "terminate"}
     assert not REQUESTS.create("s", None, None, None, None).binds
     assert not REQUESTS.resume("s", 1, None, None).binds and not REQUESTS.failover("s", 1, None, None).binds
+
+
+def test_only_optional_fields_may_be_left_out() -> None:
+    """So a new optional argument changes nothing where the node itself asks for the operation."""
+    requests = Requests(make_config())
+    assert requests.make(ops.reattach, ("s", 1, BINDING)).fields == ("s", 1, BINDING, None)
+    with pytest.raises(InvalidArgument, match="binding"):
+        requests.make(ops.reattach, ("s", 1))
