@@ -19,7 +19,6 @@ from raftstore.cli.target import Target, api_command
 from raftstore.client import Client
 from raftstore.config import Address, WireguardTable
 from raftstore.errors import ConfigError, Rejected
-from raftstore.members import WITNESS
 from raftstore.types import Reason, Session, SessionState
 from raftstore.wireguard import clients
 from raftstore.wireguard.clients import CLIENTS, ClientEntry, clients_in
@@ -197,8 +196,7 @@ async def _session(client: Client, name: str) -> Session | None:
 @api_command
 def move(target: Target, name: str, to: str) -> None:
     """Let another gateway serve the client. Its connections go on."""
-    if target.config.node(to).role == WITNESS:
-        raise refused(f"{to} is a witness, which serves no clients. Name a gateway.")
+    target.config.node(to)
 
     async def run(client: Client) -> Session:
         if CLIENTS + name not in (await client.read_table()).entries:
@@ -208,6 +206,8 @@ def move(target: Target, name: str, to: str) -> None:
             raise refused(f"no gateway serves {name} now. `raftstore status` shows which nodes run.")
         if session.owner == to:
             raise refused(f"{to} serves {name} already.")
+        if (now := await client.cluster_map()) and (member := now.member(to)) and not member.owns:
+            raise refused(f"{to} is a witness, which serves no clients. Name a gateway.")
         async with target.client(target.config.node(session.owner)) as owner:
             version = session.state_version
             return await owner.migrate(name, expected_version=version, to=to, timeout_ms=target.timeout_ms)

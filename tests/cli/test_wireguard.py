@@ -210,7 +210,8 @@ def test_a_client_is_not_moved_to_a_witness(gateways: FakeCluster) -> None:
     """The cluster would refuse that too. But the client would be interrupted, and the refusal would blame a lease."""
     gateways.run("wireguard", "add", "alice")
     serve(gateways, "alice")
-    gateways.path.write_text(gateways.path.read_text().replace('id = "vpn-3"', 'id = "vpn-3"\nrole = "witness"'))
+    *others, last = gateways.maps[-1].members
+    gateways.maps.append(gateways.maps[-1]._replace(members=(*others, last._replace(role="witness"))))
     result = gateways.run("wireguard", "move", "alice", "--to", "vpn-3")
     assert (result.exit_code, "vpn-3 is a witness" in result.stderr) == (1, True)
     assert "migrate" not in [call[0] for call in gateways.nodes["vpn-1"].calls]
