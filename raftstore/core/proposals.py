@@ -23,7 +23,7 @@ So a caller learns one of three things, and `error_of` makes the errors that tel
 
 from __future__ import annotations
 
-from bisect import insort
+import heapq
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -44,6 +44,8 @@ GROUPS_IN_FLIGHT_MAX = 4  # With so many groups on their way, operations gather 
 UNKNOWN_OPS_MAX = 65_536  # how many operations of unknown outcome are remembered. With so many, no new one is taken.
 DECIDED_OPS_MAX = 4_096  # how many results are kept for `outcome`, after their callers had heard "unknown"
 
+SEQ_BITS: Final = 63  # enough for the number of every operation
+SEQ_MASK: Final = (1 << SEQ_BITS) - 1
 TTL_MAX: Final = "sessions.ttl_max_ms"
 _MOVES: Final = (ops.migrate, ops.freeze, ops.failover)  # these give a session to another node
 
@@ -231,7 +233,8 @@ class Proposals:
         self.next_seq = 1  # the number that the next operation will get
         self._pending: dict[int, Ticket] = {}  # operations with a caller that waits, by number, in order
         self._unsent: deque[Ticket] = deque()  # those of them that must be sent, or sent again
-        self._patience: deque[tuple[int, int]] = deque()  # (patience_ns, seq), in order
+        # A heap with `patience_ns` and `seq` of each operation in one number, because pairs take longer to compare.
+        self._patience: list[int] = []
         self._groups_in_flight = 0
         self._unknown: OrderedDict[int, Ticket] = OrderedDict()  # undecided operations for which nobody waits any more
         self._decided: OrderedDict[int, Answer] = OrderedDict()  # what has become of such operations
@@ -272,11 +275,7 @@ class Proposals:
             self._unsent.append(ticket)
         else:
             self._unsent.appendleft(ticket)
-        # Most callers wait equally long, so the newest one is the last. A heap would sort all of them for nothing.
-        if self._patience and patience_ns < self._patience[-1][0]:
-            insort(self._patience, (patience_ns, seq))
-        else:
-            self._patience.append((patience_ns, seq))
+        heapq.heappush(self._patience, patience_ns << SEQ_BITS | seq)
 
     def take(self, ops_max: int, bytes_max: int) -> list[bytes]:
         """Return the next operations to send, packed and in their order, or none if too many are on their way.
@@ -342,8 +341,8 @@ class Proposals:
         - Otherwise nobody can know yet. The operation is remembered until it is decided.
         """
         answers: list[tuple[Ticket, Answer]] = []
-        while self._patience and self._patience[0][0] <= now_ns:
-            _, seq = self._patience.popleft()
+        while self._patience and self._patience[0] >> SEQ_BITS <= now_ns:
+            seq = heapq.heappop(self._patience) & SEQ_MASK
             ticket = self._pending.pop(seq, None)
             if ticket is None:
                 continue
@@ -397,9 +396,9 @@ class Proposals:
 
     def next_patience_ns(self) -> int | None:
         """Return when `out_of_patience` must be called next, by this node's clock, or None if nobody waits."""
-        while self._patience and self._patience[0][1] not in self._pending:
-            self._patience.popleft()
-        return self._patience[0][0] if self._patience else None
+        while self._patience and self._patience[0] & SEQ_MASK not in self._pending:
+            heapq.heappop(self._patience)
+        return self._patience[0] >> SEQ_BITS if self._patience else None
 
     def abandon(self) -> list[Ticket]:
         """Forget all operations because the node stops, and return those with a caller. Somebody must answer them."""
