@@ -24,10 +24,11 @@ A process that has crashed leaves its clients in the data path, and its deadline
 lock of the data directory, so the former one is dead. It moves the deadline only if all these clients still belong to
 this node, and if the table has not changed since. So they notice nothing.
 
-Without a gate nobody can know that a lost gateway has stopped. So no other one begins by itself to serve its clients.
-Clients whom the cluster does not know may be among them, so they wait, too. A living one reports when it has released
-all clients that were changed or removed, and others wait for that (`_knows_all`).
-If an earlier run has left a gate in the kernel, it opens for good only when that is known (`_let_pass`).
+**Without a gate** nobody can know that a lost gateway has stopped. So no other gateway begins by itself to serve its
+clients. A client whom the cluster does not know may be among them, so such a client waits, too. While a gateway without
+a gate lives, it reports when it has released all clients that were changed or removed, and the others wait for that
+report (`_knows_all`). An earlier run of such a gateway may have left a gate in the kernel. That gate opens for good
+only when all nodes know that they cannot rely on it any more (`_let_pass`).
 
 A client that cannot be set up goes to the other gateways, to each one once (`_pass_on`).
 

@@ -1,8 +1,8 @@
 """A running node: the core with its threads, its disk, its connections, and the methods that an application calls.
 
 An application calls `Node` in `node.py`, or `BlockingNode` in `blocking.py` if it has threads instead of an event loop.
-The node runs on an event loop of its own, in a thread of its own. An operation such as `reattach` gets there in this
-order:
+Unless it is the only thing in its process, the node runs on an event loop of its own, in a thread of its own. An
+operation such as `reattach` gets there in this order:
 
 1. `raftstore/session_ops.py` has its method, which `Node` inherits. The method calls `Node._do`.
 2. `Requests` in `raftstore/core/proposals.py` checks what the caller gave.
