@@ -52,7 +52,7 @@ class SimAudit(AuditTrail):
         """The calling thread does the writer's work instead of waiting for it, and takes as long."""
         ends_ns = self._disk.cursor + int(timeout_s * 1e9)
         self._wait_for_writer()
-        if self.durable_number < number and self._disk.cursor < ends_ns:
+        if self.durable_number < number and self._disk.cursor < ends_ns and not self._loop.life.is_cut_off:
             self._write_all()
             self._through_ns = self._disk.cursor
         is_durable = self.durable_number >= number and self._disk.cursor <= ends_ns
@@ -60,6 +60,8 @@ class SimAudit(AuditTrail):
         return is_durable
 
     def close(self, timeout_s: float) -> None:
+        if self._loop.life.is_cut_off:
+            return  # The files belong to the next process.
         self._wait_for_writer()
         super().close(timeout_s)
 

@@ -410,6 +410,8 @@ class SimWorker(Worker):
     def close(self) -> bool:
         """Do what is queued for the log, and give up unfinished snapshots. A thread of the process calls this."""
         self._is_closed = True
+        if self._loop.life.is_cut_off:
+            return False  # The disk belongs to the next process. To this one it seems to hang.
         jobs = list(self._jobs)
         self._jobs.clear()
         self._steps.clear()

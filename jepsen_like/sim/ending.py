@@ -219,9 +219,9 @@ class Ending:
         bound_ms = self._recovery_bound_ms()
         if len(self._owning()) == 1:
             self.world.kernels.never = ("", b"")  # No other gateway is left for a client that this one refuses.
-        for process in self._former_gateways():
+        if (former := self._former_gateway()) is not None:
             owning = self._owning()[0]
-            owning.loop.run(owning.loop.create_task, self._end_gateway(process, owning))
+            owning.loop.run(owning.loop.create_task, self._end_gateway(former, owning))
 
         def wrong() -> list[str]:
             return self.load.unserved(self._working()[0].core.replica.machine.table)
@@ -230,17 +230,18 @@ class Ending:
             self.world.violation("liveness", f"{bound_ms} ms after the last fault: {wrong()}")
         return not self.world.violations
 
-    def _former_gateways(self) -> list[Process]:
-        """The witnesses that were gateways without a gate. Their sessions must wait for an operator."""
-        witnesses = [process for process in self._working() if process.core.is_witness]
-        return [process for process in witnesses if process.node_id == self.world.kernels.without_gate]
+    def _former_gateway(self) -> SimMachine | None:
+        """The gateway without a gate, if it was removed or is a witness now. Its sessions must wait for an operator."""
+        machine = self.world.machines.get(self.world.kernels.without_gate)
+        witnesses = [process.machine for process in self._working() if process.core.is_witness]
+        return machine if machine in witnesses or machine not in self._healthy() else None
 
-    async def _end_gateway(self, witness: Process, owning: Process) -> None:
-        """Say that a gateway without a gate serves nobody, because it is a witness now. Only an operator can know."""
-        witness.machine.kernel.peers.clear()
-        while True:
+    async def _end_gateway(self, former: SimMachine, owning: Process) -> None:
+        """Say that a former gateway without a gate serves nobody. Only an operator can know that."""
+        former.kernel.peers.clear()
+        while former.node_id in owning.core.replica.machine.nodes:  # The cluster forgets a node that owns nothing.
             with suppress(RaftstoreError):  # Its last lease may not have ended yet.
-                await owning.node.failover_all(witness.node_id)
+                await owning.node.failover_all(former.node_id)
                 return
             await asyncio.sleep(1)
 

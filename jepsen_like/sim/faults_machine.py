@@ -237,8 +237,9 @@ class MachineFaults(FaultBase):
     def _rot(self, rng: Random, target: SimMachine) -> str | None:
         """A field of one session changes in the memory of a node. Soon the nodes compare their states and stop it.
 
-        The others are well, because otherwise nobody could tell who is wrong. It is a field that does not decide who
-        owns the session, because callers must not notice anything before the nodes do.
+        The others are well, and none has a state that it has only copied. Otherwise nobody could tell who is wrong. It
+        is a field that does not decide who owns the session, because callers must not notice anything before the nodes
+        do.
         """
         leader, cores = self.world.leader(), [process.core for process in self.world.serving()]
         if leader is None or target.process is None or self.ends or not self.world.may_damage(target):
@@ -246,7 +247,7 @@ class MachineFaults(FaultBase):
         if len(cores) < len(self.world.machine_list) or any(core.why_refused() is not None for core in cores):
             return None
         sessions = target.process.core.replica.machine.sessions
-        if not len(sessions):
+        if not len(sessions) or any(core.replica.machine.origin != core.store_id for core in cores):
             return None
         leader.loop.run(leader.core.submit, Ticket(Request(ops.join)))
         record = rng.choice(sorted(sessions.values()))

@@ -101,7 +101,7 @@ class Kernels:
 
     def check(self, kernel: Kernel) -> None:
         """Note a violation if another kernel lets packets of one of these clients pass now, too."""
-        if not kernel.is_open:
+        if not kernel.is_open or kernel not in self.all:
             return
         for other in self.all:
             if other is not kernel and other.is_open:

@@ -133,6 +133,9 @@ class SimMachine:
         if process is None or process.links is None:
             return None
         self.process, self.clock = None, copy(self.clock)  # the next one may see its clock start anew
+        if not self.kernel.has_gate:
+            # Nothing else stops its packets. So the operator must cut it off before the node starts on another machine.
+            self.world.kernels.all.remove(self.kernel)
         self.kernel = self._new_kernel()
         process.life.is_cut_off = True
         if process.tracker is not None:
