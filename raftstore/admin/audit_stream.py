@@ -9,8 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator
-from typing import Any
 
 from aiohttp import web
 
@@ -59,21 +57,16 @@ class AuditStream:
         try:
             await response.prepare(request)
             if last is None or after < last:
-                await self._copy(reader, response, self._node.events(after), last)
+                await self._copy(reader, response, after, last)
         except (ConnectionError, TimeoutError, Unavailable):  # The caller has left or hangs, or the node has stopped.
             response.force_close()  # The caller knows the last number that it got.
         finally:
             self._readers.remove(reader)
         return response
 
-    async def _copy(
-        self,
-        reader: ApiConnection,
-        response: web.StreamResponse,
-        events: AsyncIterator[dict[str, Any]],
-        last: int | None,
-    ) -> None:
+    async def _copy(self, reader: ApiConnection, response: web.StreamResponse, after: int, last: int | None) -> None:
         """Send events until number `last`. If that is None, send them until the caller leaves or the server stops."""
+        events = self._node.events(after)
         while True:
             coming = asyncio.ensure_future(anext(events))
             quiet_max_s = None if last is None else QUIET_MAX_S

@@ -68,16 +68,8 @@ def first_of(path: Path) -> int:
 
 def header_line(cluster: str, node: str, first: int, prev_head: bytes) -> bytes:
     """The first line of a file: `prev_head` is the chain head before event `first`."""
-    return _seal(
-        {
-            "audit": FORMAT,
-            "cluster": cluster,
-            "node": node,
-            "first": first,
-            "prev_head": prev_head.hex(),
-            "columns": COLUMNS,
-        }
-    )
+    whose = {"audit": FORMAT, "cluster": cluster, "node": node}
+    return _seal({**whose, "first": first, "prev_head": prev_head.hex(), "columns": COLUMNS})
 
 
 def gap_line(first: int, last: int, index: int, head: bytes) -> bytes:

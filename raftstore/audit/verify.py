@@ -269,9 +269,8 @@ def stops(paths: Sequence[Path]) -> Iterator[Stop]:
         first = first_of(path)
         with open_lines(path) as file:
             for line in lines_of(file):
-                if line.endswith(
-                    TIME_ENDS
-                ):  # An event without a chain head ends with its time, and this check is fast.
+                # An event without a chain head ends with its time, and this check is fast.
+                if line.endswith(TIME_ENDS):
                     continue
                 fields = parse_line(line)
                 position = None if fields is None else position_of(fields)

@@ -140,22 +140,19 @@ def _nodes(runtime: Runtime) -> list[dict[str, Any]]:
 
 def _counters(runtime: Runtime) -> dict[str, int]:
     core = runtime.core
-    counters = {f"ops:{kind}:{outcome}": n for (kind, outcome), n in sorted(core.replica.outcomes.items())}
-    counters.update(sorted(runtime.counters.items()))
-    counters.update(
-        {
-            "batches": core.leader.batches,
-            "batched_ops": core.leader.batched_ops,
-            "pending_ops": len(core.proposals),
-            "audit_backlog": runtime.audit.backlog,
-            "audit_durable_number": runtime.audit.durable_number,
-            "messages_dropped": core.outbox.dropped,
-            "snapshots_installed": core.raft.snapshots_installed,
-            **runtime.persistence.counters(),
-            **{f"link:{name}": n for name, n in runtime.links.counters.items()},
-        }
-    )
-    return counters
+    return {
+        **{f"ops:{kind}:{outcome}": n for (kind, outcome), n in sorted(core.replica.outcomes.items())},
+        **dict(sorted(runtime.counters.items())),
+        "batches": core.leader.batches,
+        "batched_ops": core.leader.batched_ops,
+        "pending_ops": len(core.proposals),
+        "audit_backlog": runtime.audit.backlog,
+        "audit_durable_number": runtime.audit.durable_number,
+        "messages_dropped": core.outbox.dropped,
+        "snapshots_installed": core.raft.snapshots_installed,
+        **runtime.persistence.counters(),
+        **{f"link:{name}": n for name, n in runtime.links.counters.items()},
+    }
 
 
 def explain(runtime: Runtime, session_id: str) -> dict[str, Any]:

@@ -338,7 +338,8 @@ class Store:
         try:
             if self.failure is None and self._wal is not None:
                 with self._guard("closing"):
-                    self._close_wal()
+                    wal, self._wal = self._wal, None
+                    wal.close()
         finally:
             self.abandon()
 
@@ -352,10 +353,6 @@ class Store:
             if self._wal is not None:
                 wal, self._wal = self._wal, None
                 closing.callback(wal.abandon)
-
-    def _close_wal(self) -> None:
-        wal, self._wal = self._log, None
-        wal.close()
 
     @property
     def _log(self) -> Wal:

@@ -123,7 +123,24 @@ class Worker(ABC):
         `done` is called on the event loop's thread. It gets the snapshot, or a StorageError if there is none because
         the disk was too full or `chunks` raised that error. The node can go on without the snapshot.
         """
-        self._aside(self._snapshot_steps(index, term, chunks, done))
+
+        def steps() -> Steps:
+            try:
+                writer = self._store.begin_snapshot(index, term)
+                try:
+                    for chunk in chunks:
+                        writer.write(chunk)
+                        yield
+                    info = writer.commit()
+                except BaseException:  # also GeneratorExit, when the worker is closed before the snapshot is complete
+                    writer.abort()
+                    raise
+            except StorageError as error:
+                self._report_aside(partial(done, error))
+            else:
+                self._post(partial(done, info))
+
+        self._aside(steps())
 
     def store_received(self, receiver: SnapshotReceiver) -> None:
         """Store on the other thread what a receiver has taken. Call this when its `wants_storing` is true."""
@@ -146,7 +163,17 @@ class Worker(ABC):
         thrown away and `done` gets the error. `done` is called on the event loop's thread. It gets None if the bytes
         were not the announced snapshot or if the disk failed.
         """
-        self._aside(self._finish_steps(receiver, done, load))
+
+        def steps() -> Steps:
+            try:
+                info = receiver.finish(load)
+            except (StorageError, ValueError) as error:
+                self._report_aside(partial(done, error))
+            else:
+                self._post(partial(done, info))
+            yield
+
+        self._aside(steps())
 
     def _aside(self, steps: Steps) -> None:
         if self._aside_jobs >= ASIDE_JOBS_MAX:
@@ -163,38 +190,6 @@ class Worker(ABC):
 
     def _count_aside(self) -> None:
         self._aside_jobs -= 1
-
-    def _snapshot_steps(
-        self, index: int, term: int, chunks: Iterable[bytes], done: Callable[[SnapshotInfo | Exception], None]
-    ) -> Steps:
-        try:
-            writer = self._store.begin_snapshot(index, term)
-            try:
-                for chunk in chunks:
-                    writer.write(chunk)
-                    yield
-                info = writer.commit()
-            except BaseException:  # also GeneratorExit, when the worker is closed before the snapshot is complete
-                writer.abort()
-                raise
-        except StorageError as error:
-            self._report_aside(partial(done, error))
-        else:
-            self._post(partial(done, info))
-
-    def _finish_steps(
-        self,
-        receiver: SnapshotReceiver,
-        done: Callable[[SnapshotInfo | Exception | None], None],
-        load: Callable[[Iterator[bytes]], object],
-    ) -> Steps:
-        try:
-            info = receiver.finish(load)
-        except (StorageError, ValueError) as error:
-            self._report_aside(partial(done, error))
-        else:
-            self._post(partial(done, info))
-        yield
 
     def _report_aside(self, tell: Callable[[], None]) -> None:
         """Report that a snapshot failed. The node goes on, unless the store says that the disk has failed for good."""

@@ -13,7 +13,6 @@ import socket
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from ipaddress import ip_address
 from typing import Any, Generic, TypeVar
 
 from raftstore.commands import CommandError, run
@@ -205,8 +204,7 @@ def _endpoint(remote: str) -> str | None:
     """
     with contextlib.suppress(ValueError):
         place = Address.parse(remote)
-        ip_address(place.host)  # raises ValueError if this is a name
-        return None if "%" in place.host else str(place)
+        return None if place.ip is None or "%" in place.host else str(place)
     return None
 
 
