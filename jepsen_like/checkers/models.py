@@ -290,12 +290,12 @@ class Session:
             return [ABSENT._replace(version=state.version + 1)]  # The floor rises, when other sessions are forgotten.
         if state.state is None or state.state == TERMINATED:
             return []
-        follow = [ended(state)]
-        if state.state != RECOVERING:
-            follow.append(bound(state, state.owner, None))
+        follow = [] if state.state == RECOVERING else [bound(state, state.owner, None)]
         follow += self._handed_over(state)
         follow += [bound(state, node, state.binding) for node in self._successors if node != state.owner]
-        return follow
+        # The search tries the last one first. If the session is not found later, it may have moved any number of times
+        # before. To try all these ways before its end would take too long.
+        return [*follow, ended(state)]
 
     def _handed_over(self, state: State) -> Iterator[State]:
         if not self._nodes:
