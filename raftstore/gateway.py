@@ -27,8 +27,9 @@ this node, and if the table has not changed since. So they notice nothing.
 **Without a gate** nobody can know that a lost gateway has stopped. So no other gateway begins by itself to serve its
 clients. A client whom the cluster does not know may be among them, so such a client waits, too. While a gateway without
 a gate lives, it reports when it has released all clients that were changed or removed, and the others wait for that
-report (`_knows_all`). An earlier run of such a gateway may have left a gate in the kernel. That gate opens for good
-only when all nodes know that they cannot rely on it any more (`_let_pass`).
+report (`_knows_all`). They go on waiting if it is removed from the cluster. An earlier run of such a gateway may have
+left a gate in the kernel. That gate opens for good only when all nodes know that they cannot rely on it any more
+(`_let_pass`).
 
 A client that cannot be set up goes to the other gateways, to each one once (`_pass_on`).
 
@@ -124,7 +125,7 @@ class Gateway(GateKeeper):
         self._answer_ns = self._deaf_until_ns = 0
         self._problem: str | None = None
         self._ready_ns = 1 << 63  # from when on this gateway could serve every client. Before, it waits for a lease.
-        self._members: tuple[str, ...] = ()
+        self._without_gate: dict[str, GatewayReport] = {}
         self._waits_for: list[str] = []  # gateways that may still serve clients whom this one would have to begin with
         self._beginners = self._refuges = Placement({})
         self._cluster_ms = 0
@@ -298,6 +299,7 @@ class Gateway(GateKeeper):
         drift_ppm = int(dict(cluster_map.settings)[DRIFT]) if cluster_map is not None else 0  # There is no lease yet.
         settled_ns = SystemClock.now_ns() + max(leases_ms, default=0) * (1_000_000 + 2 * drift_ppm)
         is_first, former, self._table = self._table.version < 0, self.clients, table
+        self._without_gate = GatewayReport.without_gate(table)
         self.clients = {
             name.removeprefix(self.prefix): entry
             for name, entry in table.entries.items()
@@ -480,7 +482,7 @@ class Gateway(GateKeeper):
         """Learn what the cluster is like, and which gateways could serve the clients of this one."""
         node, cluster_map = self.node, self.node.cluster_map()
         assert cluster_map is not None  # The node has caught up.
-        self._cluster_ms, self._members = node.status()["cluster_time_ms"], cluster_map.node_ids
+        self._cluster_ms = node.status()["cluster_time_ms"]
         lease_ms = node.config.with_settings(dict(cluster_map.settings)).timing.lease_ttl_ms
         self._lease_ns = max(self._lease_ns, lease_ms * 1_000_000)  # Others may still hold a longer one of before.
         self._beginners, self._refuges = node.successors(), self._well_others()
@@ -495,11 +497,17 @@ class Gateway(GateKeeper):
 
     def _unsure_gateways(self) -> list[str]:
         """Return the gateways without a gate that are lost, or have yet to release clients that changed or left."""
-        others = {n: GatewayReport.read(self._table, n) for n in self._members if n != self.node.node_id}
-        unsure = {n: report.clients for n, report in others.items() if not report.has_gate}
-        nodes = [row for row in self.node.status()["nodes"] if row["node"] in unsure] if unsure else []
-        released = [n["node"] for n in nodes if n["left"] or (n["live"] and unsure[n["node"]] == self._clients_sum)]
-        return [n["node"] for n in nodes if n["node"] not in released]
+        found = self._unstoppable_gateways()
+        return [n for n, clients in found.items() if clients != self._clients_sum and n != self.node.node_id]
+
+    def _unstoppable_gateways(self) -> dict[str, str | None]:
+        """Return the gateways without a gate that have not stopped in good order, also those that were removed.
+
+        The value is the sum of the clients with which the data path agrees, or None if the gateway is lost.
+        """
+        nodes = self.node.status()["nodes"] if self._without_gate else []
+        live, left = ({row["node"] for row in nodes if row[state]} for state in ("live", "left"))
+        return {n: report.clients if n in live else None for n, report in self._without_gate.items() if n not in left}
 
     def _who_begins(self, session_id: str, ended: Session | None) -> str | None:
         """Return the gateway that begins a session which does not exist or has ended."""
@@ -508,6 +516,6 @@ class Gateway(GateKeeper):
             return None
         if owner in self._beginners.weights:
             return owner  # It knows where the client was.
-        if owner in self._members and not GatewayReport.read(self._table, owner).has_gate:
+        if owner in self._unstoppable_gateways():
             return owner  # Nobody else can know whether it still serves the client.
         return self._beginners.preferred_node(session_id)

@@ -17,7 +17,7 @@ from raftstore.gate import Gate
 from raftstore.hook import GatedPlace, Hook, HookError
 from raftstore.node import dispatch
 from raftstore.node.procedures import GATEWAYS, GatewayReport
-from tests.gateway.data_path import TIMING, FakeGate, end, now, until
+from tests.gateway.data_path import TIMING, FakeGate, end, now, remove_member, until
 
 PHONE = Binding("t1", "udp", "198.51.100.7:1194")
 SCRIPT = """#!/bin/sh
@@ -272,11 +272,12 @@ def test_others_know_that_a_node_has_no_gate(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("is_forgotten", [False, True])
-def test_a_client_of_a_lost_node_without_a_gate_waits_for_an_operator(is_forgotten: bool) -> None:
+@pytest.mark.parametrize("forgotten", ["nothing", "session", "node"])
+def test_a_client_of_a_lost_node_without_a_gate_waits_for_an_operator(forgotten: str) -> None:
     """Its VPN may go on for ever. So no other gateway lets the client in, even if the client comes by itself.
 
-    The cluster may have forgotten the client's ended session. Then nobody knows which node has served the client.
+    The cluster may have forgotten the client's ended session. Then nobody knows which node has served the client. It
+    may have forgotten that node too, because an operator has removed it.
     """
 
     async def main() -> None:
@@ -293,9 +294,11 @@ def test_a_client_of_a_lost_node_without_a_gate_waits_for_an_operator(is_forgott
             for node in nodes.values():
                 node.isolate(nodes.keys() - {lost.node_id} if node is lost else {lost.node_id})
             await until(lambda: gone)
-            if is_forgotten:
+            if forgotten != "nothing":
                 await end(other, "alice")
                 await until(lambda: not other.status()["sessions_total"])
+            if forgotten == "node":
+                await remove_member(other, lost.node_id)
             with pytest.raises(Rejected, match="because it has no gate") as refusal:
                 await other.attach("alice", binding=PHONE, timeout_ms=5_000)
             assert (refusal.value.reason, refusal.value.owner) == (Reason.OWNERSHIP_CONFLICT, lost.node_id)

@@ -10,7 +10,6 @@ from jepsen_like.sim.defects import Mutant, attribute, patched
 from raftstore.gate import Gate
 from raftstore.gateway import Gateway
 from raftstore.node.arrivals import Takeovers
-from raftstore.node.procedures import GatewayReport
 
 
 def _opens_always(original: Any) -> Any:
@@ -46,8 +45,7 @@ async def _leaves_the_gate_open(self: Any) -> None:
 
 def _trusts_the_living(self: Any) -> bool:
     """A living gateway without a gate counts as one that has released its former clients. But its kernel may hang."""
-    gone = {row["node"] for row in self.node.status()["nodes"] if not (row["live"] or row["left"])}
-    return all(GatewayReport.read(self._table, node_id).has_gate for node_id in gone & {*self._members})
+    return None not in self._unstoppable_gateways().values()
 
 
 async def _keeps(self: Any, session: Any) -> bool:

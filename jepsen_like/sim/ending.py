@@ -239,8 +239,9 @@ class Ending:
     async def _end_gateway(self, former: SimMachine, owning: Process) -> None:
         """Say that a former gateway without a gate serves nobody. Only an operator can know that."""
         former.kernel.peers.clear()
-        while former.node_id in owning.core.replica.machine.nodes:  # The cluster forgets a node that owns nothing.
-            with suppress(RaftstoreError):  # Its last lease may not have ended yet.
+        while True:
+            # Its last lease may not have ended yet. Or the cluster knows nothing of it, and then nobody waits.
+            with suppress(RaftstoreError):
                 await owning.node.failover_all(former.node_id)
                 return
             await asyncio.sleep(1)

@@ -94,27 +94,20 @@ class Kernel:
 class Kernels:
     """The kernels of all machines that have power."""
 
-    def __init__(
-        self, violation: Callable[[str, str], None], now: Callable[[], int], is_member: Callable[[str], bool]
-    ) -> None:
+    def __init__(self, violation: Callable[[str, str], None], now: Callable[[], int]) -> None:
         self.all: list[Kernel] = []
         self.are_healthy = False
         self.never = "", b""  # a node whose kernel can never serve the client with this address
         self.without_gate = ""  # a node whose kernel goes on for ever when the node is lost
         self._violation = violation
         self._now = now
-        self._is_member = is_member
-
-    def _reaches_clients(self, kernel: Kernel) -> bool:
-        """Whether its packets pass. An operator who removes a gateway without a gate must cut it off, too."""
-        return kernel.is_open and kernel in self.all and (kernel.has_gate or self._is_member(kernel.node_id))
 
     def check(self, kernel: Kernel) -> None:
         """Note a violation if another kernel lets packets of one of these clients pass now, too."""
-        if not self._reaches_clients(kernel):
+        if not kernel.is_open or kernel not in self.all:
             return
         for other in self.all:
-            if other is not kernel and self._reaches_clients(other):
+            if other is not kernel and other.is_open:
                 for address in set(map(address_of, kernel.peers.values())) & set(map(address_of, other.peers.values())):
                     detail = f"{address.decode()} is served by {kernel.node_id} and {other.node_id} at {self._now()}"
                     self._violation("two_gateways", detail)

@@ -71,9 +71,7 @@ class World:
         self.promise = Promise(self.scheduler, self.record, self.violation)
         self.pace = Pace(plan, self.scheduler, self.violation)
         self.data_paths = DataPaths(self.violation, lambda: self.scheduler.now)
-        self.kernels = Kernels(
-            self.violation, lambda: self.scheduler.now, lambda node_id: self.is_member(self.machines[node_id])
-        )
+        self.kernels = Kernels(self.violation, lambda: self.scheduler.now)
         self.machines: dict[str, SimMachine] = {}  # also those of nodes that were removed from the cluster
         self.machine_list: list[SimMachine] = []
         self._reaches: dict[str, bool] = {}

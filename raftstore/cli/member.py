@@ -149,7 +149,8 @@ def add(target: Target, member_id: str, address: str, role: str, weight: int) ->
 def remove(target: Target, member_id: str, lost: bool) -> None:
     """Remove the node ID. Its sessions move to the others first, and so does the leadership if it leads.
 
-    The sessions of a lost node wait until somebody takes them over with `raftstore failover`.
+    The sessions of a lost node wait until somebody takes them over with `raftstore failover`. After the removal of a
+    gateway without a gate, new clients wait for that command too. Stop its VPN first.
     """
     now = _run(target, lambda client: _remove(target, client, member_id, lost), last=member_id)
     gone = f"{member_id} does not belong to the cluster any more.{forget(target, member_id)}"

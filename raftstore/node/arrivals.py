@@ -162,8 +162,11 @@ class Attachment:
         """Do what leads further from this state of the session. Returns the session as that has left it."""
         node, session_id, binding = self._node, self._session_id, self._first
         # If the cluster has forgotten a session, nobody knows which node has served its client.
-        owners = self._runtime.core.replica.gone if record is None else {record.owner} - {node.node_id}
-        serving = sorted(owner for owner in owners if not self._runtime.takeovers.has_stopped_serving(owner))
+        takeovers = self._runtime.takeovers
+        owners = (
+            filter(takeovers.is_gone, GatewayReport.without_gate(node.table())) if record is None else [record.owner]
+        )
+        serving = [owner for owner in owners if owner != node.node_id and not takeovers.has_stopped_serving(owner)]
         if serving and not self._lease_left_ms(record):
             detail = (
                 f"{serving[0]} is gone, but its VPN may go on, because it has no gate; stop that VPN, and then type "
@@ -236,11 +239,15 @@ class Takeovers:
                 if self.has_stopped_serving(node_id):
                     self.begin(node_id, automatic=True)
 
+    def is_gone(self, node_id: str) -> bool:
+        """Return whether all leases of that node have ended. The cluster forgets a removed node only after that."""
+        return node_id in self._node.core.replica.gone or node_id not in self._node.machine.nodes
+
     def has_stopped_serving(self, gone: str) -> bool:
         """Return whether the data path of that node has certainly stopped. If not, only an operator can know that."""
         machine = self._node.machine
         node = machine.nodes.get(gone)  # None if an operator has removed it.
-        return node is None or node.left or GatewayReport.read(machine.table, gone).has_gate
+        return (node is not None and node.left) or GatewayReport.read(machine.table, gone).has_gate
 
     def begin(self, gone: str, *, automatic: bool, asked_by: str | None = None) -> asyncio.Task[None] | None:
         """Take over from this node, unless that is under way. Returns None if nothing can be taken now."""
@@ -259,14 +266,14 @@ class Takeovers:
     async def order(self, gone: str, asked_by: str | None) -> dict[str, Any]:
         """Let all nodes take over from this one, because an operator wants that. See `Node.failover_all`."""
         core, machine = self._node.core, self._node.machine
-        if gone not in machine.nodes:
+        if gone not in machine.nodes and GATEWAYS + gone not in machine.table.entries:
             raise InvalidArgument("owner", f"there is no node {gone!r}. Use one of: {', '.join(sorted(machine.nodes))}")
         if refusal := core.why_not_taken():
             raise refusal
-        if gone not in core.replica.gone:
-            raise Rejected(Reason.OWNER_STILL_LIVE, detail=f"the lease of {gone} has not ended yet")
         for left in reversed(range(TABLE_TRIES)):
-            if self.has_stopped_serving(gone):
+            if not self.is_gone(gone):  # It may come back between two attempts, and then its new report must stay.
+                raise Rejected(Reason.OWNER_STILL_LIVE, detail=f"the lease of {gone} has not ended yet")
+            if GatewayReport.read(self._node.machine.table, gone).has_gate:
                 break
             # The operator says that nobody has to wait.
             fields = self._node.machine.table.version, [(GATEWAYS + gone, None)]

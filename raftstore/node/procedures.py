@@ -154,6 +154,16 @@ class GatewayReport(NamedTuple):
         except (KeyError, TypeError, ValueError):  # Anybody may write into the table.
             return cls(has_gate=False)
 
+    @classmethod
+    def without_gate(cls, table: Table) -> dict[str, GatewayReport]:
+        """Return the reports of all gateways without a gate.
+
+        A report outlasts the removal of its node from the cluster, because that does not stop its VPN. Only an
+        operator's order to take over ends it.
+        """
+        node_ids = sorted(name.removeprefix(GATEWAYS) for name in table.entries if name.startswith(GATEWAYS))
+        return {node_id: report for node_id in node_ids if not (report := cls.read(table, node_id)).has_gate}
+
 
 def _is_well(machine: Machine, node_id: str, for_ms: int) -> bool:
     """Return whether the present process of that node is a gateway that has been well for so long."""

@@ -169,6 +169,15 @@ async def order_failover(node: Node, gone: str) -> None:
         await asyncio.sleep(POLL_S)
 
 
+async def remove_member(node: Node, gone: str) -> None:
+    """Remove a node that owns nothing from the cluster, and return when the cluster has forgotten it."""
+    while (cluster_map := node.cluster_map()) is not None and gone in cluster_map.node_ids:
+        with contextlib.suppress(Unavailable):
+            await node.change_map(cluster_map.without_member(gone))
+        await asyncio.sleep(POLL_S)
+    await until(lambda: all(row["node"] != gone for row in node.status()["nodes"]))
+
+
 @contextlib.asynccontextmanager
 async def gateways(size: int, *, without_gate: str = "", **settings: Any) -> AsyncIterator[list[DataPath]]:
     async with local_cluster(size, **{"timing": TIMING, **settings}) as nodes:

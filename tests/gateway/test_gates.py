@@ -24,6 +24,7 @@ from tests.gateway.data_path import (
     names_for,
     now,
     order_failover,
+    remove_member,
     serve,
     until,
 )
@@ -242,9 +243,12 @@ def test_nobody_follows_a_lost_gateway_that_has_no_gate() -> None:
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("change_of", ["name", "memory"])
+@pytest.mark.parametrize("change_of", ["name", "memory", "members"])
 def test_a_client_that_a_lost_gateway_without_a_gate_may_serve_begins_only_by_order(change_of: str) -> None:
-    """The client gets another name, or the cluster forgets its ended session. So nobody knows its former gateway."""
+    """The client gets another name, or the cluster forgets its ended session. So nobody knows its former gateway.
+
+    The cluster may even forget that gateway, because an operator has removed it. That does not stop its VPN.
+    """
 
     async def main() -> None:
         async with gateways(3, without_gate="vpn-3", sessions={"tombstone_keep_ms": 100}) as paths:
@@ -259,6 +263,9 @@ def test_a_client_that_a_lost_gateway_without_a_gate_may_serve_begins_only_by_or
                 new_name = name
                 await end(first.node, name)
                 await until(lambda: all(path.node.status()["sessions_ended"] == 0 for path in paths[:2]))
+            if change_of == "members":
+                await remove_member(first.node, "vpn-3")
+                await until(lambda: len(second.node.status()["nodes"]) == 2)
             await until(lambda: not live(first, "vpn-3") and now() > second._settled_ns[new_name])
             for path in paths[:2]:
                 await path._compare()
@@ -267,6 +274,20 @@ def test_a_client_that_a_lost_gateway_without_a_gate_may_serve_begins_only_by_or
             lost.kernel.clear()  # The operator stops the VPN there.
             await order_failover(first.node, "vpn-3")
             await until(lambda: carrier(paths[:2], new_name) and not first.node.status()["waits_for"])
+
+    asyncio.run(main())
+
+
+def test_nobody_waits_for_a_gateway_without_a_gate_that_has_stopped_in_good_order() -> None:
+    """It has emptied its data path. So another gateway begins a session that has ended there."""
+
+    async def main() -> None:
+        async with gateways(3, without_gate="vpn-3", takeover="manual") as paths:
+            (name,) = names_for(paths, "vpn-3")
+            await serve(paths, name)
+            await paths[2].stop()
+            await end(paths[0].node, name)
+            await until(lambda: carrier(paths[:2], name))
 
     asyncio.run(main())
 
