@@ -36,7 +36,7 @@ is. If the form that it has received lacks a field, the message lacks it, too.
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from enum import Enum, IntEnum
 from typing import Any
 
@@ -224,12 +224,11 @@ class MessageCodec:
 
         They are empty if the level has no such message. Then the message must not be sent.
         """
-        packed = b""
         for since, kind, fields in self._by_name[message["type"]]:
             if since <= level:
-                packed = msgpack.packb([kind, *[message[f] for f in fields]])
-                break
-        return packed
+                packed: bytes = msgpack.packb([kind, *[message[f] for f in fields]])
+                return packed
+        return b""
 
     def decode(self, data: bytes | memoryview) -> dict[str, Any]:
         """Return the message that `data` holds, as a dict. Raises MalformedMessage if it fits no schema."""
@@ -239,9 +238,6 @@ class MessageCodec:
             raise MalformedMessage(f"the message is not valid msgpack: {problem}") from None
         if type(parts) is not list or not parts or type(parts[0]) is not int:
             raise MalformedMessage("the message does not begin with a number that says its kind")
-        return self._check(parts)
-
-    def _check(self, parts: Sequence[Any]) -> dict[str, Any]:
         known = self._by_kind.get(parts[0])
         if known is None:
             raise MalformedMessage(f"this release knows no message of kind {parts[0]}")

@@ -107,12 +107,6 @@ class LocalNode(Node):
         await super().wait_ready(wait_ms)
 
 
-class LocalBlockingNode(BlockingNode):
-    """Does what `LocalNode` does, for a program with threads."""
-
-    _kind = LocalNode
-
-
 @contextlib.contextmanager
 def _files(size: int, settings: Mapping[str, Any]) -> Iterator[ClusterConfig]:
     directory = temporary_directory()

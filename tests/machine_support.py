@@ -75,8 +75,8 @@ def state_digest(machine: Machine) -> bytes:
         for _, node in sorted(state.nodes.items()):
             memory = state.remembered[node.node_id]
             total.update(pack((node, memory.low_seq, sorted(memory.results.items(), key=lambda item: item[0]))))
-        for session_id in sorted(state.sessions):
-            total.update(pack(state.sessions[session_id]))
+        for record in sorted(machine.sessions.values()):
+            total.update(pack(record))
         total.update(pack(list(state.table.entries.items())))
         return total.digest()
     finally:

@@ -8,6 +8,7 @@ base unit, or with `_total` if the number only grows.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import accumulate
 from typing import Any
 
@@ -120,17 +121,11 @@ class ApiMetrics(Collector):
         self._status = status
         self._registry = registry = CollectorRegistry(auto_describe=False)
         registry.register(self)
-        self.requests = Counter(
-            "raftstore_api_requests", "HTTP requests to the API", ["route", "status"], registry=registry
-        )
-        self.seconds = Histogram(
-            "raftstore_api_request_seconds", "Time from a request to its answer", registry=registry
-        )
-        self.refused = Counter(
-            "raftstore_api_connections_refused", "Callers beyond api_connections_max", registry=registry
-        )
-        about_strangers = "Problems with connections that had sent no request"
-        self.strangers = Counter("raftstore_api_strangers", about_strangers, ["event"], registry=registry)
+        counter, histogram = partial(Counter, registry=registry), partial(Histogram, registry=registry)
+        self.requests = counter("raftstore_api_requests", "HTTP requests to the API", ["route", "status"])
+        self.seconds = histogram("raftstore_api_request_seconds", "Time from a request to its answer")
+        self.refused = counter("raftstore_api_connections_refused", "Callers beyond api_connections_max")
+        self.strangers = counter("raftstore_api_strangers", "Problems of connections before any request", ["event"])
 
     def collect(self) -> Iterator[Metric]:
         """Read the status once, and turn it into metrics.

@@ -38,8 +38,33 @@ class LazyCommand(click.Command):
         return self.load().make_context(info_name, args, parent, **extra)
 
 
+COMMANDS = (
+    LazyCommand("audit", "raftstore.cli.audit", "Read or verify the trail of ownership changes and refusals."),
+    LazyCommand("bootstrap", "raftstore.cli.member", "Begin a new cluster, once in its life."),
+    LazyCommand("cert", "raftstore.cli.cert", "Issue and revoke certificates of the cluster."),
+    LazyCommand("config", "raftstore.cli.config", "Check the configuration, and change the shared settings."),
+    LazyCommand("demo", "raftstore.cli.demo", "Break a cluster of three real nodes and see what it promises."),
+    LazyCommand("drain", "raftstore.cli.node", "Move all sessions off a node before you stop it."),
+    LazyCommand("failover", "raftstore.cli.node", "Take over all sessions of a node that is gone."),
+    LazyCommand("init", "raftstore.cli.init", "Write the configuration and certificates of a new cluster."),
+    LazyCommand("leader", "raftstore.cli.node", "Hand the cluster's leadership to another node."),
+    LazyCommand("member", "raftstore.cli.member", "Add, remove and replace nodes while the cluster serves."),
+    LazyCommand("outcome", "raftstore.cli.node", "Show what became of an operation whose outcome was unknown."),
+    LazyCommand("page", "raftstore.cli.page", "Watch the cluster in your browser."),
+    LazyCommand("recover", "raftstore.cli.snapshot", "Go on from one node after the others are gone for good."),
+    LazyCommand("route", "raftstore.cli.route", "Show which node to ask about a session."),
+    LazyCommand("run", "raftstore.cli.run", "Run one node in the foreground."),
+    LazyCommand("session", "raftstore.cli.session", "Look at sessions, and create, move or end them."),
+    LazyCommand("snapshot", "raftstore.cli.snapshot", "Save the state of a cluster to a file, and restore it."),
+    LazyCommand("status", "raftstore.cli.status", "Show the state of every node, and what needs attention."),
+    LazyCommand("wal", "raftstore.cli.wal", "Look into the data directory of a node, even while it runs."),
+    LazyCommand("wireguard", "raftstore.cli.wireguard", "Add, show, move and remove clients of WireGuard gateways."),
+)
+
+
 @click.group(
     cls=Commands,
+    commands=COMMANDS,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110, "show_default": True},
 )
 @click.version_option(
@@ -81,30 +106,3 @@ def main() -> None:
       5  The outcome is unknown. `raftstore outcome` tells it later.
       6  Only from `raftstore status`: the cluster serves, but a node or some sessions need you.
     """
-
-
-COMMANDS = (
-    LazyCommand("audit", "raftstore.cli.audit", "Read or verify the trail of ownership changes and refusals."),
-    LazyCommand("bootstrap", "raftstore.cli.member", "Begin a new cluster, once in its life."),
-    LazyCommand("cert", "raftstore.cli.cert", "Issue and revoke certificates of the cluster."),
-    LazyCommand("config", "raftstore.cli.config", "Check the configuration, and change the shared settings."),
-    LazyCommand("demo", "raftstore.cli.demo", "Break a cluster of three real nodes and see what it promises."),
-    LazyCommand("drain", "raftstore.cli.node", "Move all sessions off a node before you stop it."),
-    LazyCommand("failover", "raftstore.cli.node", "Take over all sessions of a node that is gone."),
-    LazyCommand("init", "raftstore.cli.init", "Write the configuration and certificates of a new cluster."),
-    LazyCommand("leader", "raftstore.cli.node", "Hand the cluster's leadership to another node."),
-    LazyCommand("member", "raftstore.cli.member", "Add, remove and replace nodes while the cluster serves."),
-    LazyCommand("outcome", "raftstore.cli.node", "Show what became of an operation whose outcome was unknown."),
-    LazyCommand("page", "raftstore.cli.page", "Watch the cluster in your browser."),
-    LazyCommand("recover", "raftstore.cli.snapshot", "Go on from one node after the others are gone for good."),
-    LazyCommand("route", "raftstore.cli.route", "Show which node to ask about a session."),
-    LazyCommand("run", "raftstore.cli.run", "Run one node in the foreground."),
-    LazyCommand("session", "raftstore.cli.session", "Look at sessions, and create, move or end them."),
-    LazyCommand("snapshot", "raftstore.cli.snapshot", "Save the state of a cluster to a file, and restore it."),
-    LazyCommand("status", "raftstore.cli.status", "Show the state of every node, and what needs attention."),
-    LazyCommand("wal", "raftstore.cli.wal", "Look into the data directory of a node, even while it runs."),
-    LazyCommand("wireguard", "raftstore.cli.wireguard", "Add, show, move and remove clients of WireGuard gateways."),
-)
-
-for command in COMMANDS:
-    main.add_command(command)

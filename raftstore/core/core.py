@@ -337,12 +337,7 @@ class Core:
 
     def _set_timer(self) -> None:
         due = min(self.raft.next_deadline_ns(), self._tick_due_ns)
-        patience = self.proposals.next_patience_ns()
-        if patience is not None:
-            due = min(due, patience)
-        if self.exchange.resend_at_ns is not None:
-            due = min(due, self.exchange.resend_at_ns)
-        self._timer.set(due)
+        self._timer.set(min(due, self.proposals.next_patience_ns() or due, self.exchange.resend_at_ns or due))
 
     def _tick(self, now: int) -> None:
         # The application must hear at once when the lease ends, and the cluster when that of another node does. So the
@@ -474,8 +469,7 @@ class Core:
 
         An operation that was never sent has no effect. For the others the outcome is unknown.
         """
-        self._takes_ops = False
-        self.known_refusal = None
+        self.stop_taking()
         self.owned.fence()
         self.stopped = why
         self._timer.cancel()

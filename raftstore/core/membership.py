@@ -214,10 +214,7 @@ class Membership:
                 self.bootstrap(message["asked_by"].decode(errors="replace"))
         elif kind == "map_request":
             entry = read_map_entry(message["entry"])
-            if entry is None:
-                refusal: str | None = "the request cannot be read"
-            else:
-                refusal = self._change_as_asked(entry.cluster_map, entry.asked_by)
+            refusal = self._change_as_asked(entry.cluster_map, entry.asked_by) if entry else "the request is damaged"
             answer = {"type": "map_response", "number": message["number"], "refusal": (refusal or "").encode()}
             self._send(peer_id, answer)
         elif peer_id == self._core.raft.leader_id:

@@ -409,12 +409,9 @@ class Proposals:
 
     def outcome(self, seq: int) -> Answer | None:
         """Return what became of an operation whose caller was told "unknown". None means that nobody remembers it."""
-        decided = self._decided.get(seq)
-        if decided is not None:
-            return decided
         if seq in self._unknown or seq in self._pending:
             return Answer(False, None)
-        return None
+        return self._decided.get(seq)
 
     def _remember(self, seq: int, answer: Answer) -> None:
         self._decided[seq] = answer

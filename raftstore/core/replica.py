@@ -380,7 +380,7 @@ class Replica:
         """
         self.machine = machine
         self.due = DueIndex(machine) if due is None else due
-        self.recent_events.clear()  # The numbers jump here, and readers rely on there being no gap.
+        self.recent_events = RecentEvents()  # The numbers jump here, and readers rely on there being no gap.
         self._agreement.loaded(machine)
         self._lease_terms = NO_LEASE  # Nobody knows which parameters a renewal got that the snapshot covers.
         self._strike_what_is_lost()

@@ -163,9 +163,7 @@ class Attachment:
         node, session_id, binding = self._node, self._session_id, self._first
         # If the cluster has forgotten a session, nobody knows which node has served its client.
         takeovers = self._runtime.takeovers
-        owners = (
-            filter(takeovers.is_gone, GatewayReport.without_gate(node.table())) if record is None else [record.owner]
-        )
+        owners = [record.owner] if record else filter(takeovers.is_gone, GatewayReport.without_gate(node.table()))
         serving = [owner for owner in owners if owner != node.node_id and not takeovers.has_stopped_serving(owner)]
         if serving and not self._lease_left_ms(record):
             detail = (

@@ -50,10 +50,8 @@ class BlockingNode:
     pass the work to another thread.
     """
 
-    _kind: type[Node] = Node  # of the node that does the work
-
     def __init__(self, config: ClusterConfig, node_id: str, *, insecure: bool = False, api: bool = False) -> None:
-        self._node = self._kind(config, node_id, insecure=insecure, api=api)
+        self._node = Node(config, node_id, insecure=insecure, api=api)
         self._thread = threading.Thread(target=self._serve, name=f"raftstore-{node_id}-calls", daemon=True)
 
     def _serve(self) -> None:

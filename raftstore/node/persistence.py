@@ -219,10 +219,10 @@ class Persistence:
 
     # --- snapshots -------------------------------------------------------------------------------------------------
     def _is_snapshot_due(self) -> bool:
-        if self._writing_snapshot or self.keeper.is_installing or self._node.clock.now_ns() < self._snapshot_again_ns:
+        raft, storage = self._node.core.raft, self._config.storage
+        if self._writing_snapshot or raft.is_installing or self._node.clock.now_ns() < self._snapshot_again_ns:
             return False
-        storage = self._config.storage
-        entries = self._node.core.raft.last_applied - self._last_snapshot_index
+        entries = raft.last_applied - self._last_snapshot_index
         if entries < storage.snapshot_every_entries and self.bytes_since_snapshot < storage.snapshot_every_bytes:
             return False
         return entries > 0

@@ -39,7 +39,6 @@ class SnapshotKeeper:
         self._report = report
         self._failed = failed
         self._receiver: SnapshotReceiver | None = None
-        self.is_installing = False  # whether a received snapshot is being checked and loaded
         self._is_closed = False
 
     def latest(self) -> SnapshotInfo | None:
@@ -65,11 +64,10 @@ class SnapshotKeeper:
             receiver = self._receiver = None
         if receiver is None:
             try:
-                receiver = self._store.begin_receiving(snapshot)
+                receiver = self._receiver = self._store.begin_receiving(snapshot)
             except ValueError as problem:
                 self._report("SNAPSHOT_REFUSED", str(problem))
                 return 0
-            self._receiver = receiver
         taken = receiver.take(offset, data)
         if receiver.wants_storing and taken < snapshot.size_bytes:
             self._worker.store_received(receiver)
@@ -79,7 +77,6 @@ class SnapshotKeeper:
         """Check the received snapshot, make it durable, and go on from its state. `done` gets the cluster map in it."""
         receiver, self._receiver = self._receiver, None
         assert receiver is not None  # `receive` has returned the full size before.
-        self.is_installing = True
         loaded: list[tuple[Machine, DueIndex]] = []
 
         def finished(info: SnapshotInfo | Exception | None) -> None:
@@ -90,7 +87,6 @@ class SnapshotKeeper:
                     f"({info}); run the same release on all nodes",
                 )
                 return
-            self.is_installing = False
             if isinstance(info, SnapshotInfo):
                 self._worker.submit(lambda store: store.install_snapshot(info))
                 self._on_installed(info, *loaded[0])

@@ -29,6 +29,7 @@ ARRAY_ITEMS_MAX: Final = 131_072  # No array may be longer, so that a forged hea
 # All threads share this packer. That is safe for plain values, because Python lets no other thread run while C code
 # packs them.
 _pack: Final[Callable[[object], bytes]] = msgpack.Packer().pack
+_array_header: Final[Callable[[int], bytes]] = msgpack.Packer().pack_array_header
 
 
 def pack_op(
@@ -42,15 +43,6 @@ def pack_op(
 def who_asked(op: Any) -> tuple[str | None, Any]:
     """Return the name that a decoded operation carries, or None, and the operation without it."""
     return (op[0], op[1]) if type(op) is list and len(op) == 2 and is_id(op[0]) else (None, op)
-
-
-def _array_header(count: int) -> bytes:
-    """Return the msgpack header of an array of `count` items."""
-    if count < 16:
-        return bytes((0x90 | count,))
-    if count < 65_536:
-        return b"\xdc" + count.to_bytes(2, "big")
-    return b"\xdd" + count.to_bytes(4, "big")
 
 
 def pack_group(node_id: str, incarnation: int, low_seq: int, packed_ops: Sequence[bytes]) -> bytes:
@@ -73,15 +65,9 @@ def join_batch(stamp_ms: int, wall_ms: int, resume_jump_ms: int | None, packed_g
     return b"".join((*head, *packed_groups))
 
 
-class _Foreign:
-    """Takes the place of a map or an extension value, which no valid operation contains."""
-
-
-_FOREIGN: Final = _Foreign()
-
-
-def _foreign(*_: object) -> _Foreign:
-    return _FOREIGN
+def _foreign(*_: object) -> object:
+    """Return what takes the place of a map or an extension value, which no valid operation contains."""
+    return object()
 
 
 def unpack(data: bytes) -> Any:

@@ -173,9 +173,6 @@ class RecentEvents:
         self._batches: deque[tuple[int, int, bytes]] = deque()  # first number, count, packed events
         self._count = 0
 
-    def __len__(self) -> int:
-        return self._count
-
     def add(self, first_number: int, count: int, packed: bytes) -> None:
         """Add the events of one entry, which may be none. Drops the oldest entries if there are enough newer events."""
         if count == 0:
@@ -185,11 +182,6 @@ class RecentEvents:
         self._count += count
         while self._count - batches[0][1] >= RECENT_EVENTS_MAX:
             self._count -= batches.popleft()[1]
-
-    def clear(self) -> None:
-        """Forget everything, because the next event does not follow the last one."""
-        self._batches.clear()
-        self._count = 0
 
     def after(self, number: int, limit: int) -> list[Event] | None:
         """Return up to `limit` events with numbers above `number`, or None if memory does not hold all of them."""

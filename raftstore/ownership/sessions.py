@@ -272,14 +272,6 @@ class FrozenSessions:
     def __iter__(self) -> Iterator[str]:
         return (session_id for session_id, _ in _all(self._packed, self._newer))
 
-    def __getitem__(self, session_id: str) -> SessionRecord:
-        newer = self._newer
-        return _opened(session_id, newer[session_id] if session_id in newer else self._packed[session_id])
-
-    def values(self) -> Iterator[SessionRecord]:
-        """Yield all records."""
-        return (_opened(*found) for found in _all(self._packed, self._newer))
-
     def packed_rows(self) -> Iterator[bytes]:
         """Yield each session as the msgpack array of all its fields, with the id.
 

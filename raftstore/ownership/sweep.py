@@ -165,12 +165,8 @@ def terminated(step: Step, old: SessionRecord, reason: str, owner_has_stopped: b
 
 def next_due_ms(record: SessionRecord) -> int:
     """Return when the session itself becomes overdue. The loss of its owner does not count here."""
-    due_ms = record.expires_at_ms
-    if record.reattach_by_ms is not None and record.reattach_by_ms < due_ms:
-        return record.reattach_by_ms
-    if record.freeze_by_ms is not None and record.freeze_by_ms < due_ms:
-        return record.freeze_by_ms
-    return due_ms
+    expires_ms = record.expires_at_ms
+    return min(expires_ms, record.reattach_by_ms or expires_ms, record.freeze_by_ms or expires_ms)
 
 
 class _Slot:

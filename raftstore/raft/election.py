@@ -156,9 +156,8 @@ class Elections(Seams, ABC):
 
     def _hears_leader(self, now: int) -> bool:
         """Whether this node must not help a candidate, because a leader relies on it."""
-        if self.role == LEADER:
-            return True  # A leader that has lost its majority steps down by itself.
-        return now < self._helps_nobody_until_ns
+        # A leader never helps. If it has lost its majority, it steps down by itself.
+        return self.role == LEADER or now < self._helps_nobody_until_ns
 
     # --- campaigning ---------------------------------------------------------------------------------------
     def _start_pre_vote(self, now: int) -> None:

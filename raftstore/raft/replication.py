@@ -401,9 +401,7 @@ class Replication(Elections):
         """
         if term < self.term:
             return False
-        if term == self.term and self.role == LEADER:
-            raise InvariantViolation(f"{peer} and {self.self_id} are both leader in term {term}")
-        if term == self.term and self.leader_id not in (None, peer):
+        if term == self.term and self.leader_id not in (None, peer):  # That leader may be this node.
             raise InvariantViolation(f"{peer} and {self.leader_id} are both leader in term {term}")
         self._follow_higher_term(term)
         self._set_role(FOLLOWER, peer)
@@ -475,11 +473,13 @@ class Replication(Elections):
             return None  # A snapshot covers it, so it is committed, and every leader has it (Raft paper, 5.4.3).
         if self.journal.term_at(previous) == previous_term:
             return None
-        if previous <= self.commit_index:
-            raise InvariantViolation(
-                f"the leader {self.leader_id} has another entry {previous} than this node, where it is committed"
-            )
+        self._check_replaceable(previous)
         return max(self.journal.first_index_of_term_at(previous), self.commit_index + 1)
+
+    def _check_replaceable(self, index: int) -> None:
+        """Stop this node if the leader has another entry in the place of a committed one."""
+        if index <= self.commit_index:
+            raise InvariantViolation(f"the leader {self.leader_id} has another entry {index} than the committed one")
 
     def _store_entries(self, entries: list[tuple[bytes, int, int]]) -> None:
         """Add the entries that this log lacks. Remove own entries only if they differ (Raft paper, section 5.3).
@@ -495,10 +495,7 @@ class Replication(Elections):
             if held == term:
                 continue
             if held is not None:
-                if index <= self.commit_index:
-                    raise InvariantViolation(
-                        f"the leader {self.leader_id} has another entry {index} than this node, where it is committed"
-                    )
+                self._check_replaceable(index)
                 journal.truncate_from(index)
             for entry in entries[position:]:
                 self._add(*entry)

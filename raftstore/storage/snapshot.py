@@ -55,8 +55,12 @@ class SnapshotDirectory:
     def tidy(self) -> None:
         """Remove temporary files of an earlier process, and make the names of the others durable."""
         self.disk.makedirs(self.directory)
+        self._remove_all(TEMPORARY_SUFFIX)
+
+    def _remove_all(self, suffix: str) -> None:
+        """Remove the files whose names end so, and make all changes of the directory durable."""
         for name in self.disk.listdir(self.directory):
-            if name.endswith(TEMPORARY_SUFFIX):
+            if name.endswith(suffix):
                 self.disk.unlink(f"{self.directory}/{name}")
         self.disk.sync_dir(self.directory)
 
@@ -82,10 +86,7 @@ class SnapshotDirectory:
         """Remove all snapshots but the newest KEPT_SNAPSHOTS, and the damaged ones that were renamed."""
         for index, term in self.names()[KEPT_SNAPSHOTS:]:
             self.disk.unlink(self.path_of(index, term))
-        for name in self.disk.listdir(self.directory):
-            if name.endswith(BAD_SUFFIX):
-                self.disk.unlink(f"{self.directory}/{name}")
-        self.disk.sync_dir(self.directory)
+        self._remove_all(BAD_SUFFIX)
 
     def publish(self, temporary: str, info: SnapshotInfo) -> SnapshotInfo:
         """Give a complete and synced temporary file its name, so that it counts as a snapshot.
@@ -336,6 +337,5 @@ class SnapshotReader:
     def close(self) -> None:
         """Close the file that `read` keeps open."""
         if self._open is not None:
-            _, file = self._open
-            self._open = None
+            (_, file), self._open = self._open, None
             file.close()

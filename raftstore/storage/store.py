@@ -190,12 +190,10 @@ class Store:
         (Raft paper, section 5.3). So the entries up to there are the committed ones, and applying them to the older
         snapshot gives the state that the newest one held. If they cannot replace it, this raises `damage`.
         """
-        assert self._wal is not None and older is not None
+        assert older is not None
         index, term = self._snapshots.names()[0]
-        runs = self._wal.runs
-        if runs.base_index > older.index or runs.at(index) != term:
-            raise damage
-        if runs.at(older.index) not in (older.term, None):
+        runs = self._log.runs
+        if runs.base_index > older.index or runs.at(index) != term or runs.at(older.index) not in (older.term, None):
             raise damage
         self._snapshots.set_aside(index, term)
         found = str(damage).removesuffix(f"; {REMEDY}")  # the node goes on, so there is nothing to remedy
@@ -208,8 +206,7 @@ class Store:
         The log does not fit if the machine stopped after a received snapshot had become durable and before the log was
         told. `install_snapshot` would have thrown the log away then, so this does it now.
         """
-        wal = self._wal
-        assert wal is not None
+        wal = self._log
         index, term = (snapshot.index, snapshot.term) if snapshot else (0, 0)
         if wal.runs.base_index > index:
             missing = f"the log begins after entry {wal.runs.base_index}, but no snapshot reaches beyond entry {index}"
@@ -277,8 +274,8 @@ class Store:
         with self._guard("marking the log"):
             self._log.mark()
 
-    def drop_through(self, index: int) -> int:
-        """Delete the files of the log that hold nothing beyond `index`, and return how many they were.
+    def drop_through(self, index: int) -> None:
+        """Delete the files of the log that hold nothing beyond `index`.
 
         A durable snapshot must cover `index`. Pass the index of the snapshot **before** the newest one. Then the node
         can still start if the newest one gets damaged.
@@ -287,7 +284,7 @@ class Store:
         if latest is None or latest.index < index:
             raise ValueError(f"the log cannot forget entry {index}, because no durable snapshot covers it")
         with self._guard("dropping log segments"):
-            return self._log.drop_through(index)
+            self._log.drop_through(index)
 
     def install_snapshot(self, info: SnapshotInfo) -> None:
         """Let the log go on after a snapshot that came from the leader. This is durable on return.

@@ -139,12 +139,11 @@ class Wal:
         """Make everything durable that was added: one write and one sync."""
         if not self._pending:
             return
-        tail = self._tail
         size_bytes = self._segments[-1].header.size_bytes  # the configured size may have changed since
-        if tail.offset + group_bytes(self._pending) > size_bytes - GROUP_HEADER_BYTES:
+        if self._tail.offset + group_bytes(self._pending) > size_bytes - GROUP_HEADER_BYTES:
             self.begin_segment()
-            tail = self._tail
         file, segment = self._active()
+        tail = self._tail
         data = encode_group(self._pending, tail.next_seq, tail.offset, segment.header.segment_id)
         file.pwrite(data, tail.offset)
         file.datasync()
@@ -177,16 +176,13 @@ class Wal:
         while len(self._segments) > 1:
             self._drop_oldest()
 
-    def drop_through(self, index: int) -> int:
-        """Delete the segments that have nothing beyond `index`, and return how many they were.
+    def drop_through(self, index: int) -> None:
+        """Delete the segments that have nothing beyond `index`.
 
         A durable snapshot must cover `index`. The segment to which groups are added always stays.
         """
-        dropped = 0
         while len(self._segments) > 1 and self._segments[0].index_max <= index:
             self._drop_oldest()
-            dropped += 1
-        return dropped
 
     def close(self) -> None:
         """Sync what is left and the mark behind it, and close the file."""

@@ -125,22 +125,17 @@ class Worker(ABC):
         """
 
         def steps() -> Steps:
+            writer = self._store.begin_snapshot(index, term)
             try:
-                writer = self._store.begin_snapshot(index, term)
-                try:
-                    for chunk in chunks:
-                        writer.write(chunk)
-                        yield
-                    info = writer.commit()
-                except BaseException:  # also GeneratorExit, when the worker is closed before the snapshot is complete
-                    writer.abort()
-                    raise
-            except StorageError as error:
-                self._report_aside(partial(done, error))
-            else:
-                self._post(partial(done, info))
+                for chunk in chunks:
+                    writer.write(chunk)
+                    yield
+                self._post(partial(done, writer.commit()))
+            except BaseException:  # also GeneratorExit, when the worker is closed before the snapshot is complete
+                writer.abort()
+                raise
 
-        self._aside(steps())
+        self._aside(self._may_fail(steps(), (StorageError,), done))
 
     def store_received(self, receiver: SnapshotReceiver) -> None:
         """Store on the other thread what a receiver has taken. Call this when its `wants_storing` is true."""
@@ -163,17 +158,8 @@ class Worker(ABC):
         thrown away and `done` gets the error. `done` is called on the event loop's thread. It gets None if the bytes
         were not the announced snapshot or if the disk failed.
         """
-
-        def steps() -> Steps:
-            try:
-                info = receiver.finish(load)
-            except (StorageError, ValueError) as error:
-                self._report_aside(partial(done, error))
-            else:
-                self._post(partial(done, info))
-            yield
-
-        self._aside(steps())
+        steps = _once(lambda: self._post(partial(done, receiver.finish(load))))
+        self._aside(self._may_fail(steps, (StorageError, ValueError), done))
 
     def _aside(self, steps: Steps) -> None:
         if self._aside_jobs >= ASIDE_JOBS_MAX:
@@ -191,11 +177,14 @@ class Worker(ABC):
     def _count_aside(self) -> None:
         self._aside_jobs -= 1
 
-    def _report_aside(self, tell: Callable[[], None]) -> None:
-        """Report that a snapshot failed. The node goes on, unless the store says that the disk has failed for good."""
-        self._post(tell)
-        if self._store.failure is not None:
-            self._post(partial(self._fail, self._store.failure))
+    def _may_fail(self, steps: Steps, errors: tuple[type[Exception], ...], done: Callable[[Exception], None]) -> Steps:
+        """Give such an error of the steps to `done`. The node goes on, unless the disk has failed for good."""
+        try:
+            yield from steps
+        except errors as error:
+            self._post(partial(done, error))
+            if self._store.failure is not None:
+                self._post(partial(self._fail, self._store.failure))
 
     # --- on the thread that writes the log -------------------------------------------------------------
     def _perform(self, jobs: Sequence[tuple[int, Job, int]]) -> bool:
@@ -252,7 +241,7 @@ class Worker(ABC):
     def _put_aside(self, steps: Steps) -> None: ...
 
 
-def _once(work: Callable[[], None]) -> Steps:
+def _once(work: Callable[[], object]) -> Steps:
     work()
     yield
 

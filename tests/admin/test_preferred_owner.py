@@ -13,7 +13,7 @@ from raftstore.admin.server import AdminServer
 from raftstore.client import Client
 from raftstore.config import ClusterConfig
 from raftstore.errors import InvalidArgument, Rejected
-from raftstore.local import LocalBlockingNode, LocalNode, free_ports
+from raftstore.local import LocalNode, blocking_local_cluster, free_ports
 from raftstore.routing import Placement, mint
 from raftstore.types import OpId, Reason, Session
 from tests.admin.fake_node import FakeNode
@@ -147,10 +147,11 @@ def test_a_node_prefers_what_id_and_weights_say(tmp_path: Path) -> None:
                 node.preferred_owner(wrong)
 
 
-def test_a_blocking_node_tells_the_same(tmp_path: Path) -> None:
+def test_a_blocking_node_tells_the_same() -> None:
     """`BlockingNode` gives the same answer from any thread."""
-    with LocalBlockingNode(config_in(tmp_path, {"vpn-7": 1}), "vpn-7", insecure=True) as node:
-        assert node.preferred_owner("s") == "vpn-7"
+    with blocking_local_cluster(1) as nodes:
+        node = nodes["vpn-1"]
+        assert node.preferred_owner("s") == "vpn-1"
         with pytest.raises(InvalidArgument):
             node.preferred_owner("a b")
 

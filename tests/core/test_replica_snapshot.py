@@ -178,7 +178,7 @@ def test_a_newer_process_inside_the_snapshot_supersedes_this_one() -> None:
 def test_events_in_memory_stay_dense_over_a_snapshot() -> None:
     """Event numbers jump at a snapshot. So the events in memory begin anew, and older ones come from the files."""
     rig = owner_rig()
-    assert len(rig.replica.recent_events) > 0
+    assert rig.replica.recent_events.after(0, 100)
     there = rig.elsewhere()
     there.entry(rig.group_by("vpn-2", ops.create, "t", WIRE, 60_000))
     there.install()

@@ -18,8 +18,8 @@ from typing import Any
 from raftstore.admin.server import AdminServer
 from raftstore.config import ClusterConfig
 from raftstore.errors import Unavailable
-from raftstore.local import LocalBlockingNode, LocalNode
 from raftstore.node import node as node_module
+from raftstore.node.blocking import BlockingNode
 from raftstore.types import Binding
 
 PATIENCE_S = 30
@@ -38,7 +38,7 @@ class Embedder:
 
     def __init__(self, config: ClusterConfig, kind: str) -> None:
         self.loop = asyncio.new_event_loop()
-        self.node: Any = (LocalBlockingNode if kind == "BlockingNode" else LocalNode)(config, "vpn-1", insecure=True)
+        self.node: Any = (BlockingNode if kind == "BlockingNode" else node_module.Node)(config, "vpn-1", insecure=True)
 
     def call(self, method: str, *arguments: Any, **options: Any) -> Any:
         called = getattr(self.node, method)(*arguments, **options)
@@ -64,7 +64,9 @@ def main() -> None:
     if loop == "asyncio":
         node_module.new_event_loop = asyncio.new_event_loop  # type: ignore[attr-defined]
     embedder = Embedder(config_in(Path(directory), list(map(int, ports))), kind)
-    embedder.call("start")
+    embedder.call("start", wait_ms=None)
+    embedder.call("bootstrap")
+    embedder.call("wait_ready", PATIENCE_S * 1_000)
     if kind == "Node":
         embedder.loop.run_until_complete(AdminServer(embedder.node).start())
     session = embedder.call("create", "s", binding=BINDING)

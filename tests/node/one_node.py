@@ -10,7 +10,9 @@ import pytest
 from virtual_cluster import BINDING
 
 from raftstore.config import ClusterConfig
-from raftstore.local import free_ports
+from raftstore.local import LocalNode, free_ports
+from raftstore.node import blocking
+from raftstore.node.blocking import BlockingNode
 from raftstore.node.node import Node
 from raftstore.ports import OsDisk
 
@@ -24,6 +26,13 @@ def config_in(directory: Path) -> ClusterConfig:
     storage = {"disk_free_min_bytes": 0, "wal_segment_bytes": 4 << 20}  # A restart reads the whole segment.
     data = {"cluster": "one", "timing": timing, "node": [node], "storage": storage}
     return ClusterConfig.from_dict(data, base_dir=directory)
+
+
+def blocking_node(config: ClusterConfig, *, api: bool = False) -> BlockingNode:
+    """Return the node vpn-1 for a program with threads. Like a `LocalNode`, it begins its cluster when it starts."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(blocking, "Node", LocalNode)
+        return BlockingNode(config, "vpn-1", insecure=True, api=api)
 
 
 async def until(condition: Callable[[], bool]) -> None:

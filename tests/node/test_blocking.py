@@ -12,10 +12,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from one_node import PATIENCE_S, cancelled_create, config_in
+from one_node import PATIENCE_S, blocking_node, cancelled_create, config_in
 
 from raftstore.errors import Unavailable
-from raftstore.local import LocalBlockingNode
 from raftstore.types import OpId, Reason, Session
 
 
@@ -29,8 +28,7 @@ def test_a_thread_keeps_a_binding_that_committed_late(tmp_path: Path) -> None:
         answered.set()
         return True
 
-    with LocalBlockingNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
-        node.wait_ready(1_000)
+    with blocking_node(config_in(tmp_path)) as node:
         node.on_late_commit(keep)
         node._run(cancelled_create(node._node))
         assert answered.wait(PATIENCE_S)
@@ -44,7 +42,7 @@ def test_a_thread_keeps_a_binding_that_committed_late(tmp_path: Path) -> None:
 
 def test_a_second_start_is_refused_and_does_no_harm(tmp_path: Path) -> None:
     """The running node still answers, and can be stopped."""
-    with LocalBlockingNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
+    with blocking_node(config_in(tmp_path)) as node:
         with pytest.raises(Unavailable, match="started before"):
             node.start()
         assert node.create("s").epoch == 1
@@ -68,7 +66,7 @@ def test_a_thread_that_is_interrupted_leaves_no_call_behind(tmp_path: Path) -> N
 
     former = signal.signal(signal.SIGALRM, interrupt)
     try:
-        with LocalBlockingNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
+        with blocking_node(config_in(tmp_path)) as node:
             with pytest.raises(InterruptedError):
                 node._run(wait())
             assert has_ended.wait(PATIENCE_S)
@@ -89,8 +87,7 @@ def test_a_callback_that_would_wait_for_itself_is_told(tmp_path: Path) -> None:
         called.set()
         return False
 
-    with LocalBlockingNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
-        node.wait_ready(1_000)
+    with blocking_node(config_in(tmp_path)) as node:
         node.on_late_commit(ask)
         node._run(cancelled_create(node._node))
         assert called.wait(PATIENCE_S)
@@ -100,7 +97,7 @@ def test_a_callback_that_would_wait_for_itself_is_told(tmp_path: Path) -> None:
 @pytest.mark.parametrize("wait", [lambda node: node.wait_failed(), lambda node: next(node.events(after=1_000))])
 def test_a_thread_that_waits_hears_that_the_node_has_stopped(tmp_path: Path, wait: Callable[[Any], object]) -> None:
     """A thread that waits for news gets an error when the node stops, and so does each later call."""
-    node = LocalBlockingNode(config_in(tmp_path), "vpn-1", insecure=True)
+    node = blocking_node(config_in(tmp_path))
     node.start()
     with ThreadPoolExecutor(1) as threads:
         begun = threading.Event()

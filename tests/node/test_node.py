@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from one_node import PATIENCE_S, DiskThatFails, cancelled_create, config_in, until
+from one_node import PATIENCE_S, DiskThatFails, blocking_node, cancelled_create, config_in, until
 from virtual_cluster import BINDING
 
 from raftstore import ops
@@ -15,7 +15,7 @@ from raftstore.client import Client, Unreachable
 from raftstore.core.core import Core
 from raftstore.core.proposals import Ticket
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
-from raftstore.local import LocalBlockingNode, LocalNode
+from raftstore.local import LocalNode
 from raftstore.node.dispatch import Dispatcher
 from raftstore.node.environment import Environment
 from raftstore.node.node import Node
@@ -255,7 +255,7 @@ def test_audit_events_are_followed_from_any_number(tmp_path: Path) -> None:
 
 def test_threads_share_a_blocking_node(tmp_path: Path) -> None:
     """Each method can be called from any thread and returns when it is done."""
-    with LocalBlockingNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
+    with blocking_node(config_in(tmp_path)) as node:
         made: list[Session] = []
         threads = [
             threading.Thread(target=lambda i=i: made.append(node.create(f"s{i}", binding=BINDING))) for i in range(8)
@@ -429,7 +429,7 @@ def test_of_its_cluster_map_a_sticky_node_lets_operators_change_the_level_only(t
 def test_an_embedded_node_serves_the_api_of_cluster_conf(tmp_path: Path) -> None:
     """So the command line can watch and steer it. The API runs on the node's loop, and ends with the node."""
     config = config_in(tmp_path)
-    with LocalBlockingNode(config, "vpn-1", insecure=True, api=True) as node:
+    with blocking_node(config, api=True) as node:
         session = node.create("s", binding=BINDING)
 
         async def ask() -> tuple[Session, dict[str, Any]]:

@@ -7,10 +7,10 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from one_node import config_in, until
+from one_node import blocking_node, config_in, until
 
 from raftstore.errors import InvalidArgument, Rejected
-from raftstore.local import LocalBlockingNode, LocalNode, local_cluster
+from raftstore.local import LocalNode, local_cluster
 from raftstore.node.dispatch import Dispatcher
 from raftstore.ownership import nodes
 from raftstore.types import Reason, Table
@@ -37,7 +37,7 @@ def test_all_nodes_know_the_table() -> None:
 def test_a_full_table_says_what_to_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Threads have the same methods."""
     monkeypatch.setattr(nodes, "TABLE_ENTRIES_MAX", 1)
-    with LocalBlockingNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
+    with blocking_node(config_in(tmp_path)) as node:
         with pytest.raises(Rejected, match="remove some that nobody needs"):
             node.change_table(0, {"a": b"", "b": b""})
         with pytest.raises(InvalidArgument, match="at most 1024 bytes"):
@@ -86,5 +86,5 @@ def test_a_slow_program_gets_the_newest_table() -> None:
 def test_sticky_nodes_share_no_table(tmp_path: Path) -> None:
     """Each has a log of its own, so the others would never hear of a change."""
     config = replace(config_in(tmp_path), strategy="sticky")
-    with LocalBlockingNode(config, "vpn-1", insecure=True) as node, pytest.raises(InvalidArgument, match="share no"):
+    with blocking_node(config) as node, pytest.raises(InvalidArgument, match="share no"):
         node.change_table(0, {"a": b""})

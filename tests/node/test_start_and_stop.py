@@ -18,6 +18,7 @@ from raftstore.errors import OutcomeUnknown, StorageError, Unavailable
 from raftstore.local import LocalNode
 from raftstore.node.environment import Environment
 from raftstore.node.persistence import Persistence
+from raftstore.ownership.events import RecentEvents
 from raftstore.storage import worker
 from raftstore.types import Reason, SessionState
 
@@ -271,7 +272,7 @@ def test_readers_of_audit_files_that_hang_keep_nobody_from_stopping(
 
     async def main() -> None:
         async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
-            node._runtime.core.replica.recent_events.clear()
+            node._runtime.core.replica.recent_events = RecentEvents()
             readers = [asyncio.ensure_future(anext(node.events())) for _ in range(40)]
             await until(is_reading.is_set)
             async with asyncio.timeout(PATIENCE_S):

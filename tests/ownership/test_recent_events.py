@@ -43,14 +43,6 @@ def test_nothing_is_told_where_something_would_be_missing() -> None:
 def test_the_oldest_batches_go_while_enough_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(events, "RECENT_EVENTS_MAX", 4)
     it = filled(3, 3, 1)
-    assert len(it) == 4 and it.after(2, 10) is None and it.after(3, 10) == [event(n) for n in (4, 5, 6, 7)]
+    assert it.after(2, 10) is None and it.after(3, 10) == [event(n) for n in (4, 5, 6, 7)]
     it.add(8, 9, pack_events([event(number) for number in range(8, 17)]))
-    assert len(it) == 9
-
-
-def test_cleared_is_empty() -> None:
-    it = filled(3)
-    it.clear()
-    assert len(it) == 0 and it.after(2, 10) is None
-    it.add(9, 1, pack_events([event(9)]))
-    assert it.after(8, 10) == [event(9)]
+    assert it.after(6, 10) is None and it.after(7, 10) == [event(n) for n in range(8, 17)]

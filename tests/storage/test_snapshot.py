@@ -124,7 +124,7 @@ def test_the_older_snapshot_does_not_replace_a_damaged_one_across_a_gap() -> Non
             append(store, *([item] for item in entries(1, 30, size_bytes=900)))
             write(store, 3)
             newest = write(store, 28)
-            assert store.drop_through(28)
+            store.drop_through(28)
         else:
             append(store, entries(1, 4))
             write(store, 3)

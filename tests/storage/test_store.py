@@ -40,7 +40,9 @@ def test_the_real_disk_keeps_it_all(tmp_path: Path) -> None:
     writer = store.begin_snapshot(20, 1)
     writer.write(b"state")
     info = writer.commit()
-    assert store.drop_through(20) > 0
+    segments = OsDisk().listdir(f"{directory}/wal")
+    store.drop_through(20)
+    assert segments[0] not in OsDisk().listdir(f"{directory}/wal")
     assert store.free_bytes() > 0
     store.close()
     store, found = open_store(OsDisk(), directory)
@@ -97,7 +99,7 @@ def test_a_log_that_begins_behind_the_snapshot_is_refused() -> None:
     append(store, *([item] for item in entries(1, 30, size_bytes=900)))
     writer = store.begin_snapshot(25, 1)
     info = writer.commit()
-    assert store.drop_through(25)
+    store.drop_through(25)
     store.close()
     disk.unlink(info.path)
     with pytest.raises(CorruptionError, match="no snapshot reaches beyond entry 0"):

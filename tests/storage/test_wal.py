@@ -111,7 +111,7 @@ def test_a_log_grows_over_segments_and_shrinks_by_whole_ones() -> None:
     writer = store.begin_snapshot(30, 1)
     writer.write(b"state")
     writer.commit()
-    assert store.drop_through(30) == 3
+    store.drop_through(30)
     assert segments(disk) == names[3:]
     append(store, entries(41, 42))
     store.close()
@@ -126,7 +126,9 @@ def test_a_recovered_log_knows_which_segments_are_still_needed() -> None:
     store.begin_snapshot(12, 1).commit()
     store.close()
     store, _ = open_store(disk)
-    assert store.drop_through(12) == 1
+    names = segments(disk)
+    store.drop_through(12)
+    assert segments(disk) == names[1:]
     store.close()
     assert recovered(disk) == entries(13, 40, size_bytes=900)
 
