@@ -1,6 +1,7 @@
 """Settings for all tests: the number of processes, the order, logging that is restored, and a name server."""
 
 import logging
+import multiprocessing.util
 import os
 import socket
 import sys
@@ -68,6 +69,7 @@ def fast_starts() -> Iterator[None]:
     """Let `LocalProcesses` start its nodes faster."""
     from tests.prepared import PreparedProcess  # not at the top, because aiohttp needs the settings above
 
+    multiprocessing.util.get_temp_dir()  # Copies are ordered there. Some tests change where temporary files are.
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("raftstore.local.ChildProcess", PreparedProcess)
         yield

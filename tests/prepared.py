@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import functools
+import gc
 import os
 import runpy
 import signal
@@ -16,22 +18,17 @@ import sys
 import tempfile
 import threading
 from collections.abc import Mapping, Sequence
-from multiprocessing import connection, forkserver, get_context, util
+from multiprocessing import connection, forkserver, get_context
 from pathlib import Path
+from unittest.mock import patch
 
-import pytest
-
-from raftstore.local import ChildProcess, python_environment
+from raftstore.local import ChildProcess
 
 MODULES = ("raftstore", "jepsen_like.cluster.next_release")  # what a copy can run
 NAMESPACES = {"--net": "net", "--mount": "mnt"}  # the options of `nsenter`, and what the kernel calls them
 PR_SET_PDEATHSIG = 1
 
-util.get_temp_dir()  # The original gets its directory now, because some tests change where temporary files are.
 _context = get_context("forkserver")
-_context.set_forkserver_preload(
-    [*(f"raftstore.cli.{name}" for name in ("audit", "member", "run", "session", "status")), MODULES[1]]
-)
 _one_thread = threading.Lock()  # because a start also asks which of the other processes have ended
 
 
@@ -86,6 +83,19 @@ def run(arguments: Sequence[str], wait_s: float) -> subprocess.CompletedProcess[
         return subprocess.CompletedProcess(arguments, status, *(path.read_text() for path in paths))
 
 
+@functools.cache
+def _start_original() -> None:
+    """Start the process of which all others are copies.
+
+    Each copy begins in this module. So the original imports it too, and it must not import pytest, which is slow.
+    """
+    commands = ("audit", "member", "run", "session", "snapshot", "status", "wireguard")
+    imports = [*(f"raftstore.cli.{name}" for name in commands), "cryptography.hazmat.backends.openssl", MODULES[1]]
+    _context.set_forkserver_preload([*imports, __name__])
+    with patch.dict(os.environ, PYTHONPATH=str(Path(__file__).parents[1])):
+        forkserver.ensure_running()
+
+
 class _Copy:
     """Has the methods of `subprocess.Popen` that depend on how the process was started."""
 
@@ -95,8 +105,8 @@ class _Copy:
         self._command = command
         given = (command, stdout, stderr, dict(env), within)
         self._process = _context.Process(target=_begin, args=given, daemon=True)
-        with _one_thread, pytest.MonkeyPatch.context() as patch:
-            patch.setenv("PYTHONPATH", python_environment()["PYTHONPATH"])  # where the first start finds the imports
+        with _one_thread:
+            _start_original()
             self._process.start()
         assert self._process.pid is not None
         self.pid = self._process.pid
@@ -120,6 +130,7 @@ class _Copy:
 
 def _begin(command: Sequence[str], stdout: str, stderr: str, env: Mapping[str, str], within: Sequence[str]) -> None:
     """Run the command in the copy, which ends when the tests end. `within` is the beginning with `nsenter`."""
+    gc.freeze()  # A collection would touch, and so copy, all memory that this process shares with the original.
     kernel = ctypes.CDLL(None)
     kernel.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     os.close(forkserver._forkserver._forkserver_alive_fd)  # type: ignore[attr-defined]

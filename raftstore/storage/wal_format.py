@@ -170,13 +170,13 @@ def decode_records(data: bytes, group: Group) -> list[Record] | None:
     return records if len(records) == group.records else None
 
 
-def find_group(data: bytes, start: int, segment_id: bytes) -> Group | None:
-    """Return the first group with a valid header at or after `start`, or None."""
-    position = data.find(GROUP_MAGIC, start)
+def find_group(data: bytes, start: int, segment_id: bytes, end: int | None = None) -> Group | None:
+    """Return the first group with a valid header at or after `start`, or None. From `end` on there are only zeros."""
+    position = data.find(GROUP_MAGIC, start, end)
     while position >= 0:
         if position % ALIGNMENT == 0 and (group := decode_group(data, position, segment_id)) is not None:
             return group
-        position = data.find(GROUP_MAGIC, position + 1)
+        position = data.find(GROUP_MAGIC, position + 1, end)
     return None
 
 

@@ -203,11 +203,11 @@ def _read_segment(contents: LogContents, data: bytes, keep_after: int) -> None:
             _apply(contents, segment, group, record, keep_after)
         tail.last_group, tail.offset, tail.next_seq = group.offset, group.end, group.seq + 1
     behind = tail.offset + (GROUP_HEADER_BYTES if tail.marked else 1)
-    later = find_group(data, behind, segment_id)
+    tail.dirty_end = max(tail.offset, content_end(data))
+    later = find_group(data, behind, segment_id, tail.dirty_end)
     if later is not None:  # case 1 above: what is at `tail.offset` was durable before this later group was written
         problem = f"the log is damaged here, because the later group {later.seq} at offset {later.offset} is intact"
         raise corrupt(segment.path, tail.offset, problem)
-    tail.dirty_end = max(tail.offset, content_end(data))
 
 
 def _apply(contents: LogContents, segment: Segment, group: Group, record: Record, keep_after: int) -> None:

@@ -37,7 +37,7 @@ def test_a_run_gets_all_its_pages_and_pictures(tmp_path: Path) -> None:
         assert f'href="{name}"' in text
 
 
-@pytest.mark.usefixtures("one_picture")
+@pytest.mark.usefixtures("no_pictures")
 def test_a_failure_says_why_and_where(tmp_path: Path) -> None:
     """Each kind of error has one line with its true total, and examples with links to their moment and session."""
     events = two_owners()
@@ -55,7 +55,7 @@ def test_a_failure_says_why_and_where(tmp_path: Path) -> None:
     assert "FAIL" in text and text.index("dual_owner</td>") < text.index("leaders</td>")
 
 
-@pytest.mark.usefixtures("one_picture")
+@pytest.mark.usefixtures("no_pictures")
 def test_the_picture_of_the_owners_comes_before_the_errors(tmp_path: Path) -> None:
     """Whoever opens the page of a failed run should not have to look for it."""
     run = write_run(tmp_path / "run", two_owners(), failed("dual_owner", ["s1: an epoch went back"]))
@@ -64,7 +64,7 @@ def test_the_picture_of_the_owners_comes_before_the_errors(tmp_path: Path) -> No
     assert 0 < text.index('href="ownership.html"') < text.index("an epoch went back")
 
 
-@pytest.mark.usefixtures("one_picture")
+@pytest.mark.usefixtures("no_pictures")
 def test_what_was_not_checked_is_not_green(tmp_path: Path) -> None:
     """A checker without anything to check says so, and the page does not show PASS for it."""
     verdict = Verdict("not checked", "leaders", why="there was nothing to see").as_dict()
@@ -74,7 +74,7 @@ def test_what_was_not_checked_is_not_green(tmp_path: Path) -> None:
     assert "not checked" in row and "there was nothing to see" in row and "PASS" not in row
 
 
-@pytest.mark.usefixtures("one_picture")
+@pytest.mark.usefixtures("no_pictures")
 def test_without_results_nothing_is_claimed(tmp_path: Path) -> None:
     """The verdict of a run that was never judged is unknown, and the page says what is missing."""
     run = write_run(tmp_path / "run", history(1, ops=20, sessions=2))
