@@ -6,6 +6,7 @@ this they would take minutes longer. A copy is a process of its own, which can b
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import ctypes
 import functools
@@ -13,6 +14,7 @@ import gc
 import os
 import runpy
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -20,8 +22,10 @@ import threading
 from collections.abc import Mapping, Sequence
 from multiprocessing import connection, forkserver, get_context
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import patch
 
+from jepsen_like.bench.caller_process import LINE_BYTES_MAX, CallerProcess
 from raftstore.local import ChildProcess
 
 MODULES = ("raftstore", "jepsen_like.cluster.next_release")  # what a copy can run
@@ -71,6 +75,25 @@ class PreparedProcess(ChildProcess):
             self._copy.send_signal(sig)
 
 
+class PreparedCallers(CallerProcess):
+    """Does what `CallerProcess` does, but starts faster."""
+
+    async def start(self) -> None:
+        assert self._env is not None
+        ours, theirs = socket.socketpair()
+        with theirs:
+            command = self._command[self._command.index(sys.executable) + 2 :]
+            self._copy = _Copy(command, os.devnull, str(self._log), self._env, talk=theirs)
+        stdout, stdin = await asyncio.open_connection(sock=ours, limit=LINE_BYTES_MAX)
+        self._process = SimpleNamespace(pid=self._copy.pid, stdin=stdin, stdout=stdout)
+
+    async def kill(self) -> None:
+        if self._process is not None:
+            self._copy.send_signal(signal.SIGKILL)
+            self._process.stdin.close()
+            await asyncio.to_thread(self._copy.wait, None)
+
+
 def run(arguments: Sequence[str], wait_s: float) -> subprocess.CompletedProcess[str]:
     """Run `raftstore ARGUMENTS`, wait for its end, and return its exit status and what it has printed."""
     with tempfile.TemporaryDirectory() as directory:
@@ -100,10 +123,16 @@ class _Copy:
     """Has the methods of `subprocess.Popen` that depend on how the process was started."""
 
     def __init__(
-        self, command: Sequence[str], stdout: str, stderr: str, env: Mapping[str, str], within: Sequence[str] = ()
+        self,
+        command: Sequence[str],
+        stdout: str,
+        stderr: str,
+        env: Mapping[str, str],
+        within: Sequence[str] = (),
+        talk: socket.socket | None = None,
     ) -> None:
         self._command = command
-        given = (command, stdout, stderr, dict(env), within)
+        given = (command, stdout, stderr, dict(env), within, talk)
         self._process = _context.Process(target=_begin, args=given, daemon=True)
         with _one_thread:
             _start_original()
@@ -128,8 +157,18 @@ class _Copy:
                 os.kill(self.pid, number)
 
 
-def _begin(command: Sequence[str], stdout: str, stderr: str, env: Mapping[str, str], within: Sequence[str]) -> None:
-    """Run the command in the copy, which ends when the tests end. `within` is the beginning with `nsenter`."""
+def _begin(
+    command: Sequence[str],
+    stdout: str,
+    stderr: str,
+    env: Mapping[str, str],
+    within: Sequence[str],
+    talk: socket.socket | None,
+) -> None:
+    """Run the command in the copy, which ends when the tests end.
+
+    `within` is the beginning with `nsenter`. `talk` takes the place of the standard input and output.
+    """
     gc.freeze()  # A collection would touch, and so copy, all memory that this process shares with the original.
     kernel = ctypes.CDLL(None)
     kernel.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
@@ -137,6 +176,9 @@ def _begin(command: Sequence[str], stdout: str, stderr: str, env: Mapping[str, s
     os.setsid()
     for path, descriptor in ((stdout, 1), (stderr, 2)):
         os.dup2(os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600), descriptor)
+    if talk is not None:
+        os.dup2(talk.fileno(), 1)
+        sys.stdin = talk.makefile()
     for namespace in [os.open(f"/proc/{within[2]}/ns/{NAMESPACES[option]}", 0) for option in within[3:-1]]:
         if kernel.setns(namespace, 0) != 0:
             raise OSError(f"{within} is not possible")

@@ -43,7 +43,7 @@ def entries(*names: str) -> list[bytes]:
 def conf(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(snapshot, "_answers", lambda address: False)  # Others may use these ports.
     path = tmp_path / "cluster.conf"
-    path.write_text(CONFIG)
+    path.write_text(CONFIG + "\n[storage]\nwal_segment_bytes = 4194304\n")  # A start reads the whole file.
     return path
 
 

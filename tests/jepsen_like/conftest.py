@@ -5,6 +5,7 @@ import pytest
 from jepsen_like.bench import plot
 from jepsen_like.bench.peers.raftstore import STORAGE
 from jepsen_like.report import plots
+from tests.prepared import PreparedCallers, PreparedProcess
 
 
 @pytest.fixture
@@ -15,6 +16,8 @@ def no_pictures(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture(autouse=True)
-def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give small log files to the nodes of benchmarks, because a node that restarts reads them to their end."""
+def light_benchmarks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Start the nodes of benchmarks faster, and with small log files, because a node reads them to their end."""
+    monkeypatch.setattr("jepsen_like.bench.peers.base.CallerProcess", PreparedCallers)
+    monkeypatch.setattr("jepsen_like.bench.peers.base.ChildProcess", PreparedProcess)
     monkeypatch.setitem(STORAGE, "wal_segment_bytes", 4 << 20)

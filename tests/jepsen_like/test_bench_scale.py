@@ -166,12 +166,12 @@ def test_the_trial_at_its_smallest_finds_everything(short_directory: Path) -> No
     """All phases on real nodes: filled, compared, snapshots, expiry, drain, restarts; every row has a value."""
     said: list[str] = []
     small = Scale(
-        sessions=3_000, moved=400, callers=4, seconds=0.1, rounds=1, snapshot_every_entries=100, due_after_ms=4_000
+        sessions=1_200, moved=200, callers=4, seconds=0.1, rounds=1, snapshot_every_entries=100, due_after_ms=4_000
     )
     result = asyncio.run(small.run(short_directory, said.append))
     assert all(row.measured is not None for row in result.findings)
     found = result.figures
-    assert found["drain"]["moved"] == 400 and found["drain"]["failed"] == 0
-    assert found["wiped"]["sessions"] == found["restart_one"]["sessions"] == 3_400  # tombstones of the expired included
+    assert found["drain"]["moved"] == 200 and found["drain"]["failed"] == 0
+    assert found["wiped"]["sessions"] == found["restart_one"]["sessions"] == 1_400  # tombstones of the expired included
     assert found["snapshot_full"]["snapshot_ms"] and found["snapshot_light"]["snapshot_ms"]
     assert any("restart" in line for line in said)

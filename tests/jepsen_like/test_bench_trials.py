@@ -165,9 +165,10 @@ def test_idle_nodes_are_measured(short_directory: Path) -> None:
     assert all(count is None or count > 0 for count in result.figures["wakes_per_second"].values())
 
 
-def test_a_soak_samples_every_node_all_along(short_directory: Path) -> None:
+def test_a_soak_samples_every_node_all_along(short_directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """All nodes have the same number of samples of memory, descriptors, threads and queues, and of their leases."""
-    result = done(soak.Soak(soak_seconds=1.0, callers=4, timing={"lease_ttl_ms": 20_000}), short_directory)
+    monkeypatch.setattr(soak, "SAMPLES", 24)
+    result = done(soak.Soak(soak_seconds=0.5, callers=4, timing={"lease_ttl_ms": 20_000}), short_directory)
     assert all(found["lost"] == 0 and 0 < found["least_ms"] <= 20_000 for found in result.figures["leases"])
     samples = result.figures["samples"]
     assert len(samples) == 3

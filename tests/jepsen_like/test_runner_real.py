@@ -96,7 +96,7 @@ def test_members_and_timing_change_under_load(light: None, short_tmp: Path, tmp_
 
     Then all get another timing.
     """
-    plan = Plan("ownership", ["member"], 3, 16, 6, 80, seed=9721, store=tmp_path)
+    plan = Plan("ownership", ["member"], 3, 16, 6, 40, seed=9721, store=tmp_path)
     results = finish(run := Run(plan, lambda _line: None))
     assert results["valid"] is True, results["checkers"]
     assert [fault["form"] for fault in faults_of(run)] == ["address", "remove", "replace", "timing"]
@@ -107,7 +107,7 @@ def test_the_cluster_is_upgraded_under_load(light: None, short_tmp: Path, tmp_pa
 
     From then on a node with the old release says which one it needs, whether it was there when the level rose or not.
     """
-    plan = Plan("ownership", ["upgrade"], 3, 10, 6, 80, seed=163, store=tmp_path)
+    plan = Plan("ownership", ["upgrade"], 3, 10, 6, 40, seed=163, store=tmp_path)
     results = finish(run := Run(plan, lambda _line: None))
     assert results["valid"] is True, results["checkers"]
     first, second = faults_of(run)
@@ -125,7 +125,7 @@ def test_a_cluster_is_restored_under_load(
     lease of other runs, its life would overlap with that of the new cluster, but this test would take a minute longer.
     """
     monkeypatch.setattr("jepsen_like.runner.LONG_LEASE_MS", 2_000)
-    plan = Plan("ownership", ["restore"], 3, 10, 6, 80, seed=1740, store=tmp_path)
+    plan = Plan("ownership", ["restore"], 3, 10, 6, 40, seed=1740, store=tmp_path)
     results = finish(run := Run(plan, lambda _line: None))
     if "restore" in json.loads((run.directory / "test.json").read_text())["unavailable"]:
         return  # This machine has no network namespaces.

@@ -29,7 +29,7 @@ BINDING = Binding("t", "udp", "192.0.2.1:1")
 def config_in(directory: Path, ports: list[int]) -> ClusterConfig:
     """A cluster with a node on each port."""
     nodes = [{"id": f"vpn-{number}", "peer": f"127.0.0.1:{port}"} for number, port in enumerate(ports, 1)]
-    storage = {"disk_free_min_bytes": 0}
+    storage = {"disk_free_min_bytes": 0, "wal_segment_bytes": 4 << 20}
     return ClusterConfig.from_dict({"cluster": "f", "storage": storage, "node": nodes}, base_dir=directory)
 
 

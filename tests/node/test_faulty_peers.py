@@ -99,9 +99,12 @@ class Receiving:
         return installed
 
 
+SMALL_LOG = Limits(segment_bytes=8 << 20)  # A start reads the whole file.
+
+
 def opened(directory: Path, disk: OsDisk | None = None) -> Store:
     store, _ = Store.open(
-        disk or OsDisk(), str(directory), cluster="c", node_id="n", entropy=random.Random(1).randbytes
+        disk or OsDisk(), str(directory), cluster="c", node_id="n", limits=SMALL_LOG, entropy=random.Random(1).randbytes
     )
     store.set_hard_state(HardState(1, None))
     return store

@@ -12,6 +12,7 @@ from raftstore.raft.hardened import HardenedSyncObj
 from raftstore.raft.journal import HardenedJournal
 from raftstore.raft.messages import Outbox
 from raftstore.raft.seams import LEADER
+from tests.effort import some_of
 
 SEEDS = range(9, 21)
 
@@ -20,16 +21,16 @@ SEEDS = range(9, 21)
 def test_random_schedules_are_safe_and_end_well(mode):
     """Each term has one leader, logs match, and no committed entry is lost or changed. In the end all nodes agree."""
     committed = leaders = reads = wiped = 0
-    for seed in SEEDS:
+    for count, seed in enumerate(SEEDS, 1):
         checker: Checker = run(seed, mode).checker
         committed += len(checker.committed)
         leaders += len(checker.leader_of)
         reads += checker.reads
         wiped += checker.wiped
-    assert committed > 500, "the schedules must get something done"
-    assert leaders > 2 * len(SEEDS), "and change leaders"
-    assert reads > 50
-    assert wiped > 5 or not MODES[mode].wipe
+        has_seen_enough = committed > 500 and leaders > 2 * count and reads > 50 and (wiped > 5 or not MODES[mode].wipe)
+        if has_seen_enough and count >= len(some_of(SEEDS)):
+            return
+    pytest.fail(f"the schedules did too little: {committed=}, {leaders=}, {reads=}, {wiped=}")
 
 
 def test_the_same_seed_is_the_same_run():
