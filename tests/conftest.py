@@ -26,6 +26,8 @@ calm_collector()  # This makes the imports of all tests faster.
 
 # The tests in these folders and files start real nodes, and some of them take long.
 SLOW = {"integration", "jepsen_like", "wireguard", "gateway", "test_hook.py", "test_openvpn.py"}
+# The tests in these folders never wait, and each of their files is done quickly.
+QUICK = {"codec", "config", "ownership", "raft", "routing", "storage"}
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
@@ -48,11 +50,16 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Begin with the slow tests, and skip tests that patch a class where that class is compiled.
+    """Begin with the slow tests, end with the quick ones, and skip tests that patch a class that is compiled.
 
-    If a slow test came last, the other processes would have nothing to do meanwhile.
+    If a test that waits came last, the processors would have nothing to do meanwhile.
     """
-    items.sort(key=lambda item: (SLOW.isdisjoint((item.path.name, item.path.parent.name)), item.path))
+
+    def place(item: pytest.Item) -> tuple[bool, bool, Path]:
+        folder = item.path.parent.name
+        return SLOW.isdisjoint((item.path.name, folder)), folder in QUICK, item.path
+
+    items.sort(key=place)
     if IS_COMPILED:
         for item in items:
             if item.get_closest_marker("plain"):
