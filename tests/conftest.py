@@ -31,10 +31,10 @@ QUICK = {"codec", "config", "ownership", "raft", "routing", "storage"}
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
-    """Run three processes for each core, because many tests wait. If files are named, run them in this one."""
+    """Run more processes than there are cores, because many tests wait. If files are named, run them in this one."""
     if all(Path(argument.partition("::")[0]).is_file() for argument in config.args):
         return 0
-    return 3 * len(os.sched_getaffinity(0))
+    return 2 * len(os.sched_getaffinity(0)) + 1
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:

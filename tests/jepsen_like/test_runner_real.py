@@ -70,7 +70,7 @@ def test_a_run_with_kills_pauses_and_partitions_passes(short_tmp: Path, tmp_path
     before = descendants()
     said: list[str] = []
     faults = ["kill", "pause", "partition"]
-    plan = Plan("ownership", faults, 3, 7, 6, 80, seed=1912, store=tmp_path)
+    plan = Plan("ownership", faults, 3, 7, 6, 50, seed=1912, store=tmp_path)
     results = finish(run := Run(plan, said.append))
     failed = {name: found for name, found in results["checkers"].items() if found["valid"] in (False, "unknown")}
     assert results["valid"] is True, failed

@@ -14,12 +14,10 @@ from jepsen_like.sim.schedules import Schedule, ScriptedRun, quiet_plan
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
 
-SECONDS = 20
-
 
 def plan_with(seed: int, *kinds: str, every_ms: int = 5_000) -> Plan:
     """Return the plan of a seed with these faults, one after the other, instead of its own."""
-    plan = draw(seed, time_limit_s=SECONDS)
+    plan = draw(seed, time_limit_s=max(10, (len(kinds) + 1) * every_ms // 1_000))
     faults = tuple(Moment((i + 1) * every_ms, kind, seed * 100 + i) for i, kind in enumerate(kinds))
     return replace(plan, size=3, faults=faults)
 

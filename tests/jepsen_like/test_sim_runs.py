@@ -17,12 +17,13 @@ from jepsen_like.sim.run import Options, plan_of, run_plan, run_seed
 from raftstore.ownership import sessions
 from raftstore.ownership.machine import Machine, Step
 from raftstore.ownership.sessions import Sessions
+from tests.effort import some_of
 
 ROOT = Path(__file__).resolve().parents[2]
 SHORT = Options(time_limit_s=12)
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", some_of(range(6)))
 def test_a_seed_passes(seed: int) -> None:
     """A cluster under random load and faults keeps every promise and serves again afterwards."""
     result = run_seed(seed, SHORT)

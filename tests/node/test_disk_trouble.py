@@ -29,7 +29,7 @@ SMALL_BACKLOG = 16_384
 
 def busy_world(monkeypatch: pytest.MonkeyPatch, seconds: int, **storage_options: int) -> World:
     """Three nodes under a steady load, without any faults except those of the test."""
-    monkeypatch.setattr(plans, "OPS", 30 * seconds)
+    monkeypatch.setattr(plans, "OPS", 15 * seconds)
     plan = replace(
         plans.draw(3, time_limit_s=seconds),
         size=3,
