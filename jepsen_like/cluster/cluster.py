@@ -269,6 +269,7 @@ class Cluster:
             await asyncio.sleep(POLL_S)
         if child.is_running:
             child.kill()
+        self.note_ends()  # It may have ended by itself just before the signal, for a reason that holds only now.
         self.on_change()
         return child.returncode
 

@@ -183,7 +183,8 @@ class SharedAddress:
         self._port = port
         if self._address.version == 4:  # The kernel must neither answer for the address nor ask in its name.
             _configure({f"ipv4/conf/{outer}/arp_ignore": 1, f"ipv4/conf/{outer}/arp_announce": 2})
-        run("ip", "address", "replace", address, "dev", "lo")
+        # Without "nodad", an IPv6 address cannot be the source of a route until the kernel has looked for duplicates.
+        run("ip", "address", "replace", address, "dev", "lo", *(["nodad"] if self._address.version == 6 else []))
         run("ip", "maddress", "add", self._mac.hex(":"), "dev", outer, ignore=["File exists"])
         self.follow_routes()
         if self._address.version == 6:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
+import signal
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -137,3 +139,16 @@ def test_a_node_that_ends_for_another_reason_is_not_rebuilt(tmp_path: Path) -> N
             assert len(cluster.surprises) == 1 and "no such luck" in cluster.surprises[0]
 
     asyncio.run(main())
+
+
+def test_a_node_that_ends_while_it_is_stopped_is_judged_at_once(tmp_path: Path) -> None:
+    """A removed node may end by itself just before the signal. When it is a member again, that would be a surprise."""
+    cluster = Shells(Shell(), NODES, LoopbackHosts(NODES, 1), tmp_path)
+    cluster.removed.add("n1")
+    cluster.start("n1")
+    child = cluster._children["n1"]
+    child.resume = lambda: (os.kill(child.pid, signal.SIGKILL), child.wait())  # The stop begins with this call.
+    asyncio.run(cluster.stop("n1"))
+    cluster.removed.clear()
+    cluster.note_ends()
+    assert cluster.surprises == []

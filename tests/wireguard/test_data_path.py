@@ -331,6 +331,12 @@ def test_calls_follow_the_routes_of_the_outer_device(site: Site) -> None:
         assert way() == (router, SHARED[0])
 
 
+def test_the_shared_ipv6_address_can_be_used_at_once(site: Site) -> None:
+    """Otherwise the kernel looks for duplicates first, and refuses routes with this source if it is busy meanwhile."""
+    (loopback,) = json.loads(site.first.host.inside(lambda: run("ip", "-json", "address", "show", "dev", "lo")))
+    assert [found.get("nodad") for found in loopback["addr_info"] if found["local"] == SHARED[1]] == [True]
+
+
 def test_all_gateways_answer_for_the_shared_address_in_the_same_way(site: Site) -> None:
     """The answer is a multicast address, so that all gateways hear the clients."""
     for address, mac in zip(SHARED, ("03:bf:cb:00:71:64", "03:bf:00:00:01:00"), strict=True):
