@@ -339,7 +339,8 @@ class Gateway(GateKeeper):
             self._look_at(session_id)
 
     async def _repair(self, session_id: str) -> None:
-        while (step := self._next_step(session_id, await self._session(session_id))) is not None:
+        # A gateway that stops begins no client. Then that step would be the next one for ever, and it never waits.
+        while not self._is_stopping and (step := self._next_step(session_id, await self._session(session_id))):
             await step()
 
     def _next_step(self, session_id: str, session: Session | None) -> Step | None:

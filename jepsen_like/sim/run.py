@@ -9,10 +9,13 @@ from __future__ import annotations
 
 import logging
 import multiprocessing
+import signal
 import time
+import traceback
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
+from types import FrameType
 from typing import Any, NamedTuple
 
 from jepsen_like import history, store
@@ -35,6 +38,7 @@ from jepsen_like.sim.world import RESTART_MAX_MS, World
 from raftstore.errors import CorruptionError
 
 SUPERVISE_EVERY_NS = 250 * MS
+EVENT_MAX_S = 10.0  # An event that takes so much processor time, or twice that at most, counts as endless.
 
 Script = Callable[["Simulation"], None]
 
@@ -67,7 +71,8 @@ class Simulation:
         level = logger.level
         logger.setLevel(logging.CRITICAL + 1)  # during faults, nodes log so much that it would fill the screen
         try:
-            self._run(script)
+            with _watchdog(world):
+                self._run(script)
         except Spinning as problem:
             world.violation("spins", str(problem))
         finally:
@@ -266,6 +271,29 @@ def run_plan(plan: Plan, options: Options = Options(), script: Script | None = N
     if options.store:
         save(Path(options.store), world, result, options.replay)
     return result
+
+
+@contextmanager
+def _watchdog(world: World) -> Iterator[None]:
+    """Interrupt an event that never ends, such as a coroutine that repeats something without ever waiting."""
+    events_done = -1
+
+    def look(_number: int, frame: FrameType | None) -> None:
+        nonlocal events_done
+        if events_done == world.scheduler.events_done:
+            calls = ", ".join(call.name for call in traceback.extract_stack(frame, limit=6))
+            problem = f"an event at instant {world.scheduler.now} does not end; the last calls are {calls}"
+            world.violation("spins", problem)  # The code that spins may catch the exception.
+            raise Spinning(problem)
+        events_done = world.scheduler.events_done
+
+    former = signal.signal(signal.SIGVTALRM, look)
+    signal.setitimer(signal.ITIMER_VIRTUAL, EVENT_MAX_S, EVENT_MAX_S)
+    try:
+        yield
+    finally:
+        signal.setitimer(signal.ITIMER_VIRTUAL, 0)
+        signal.signal(signal.SIGVTALRM, former)
 
 
 def run_seed(seed: int, options: Options = Options()) -> Result:  # noqa: B008 - immutable

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import cast
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -65,6 +66,25 @@ def test_an_orderly_stop_shuts_the_gate_before_the_goodbye() -> None:
             owner.wall.on_shut = lambda: None
             (row,) = (row for row in other.node.status()["nodes"] if row["node"] == owner.node.node_id)
             assert was_live == [True] and row["left"] and owner.wall.deadline_ns == 0
+
+    asyncio.run(main())
+
+
+def test_a_repair_that_is_under_way_ends_when_the_gateway_stops() -> None:
+    """No client may begin any more. A repair that tried it again and again would never give the event loop back."""
+
+    async def main() -> None:
+        async with gateways(1) as (path,):
+            await serve([path], "alice")
+            path.may_release.clear()
+            path._inside["alice"].entry = None  # She has to leave the data path, and then to begin anew.
+            path._look_at("alice")
+            repair = path._tasks["alice"]
+            await until(path._lock("alice").locked)
+            path._begin = AsyncMock(side_effect=OSError("a gateway that stops must not begin"))
+            path.wall.on_shut = path.may_release.set
+            await path.stop()
+            assert await repair and not path._begin.called
 
     asyncio.run(main())
 

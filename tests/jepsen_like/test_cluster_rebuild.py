@@ -143,7 +143,7 @@ def test_a_node_that_ends_for_another_reason_is_not_rebuilt(tmp_path: Path) -> N
 
 def test_a_node_that_ends_while_it_is_stopped_is_judged_at_once(tmp_path: Path) -> None:
     """A removed node may end by itself just before the signal. When it is a member again, that would be a surprise."""
-    cluster = Shells(Shell(), NODES, LoopbackHosts(NODES, 1), tmp_path)
+    cluster = Shells(tmp_path)
     cluster.removed.add("n1")
     cluster.start("n1")
     child = cluster._children["n1"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from dataclasses import replace
 
 import pytest
@@ -49,6 +50,21 @@ def test_a_minority_that_was_never_well_is_noticed() -> None:
     world.serving = lambda: serving()[:1]  # type: ignore[method-assign]  # two of three do not answer
     Simulation(world).run()
     assert [kind for kind, _ in world.violations] == ["liveness"]
+
+
+def test_an_event_that_never_ends_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The run fails and names the function, even if that catches the interruption."""
+    monkeypatch.setattr("jepsen_like.sim.run.EVENT_MAX_S", 0.2)
+
+    def endless() -> None:
+        with contextlib.suppress(Exception):
+            while True:
+                pass
+
+    world = World(plan_with(2))
+    world.later(1_000 * MS, endless)
+    Simulation(world).run()
+    assert "endless" in dict(world.violations)["spins"]
 
 
 def test_a_node_stops_when_a_session_has_changed_in_memory_that_nobody_touches() -> None:
