@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from jepsen_like.checkers import dual_owner
-from jepsen_like.report import write_report
+from jepsen_like.report import plots, write_report
 from tests.jepsen_like import browser as browsers
 from tests.jepsen_like.browser import Browser
 from tests.jepsen_like.runs_on_disk import history, two_owners, write_run
@@ -33,9 +34,10 @@ def page() -> Iterator[Browser]:
 
 @pytest.fixture(scope="module")
 def big(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A run with 10,000 operations in 200 sessions."""
+    """A run with 10,000 operations in 200 sessions. It has no pictures, because only its lanes are looked at."""
     run = write_run(tmp_path_factory.mktemp("big") / "run", history(7, ops=10_000, sessions=200))
-    write_report(run)
+    with patch.dict(plots.PLOTS, clear=True):
+        write_report(run)
     return run
 
 

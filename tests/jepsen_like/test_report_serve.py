@@ -11,6 +11,7 @@ import subprocess
 import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from aiohttp import ClientSession, TCPConnector, web
@@ -19,7 +20,7 @@ from yarl import URL
 
 from jepsen_like.cli import main
 from jepsen_like.commands import BAD_ARGUMENTS
-from jepsen_like.report import catalogue, write_report
+from jepsen_like.report import catalogue, plots, write_report
 from jepsen_like.report.server import application, find
 from tests.jepsen_like.runs_on_disk import failed, history, write_run
 
@@ -28,7 +29,8 @@ from tests.jepsen_like.runs_on_disk import failed, history, write_run
 def reported(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A run with its report, which is made once for all tests."""
     run = write_run(tmp_path_factory.mktemp("reported") / "run", history(1, ops=10, sessions=2))
-    write_report(run)
+    with patch.dict(plots.PLOTS, clear=True):  # The server needs no pictures, and they take long.
+        write_report(run)
     return run
 
 

@@ -64,7 +64,7 @@ def test_an_event_that_never_ends_is_noticed(monkeypatch: pytest.MonkeyPatch) ->
     world = World(plan_with(2))
     world.later(1_000 * MS, endless)
     Simulation(world).run()
-    assert "endless" in dict(world.violations)["spins"]
+    assert any(kind == "spins" and "endless" in detail for kind, detail in world.violations)
 
 
 def test_a_node_stops_when_a_session_has_changed_in_memory_that_nobody_touches() -> None:
