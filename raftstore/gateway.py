@@ -339,7 +339,8 @@ class Gateway(GateKeeper):
             self._look_at(session_id)
 
     async def _repair(self, session_id: str) -> None:
-        # A gateway that stops begins no client. Then that step would be the next one for ever, and it never waits.
+        # While the gateway stops, `_carry` returns at once and does nothing. This loop would then call it for ever, and
+        # never let anything else run. So the repair ends when the gateway stops.
         while not self._is_stopping and (step := self._next_step(session_id, await self._session(session_id))):
             await step()
 
@@ -502,9 +503,9 @@ class Gateway(GateKeeper):
         return [n for n, clients in found.items() if clients != self._clients_sum and n != self.node.node_id]
 
     def _unstoppable_gateways(self) -> dict[str, str | None]:
-        """Return the gateways without a gate that have not stopped in good order, also those that were removed.
+        """Return the gateways without a gate that have not stopped in good order, even if they are no members any more.
 
-        The value is the sum of the clients with which the data path agrees, or None if the gateway is lost.
+        For a gateway that lives, the value is what it has reported as `GatewayReport.clients`. For others it is None.
         """
         nodes = self.node.status()["nodes"] if self._without_gate else []
         live, left = ({row["node"] for row in nodes if row[state]} for state in ("live", "left"))

@@ -76,7 +76,9 @@ def fast_starts() -> Iterator[None]:
     """Let `LocalProcesses` start its nodes faster."""
     from tests.prepared import PreparedProcess  # not at the top, because aiohttp needs the settings above
 
-    multiprocessing.util.get_temp_dir()  # Copies are ordered there. Some tests change where temporary files are.
+    # The process that makes the copies has its socket in a temporary directory. Make that directory now, because some
+    # tests change where temporary files go, and remove that place afterwards.
+    multiprocessing.util.get_temp_dir()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("raftstore.local.ChildProcess", PreparedProcess)
         yield

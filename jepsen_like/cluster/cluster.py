@@ -269,7 +269,8 @@ class Cluster:
             await asyncio.sleep(POLL_S)
         if child.is_running:
             child.kill()
-        self.note_ends()  # It may have ended by itself just before the signal, for a reason that holds only now.
+        # A removed node may have ended by itself just before the signal. Note that now, while it counts as removed.
+        self.note_ends()
         self.on_change()
         return child.returncode
 

@@ -240,7 +240,8 @@ class Ending:
         """Say that a former gateway without a gate serves nobody. Only an operator can know that."""
         former.kernel.peers.clear()
         while True:
-            # Its last lease may not have ended yet. Or the cluster knows nothing of it, and then nobody waits.
+            # The order is refused until the last lease of that node has ended. It is refused for good if the cluster
+            # knows nothing of the node. Then no client waits for it, and this loop ends with the run.
             with suppress(RaftstoreError):
                 await owning.node.failover_all(former.node_id)
                 return

@@ -3,8 +3,8 @@
 Clients have addresses. No two kernels may let the packets of one address pass at the same time. `Kernels` checks that
 whenever a kernel gets a client or its gate opens.
 
-One thing is assumed and not checked. If a node without a gate is removed from the cluster or started on another
-machine, the operator has stopped its old kernel. Nothing in the product can do that.
+One thing is assumed and not checked. If a node without a gate is started on another machine, the operator has stopped
+its old kernel. Nothing in the product can do that.
 """
 
 from __future__ import annotations

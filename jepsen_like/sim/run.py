@@ -38,7 +38,7 @@ from jepsen_like.sim.world import RESTART_MAX_MS, World
 from raftstore.errors import CorruptionError
 
 SUPERVISE_EVERY_NS = 250 * MS
-EVENT_MAX_S = 10.0  # An event that takes so much processor time, or twice that at most, counts as endless.
+EVENT_MAX_S = 10.0  # An event counts as endless if it goes on for so many seconds of processor time.
 
 Script = Callable[["Simulation"], None]
 

@@ -125,7 +125,7 @@ class ApiMetrics(Collector):
         self.requests = counter("raftstore_api_requests", "HTTP requests to the API", ["route", "status"])
         self.seconds = histogram("raftstore_api_request_seconds", "Time from a request to its answer")
         self.refused = counter("raftstore_api_connections_refused", "Callers beyond api_connections_max")
-        self.strangers = counter("raftstore_api_strangers", "Problems of connections before any request", ["event"])
+        self.strangers = counter("raftstore_api_strangers", "Problems of callers that sent no request", ["event"])
 
     def collect(self) -> Iterator[Metric]:
         """Read the status once, and turn it into metrics.

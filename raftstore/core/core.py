@@ -337,6 +337,7 @@ class Core:
 
     def _set_timer(self) -> None:
         due = min(self.raft.next_deadline_ns(), self._tick_due_ns)
+        # The other two times are None if nothing waits for them.
         self._timer.set(min(due, self.proposals.next_patience_ns() or due, self.exchange.resend_at_ns or due))
 
     def _tick(self, now: int) -> None:

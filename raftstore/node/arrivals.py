@@ -269,7 +269,8 @@ class Takeovers:
         if refusal := core.why_not_taken():
             raise refusal
         for left in reversed(range(TABLE_TRIES)):
-            if not self.is_gone(gone):  # It may come back between two attempts, and then its new report must stay.
+            # Ask before each attempt. The node may have come back meanwhile, and then its report must not be deleted.
+            if not self.is_gone(gone):
                 raise Rejected(Reason.OWNER_STILL_LIVE, detail=f"the lease of {gone} has not ended yet")
             if GatewayReport.read(self._node.machine.table, gone).has_gate:
                 break

@@ -158,8 +158,8 @@ class GatewayReport(NamedTuple):
     def without_gate(cls, table: Table) -> dict[str, GatewayReport]:
         """Return the reports of all gateways without a gate.
 
-        A report outlasts the removal of its node from the cluster, because that does not stop its VPN. Only an
-        operator's order to take over ends it.
+        A report outlasts the removal of its node from the cluster, because the removal does not stop its VPN.
+        The report is deleted only when an operator orders the others to take over.
         """
         node_ids = sorted(name.removeprefix(GATEWAYS) for name in table.entries if name.startswith(GATEWAYS))
         return {node_id: report for node_id in node_ids if not (report := cls.read(table, node_id)).has_gate}

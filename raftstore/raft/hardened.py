@@ -253,7 +253,8 @@ class HardenedSyncObj(Snapshots):
         if self._transfer_target is None or self.role != LEADER:
             return
         if now >= self._transfer_until_ns or self._transfer_target not in self._progress:
-            self._transfer_target = None  # It did not take over, or is no member any more. So this node goes on.
+            # The other node did not take over in time, or is no member any more. So this node stays the leader.
+            self._transfer_target = None
         elif self._progress[self._transfer_target].match == self.journal.last_index and now >= self._transfer_due_ns:
             self._transfer_due_ns = now + self.timing.heartbeat_interval_ns
             # Voters help the target although they have heard this leader just now. So it must not answer reads alone

@@ -401,7 +401,7 @@ class Replication(Elections):
         """
         if term < self.term:
             return False
-        if term == self.term and self.leader_id not in (None, peer):  # That leader may be this node.
+        if term == self.term and self.leader_id not in (None, peer):  # If this node leads, `leader_id` is its own id.
             raise InvariantViolation(f"{peer} and {self.leader_id} are both leader in term {term}")
         self._follow_higher_term(term)
         self._set_role(FOLLOWER, peer)

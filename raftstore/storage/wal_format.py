@@ -171,7 +171,10 @@ def decode_records(data: bytes, group: Group) -> list[Record] | None:
 
 
 def find_group(data: bytes, start: int, segment_id: bytes, end: int | None = None) -> Group | None:
-    """Return the first group with a valid header at or after `start`, or None. From `end` on there are only zeros."""
+    """Return the first group with a valid header at or after `start`, or None.
+
+    If the caller knows that only zeros follow the offset `end`, it can pass that to shorten the search.
+    """
     position = data.find(GROUP_MAGIC, start, end)
     while position >= 0:
         if position % ALIGNMENT == 0 and (group := decode_group(data, position, segment_id)) is not None:

@@ -178,7 +178,10 @@ class Worker(ABC):
         self._aside_jobs -= 1
 
     def _may_fail(self, steps: Steps, errors: tuple[type[Exception], ...], done: Callable[[Exception], None]) -> Steps:
-        """Give such an error of the steps to `done`. The node goes on, unless the disk has failed for good."""
+        """Run the steps. If they raise one of `errors`, pass it to `done`.
+
+        The node goes on after such an error, unless the disk has failed for good.
+        """
         try:
             yield from steps
         except errors as error:

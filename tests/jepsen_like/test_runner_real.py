@@ -127,8 +127,8 @@ def test_a_cluster_is_restored_under_load(
     monkeypatch.setattr("jepsen_like.runner.LONG_LEASE_MS", 2_000)
     plan = Plan("ownership", ["restore"], 3, 10, 6, 40, seed=1740, store=tmp_path)
     results = finish(run := Run(plan, lambda _line: None))
-    if "restore" in json.loads((run.directory / "test.json").read_text())["unavailable"]:
-        return  # This machine has no network namespaces.
+    if why := json.loads((run.directory / "test.json").read_text())["unavailable"].get("restore"):
+        pytest.skip(why)
     assert results["valid"] is True, results["checkers"]
     assert [fault["form"] for fault in faults_of(run)] == ["snapshot", "recover"]
     assert all("OTHER_FOUNDING" in (run.directory / f"{fault['former']}.log").read_text() for fault in faults_of(run))
