@@ -1,5 +1,10 @@
 """Lets `python -m jepsen_like` start the command line."""
 
-from jepsen_like.cli import main
+import gc
 
+gc.disable()  # Imports leave no garbage, and the search for it would take a quarter of their time.
+from jepsen_like.cli import main  # noqa: E402
+
+gc.freeze()
+gc.enable()
 main()

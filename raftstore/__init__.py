@@ -9,6 +9,7 @@ from importlib import import_module
 from importlib.machinery import PathFinder
 from typing import TYPE_CHECKING, Any
 
+from raftstore.collector import calm_collector
 from raftstore.errors import (
     ChangeUnknown,
     ConfigError,
@@ -65,7 +66,6 @@ if TYPE_CHECKING:
     from raftstore.local import blocking_local_cluster, local_cluster
     from raftstore.node.blocking import BlockingNode
     from raftstore.node.node import Node
-    from raftstore.node.runtime import calm_collector
 else:
     _HOMES = {
         "BlockingNode": "raftstore.node.blocking",
@@ -73,7 +73,6 @@ else:
         "Gateway": "raftstore.gateway",
         "Node": "raftstore.node.node",
         "blocking_local_cluster": "raftstore.local",
-        "calm_collector": "raftstore.node.runtime",
         "local_cluster": "raftstore.local",
     }
 

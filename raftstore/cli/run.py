@@ -27,6 +27,7 @@ import uvloop
 from raftstore.admin.server import DESCRIPTORS_MAX, AdminServer
 from raftstore.cli.exits import ERROR, Failure
 from raftstore.cli.target import Target, common_options, node_option
+from raftstore.collector import calm_collector
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.errors import RaftstoreError
 from raftstore.gate import Gate
@@ -35,7 +36,6 @@ from raftstore.gateway import Gateway
 from raftstore.hook import GatedPlace, Hook
 from raftstore.members import WITNESS
 from raftstore.node.node import Node
-from raftstore.node.runtime import calm_collector
 from raftstore.types import Session, SessionState
 
 log = logging.getLogger(__name__)

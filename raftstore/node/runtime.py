@@ -12,7 +12,6 @@ may take its sessions over, without waiting for its lease.
 from __future__ import annotations
 
 import asyncio
-import gc
 import logging
 import os
 from collections import deque
@@ -44,25 +43,12 @@ from raftstore.storage.worker import CLOSE_MAX_S
 from raftstore.transport.links import PeerLinks
 from raftstore.types import Reason
 
-COLLECT_AFTER_ALLOCATIONS = 50_000  # many times as many as Python's own default
-
 log = logging.getLogger("raftstore.node")
 
 SECURITY_EVENTS_MAX = 256  # how many the status shows. The log has all of them.
 STOP_STEP_MS = 1_500  # how long each step of a stop in good order may take
 
 _RUNTIMES: WeakSet[Runtime] = WeakSet()  # all that this process has, so that a forked child can disable its copies
-
-
-def calm_collector() -> None:
-    """Make Python's garbage collector run less often in this process.
-
-    Under load, the collector can pause the node for tens of milliseconds, several times a second. To prevent that, call
-    this function once, after your imports. It affects the whole process, so the library does not call it for you. Do
-    not call it if your own code leaves much cyclic garbage behind.
-    """
-    gc.freeze()
-    gc.set_threshold(COLLECT_AFTER_ALLOCATIONS, 20, 50)
 
 
 class Runtime(Callers):

@@ -16,11 +16,11 @@ from typing import Any, TypeVar
 
 from jepsen_like.bench.histogram import HdrHistogram
 from jepsen_like.bench.targets.raftstore_embedded import Embedded
+from raftstore.collector import calm_collector
 from raftstore.config import ClusterConfig
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
 from raftstore.local import LocalNode
 from raftstore.node.environment import Environment
-from raftstore.node.runtime import calm_collector
 from raftstore.storage.values import SnapshotInfo
 from raftstore.storage.worker import StorageWorker
 from raftstore.types import Binding
