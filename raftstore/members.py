@@ -68,7 +68,10 @@ class ClusterMap(NamedTuple):
 
     def member(self, node_id: str) -> Member | None:
         """Return the member with this id, or None."""
-        return next((member for member in self.members if member.node_id == node_id), None)
+        for member in self.members:
+            if member.node_id == node_id:
+                return member
+        return None
 
     @property
     def node_ids(self) -> tuple[str, ...]:

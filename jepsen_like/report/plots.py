@@ -121,7 +121,6 @@ def _figure(material: Material, draw: Callable[[Axes, Material], None], path: Pa
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=SIZE_INCHES, dpi=DPI, layout="constrained")
-    FigureCanvasAgg(figure)
     axes = figure.add_subplot()
     bands = shade(axes, material.faults, material.end_ns)
     draw(axes, material)
@@ -133,7 +132,8 @@ def _figure(material: Material, draw: Callable[[Axes, Material], None], path: Pa
     figure.legend(handles=axes.get_legend_handles_labels()[0], loc="outside right upper", fontsize=8, frameon=False)
     if bands:
         figure.legend(handles=bands, loc="outside right lower", fontsize=8, frameon=False, title="faults")
-    figure.savefig(path)
+    # `savefig` would draw everything twice.
+    FigureCanvasAgg(figure).print_png(path)  # type: ignore[no-untyped-call]
 
 
 def shade(axes: Axes, faults: Sequence[Fault], end_ns: int) -> list[Any]:

@@ -11,7 +11,7 @@ and what raftstore does instead.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from random import Random
 from typing import Any
@@ -137,13 +137,19 @@ class Seams(SyncObj, RaftState):  # type: ignore[misc]  # the library ships no t
         self.leader_id = None
         self._use_map()
         self.journal.on_new_map = self._use_map
+        self._is_made = False
         # Nothing that runs looks at the times in this configuration. Ours are in `timing`.
         super().__init__(PeerNode(self.self_id), [], SyncObjConf(autoTick=False), transport=transport)
+        self._is_made = True
         # PySyncObj's constructor made a journal that is in memory only (H21). Ours replaces it before the first step.
         self._SyncObj__raftLog = journal = self.journal
         self.term = max(journal.term, journal.last_term)
         # Only what the snapshot covers is known to be committed. The leader tells the rest again (H23).
         self.commit_index = self.last_applied = journal.base_index
+
+    def __dir__(self) -> Iterable[str]:
+        """Show PySyncObj's constructor no attributes. It would read them all to find replicated methods, in vain."""
+        return object.__dir__(self) if self._is_made else ()
 
     # --- the cluster map --------------------------------------------------------------------------------
     def _use_map(self) -> None:

@@ -180,8 +180,9 @@ class TlsContexts:
         """Read all files. The list of revoked certificates comes first, because it counts even if another is bad."""
         self._readings += 1
         self._revoked = read_revoked(self._files.ca)
-        self.checked = check_files(self._files, self._cluster, self._node_id)
-        self._server, self._client = server_context(self._files), client_context(self._files)
+        contexts = server_context(self._files), client_context(self._files)
+        self.checked = _check_contents(self._files, self._cluster, self._node_id, datetime.now(UTC))
+        self._server, self._client = contexts
         self._check_at_s = time.time() + DAY_S
 
     def _stamps(self) -> tuple[object, ...]:
@@ -195,8 +196,12 @@ def check_files(files: TlsFiles, cluster: str, node_id: str, *, now: datetime | 
     Raises TransportError if it cannot. The message names the file and what to do. Files that work but need attention
     soon are logged.
     """
-    moment = datetime.now(UTC) if now is None else now
     client_context(files)
+    return _check_contents(files, cluster, node_id, now or datetime.now(UTC))
+
+
+def _check_contents(files: TlsFiles, cluster: str, node_id: str, now: datetime) -> Checked:
+    """Do the rest of `check_files`, for files of which a TLS context could be made."""
     if os.stat(files.key).st_mode & 0o077:
         log.warning("%s: other users may read this private key (run chmod 600 on it)", files.key)
     cert, authorities = certificates_in(files.cert)[0], certificates_in(files.ca)
@@ -205,8 +210,8 @@ def check_files(files: TlsFiles, cluster: str, node_id: str, *, now: datetime | 
         raise TransportError(
             f"{files.cert}: this certificate was not signed by {files.ca} ('raftstore cert renew {node_id}' makes one)"
         )
-    check_dates(files.ca, ca, "rotate-ca", moment)
-    check_dates(files.cert, cert, f"renew {node_id}", moment)
+    check_dates(files.ca, ca, "rotate-ca", now)
+    check_dates(files.cert, cert, f"renew {node_id}", now)
     wanted = node_uri(cluster, node_id)
     if uris_in(cert) != [wanted]:
         names = ", ".join(uris_in(cert)) or "no node"
