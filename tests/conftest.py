@@ -1,5 +1,6 @@
 """Settings for all tests: the number of processes, the order, logging that is restored, and a name server."""
 
+import functools
 import logging
 import multiprocessing.util
 import os
@@ -24,8 +25,27 @@ os.environ["SSL_CERT_FILE"] = os.environ["SSL_CERT_DIR"] = os.devnull
 
 calm_collector()  # This makes the imports of all tests faster.
 
-# The tests in these folders and files start real nodes, and some of them take long.
-SLOW = {"integration", "jepsen_like", "wireguard", "gateway", "test_hook.py", "test_openvpn.py"}
+TESTS = Path(__file__).parent
+PROCESSES_MAX = 12  # More would not help, because the slowest file then decides how long all tests take.
+# These files and folders take long, so they come first. Files that mostly wait for real nodes take turns with files
+# that only compute. If all processes waited at the same time, the processors would have nothing to do.
+FIRST = (
+    "gateway/test_clients.py",
+    "jepsen_like/test_sim_mutants.py",
+    "jepsen_like/test_runner_real.py",
+    "jepsen_like/test_sim_faults.py",
+    "gateway",
+    "core",
+    "jepsen_like/test_sim_runs.py",
+    "properties",
+    "wireguard",
+    "jepsen_like",
+    "test_hook.py",
+    "node",
+    "cli",
+    "integration",
+    "test_openvpn.py",
+)
 # The tests in these folders never wait, and each of their files is done quickly.
 QUICK = {"codec", "config", "ownership", "raft", "routing", "storage"}
 
@@ -34,7 +54,7 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     """Run more processes than there are cores, because many tests wait. If files are named, run them in this one."""
     if all(Path(argument.partition("::")[0]).is_file() for argument in config.args):
         return 0
-    return 2 * len(os.sched_getaffinity(0)) + 1
+    return min(3 * len(os.sched_getaffinity(0)), PROCESSES_MAX)
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:
@@ -44,22 +64,20 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     """
     name, count = os.environ.get("PYTEST_XDIST_WORKER"), os.environ.get("PYTEST_XDIST_WORKER_COUNT")
     if name and count and session.config.args == session.config.getini("testpaths"):
-        files = sorted(map(str, Path(__file__).parent.rglob("test_*.py")))
+        files = sorted(map(str, TESTS.rglob("test_*.py")))
         first = len(files) * int(name.removeprefix("gw")) // int(count)
         session.config.args = files[first:] + files[:first]
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Begin with the slow tests, end with the quick ones, and skip tests that patch a class that is compiled.
+    """Begin with the slow tests, end with the quick ones, and skip tests that patch a class that is compiled."""
 
-    If a test that waits came last, the processors would have nothing to do meanwhile.
-    """
+    @functools.cache
+    def place(file: Path) -> tuple[int, bool, Path]:
+        turn = next((turn for turn, name in enumerate(FIRST) if file.is_relative_to(TESTS / name)), len(FIRST))
+        return turn, file.parent.name in QUICK, file
 
-    def place(item: pytest.Item) -> tuple[bool, bool, Path]:
-        folder = item.path.parent.name
-        return SLOW.isdisjoint((item.path.name, folder)), folder in QUICK, item.path
-
-    items.sort(key=place)
+    items.sort(key=lambda item: place(item.path))
     if IS_COMPILED:
         for item in items:
             if item.get_closest_marker("plain"):

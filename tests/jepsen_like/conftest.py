@@ -15,6 +15,14 @@ def no_pictures(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(plot, "_figure", lambda result, path: None)
 
 
+@pytest.fixture
+def light(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Save processor time in runs that need neither wrong clocks nor failing disks, and whose reports nobody reads."""
+    monkeypatch.setattr("jepsen_like.cluster.cluster.Cluster._make_shims", lambda self: None)
+    monkeypatch.setattr("jepsen_like.cluster.cluster.ChildProcess", PreparedProcess)
+    monkeypatch.setattr("jepsen_like.runner.write_report", lambda directory: None)
+
+
 @pytest.fixture(autouse=True)
 def light_benchmarks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Start the nodes of benchmarks faster, and with small log files, because a node reads them to their end."""

@@ -87,6 +87,7 @@ def test_the_verdict_is_the_exit_status(
     assert ("nobody looked" in capsys.readouterr().out) == (valid == "unknown")
 
 
+@pytest.mark.usefixtures("light")
 def test_a_nemesis_that_cannot_be_had_is_told_and_is_no_pass(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """With `member` alone, nothing is run and the verdict is unknown. `test-all` lists it as unavailable."""
     with tempfile.TemporaryDirectory(prefix="jl", dir="/tmp") as short:

@@ -15,7 +15,6 @@ import pytest
 from jepsen_like import history, store
 from jepsen_like.cluster import cluster as clusters
 from jepsen_like.runner import Plan, Run
-from tests.prepared import PreparedProcess
 
 
 def descendants() -> set[int]:
@@ -53,18 +52,11 @@ def short_tmp(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Path]
         yield Path(directory)
 
 
-@pytest.fixture
-def light(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Save processor time in runs that need neither wrong clocks nor failing disks, and whose reports nobody reads."""
-    monkeypatch.setattr(clusters.Cluster, "_make_shims", lambda self: None)
-    monkeypatch.setattr(clusters, "ChildProcess", PreparedProcess)
-    monkeypatch.setattr("jepsen_like.runner.write_report", lambda directory: None)
-
-
 def finish(run: Run) -> dict[str, Any]:
     return asyncio.run(run.run())
 
 
+@pytest.mark.usefixtures("no_pictures")
 def test_a_run_with_kills_pauses_and_partitions_passes(short_tmp: Path, tmp_path: Path) -> None:
     """Three nodes keep their promises during three kinds of faults, and the run can be judged again from its files."""
     before = descendants()
@@ -176,7 +168,7 @@ def test_a_cluster_that_does_not_start_is_a_failure_and_leaves_nothing_behind(
     assert descendants() <= before and temporary(short_tmp) == []
 
 
-@pytest.mark.usefixtures("no_pictures")
+@pytest.mark.usefixtures("light")
 def test_stock_pysyncobj_runs_under_the_same_faults_and_the_same_judge(short_tmp: Path, tmp_path: Path) -> None:
     """Only longer runs show that it lets two nodes own one session.
 
