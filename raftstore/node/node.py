@@ -156,7 +156,10 @@ class Node(SessionOps):
         await self._bridge.run(self._opened().wait_ready(wait_ms))
 
     async def wait_failed(self) -> str:
-        """Return when the node has stopped serving for good, and say why. Until then this method waits."""
+        """Return when the node has stopped serving for good, and say why. Until then this method waits.
+
+        Raises Unavailable if somebody stops the node first.
+        """
         return await self._bridge.run(self._opened().wait_failed())
 
     def _opened(self) -> Runtime:

@@ -91,7 +91,7 @@ class Runtime(Callers):
         self.incarnation = self.environment.random_bits(INCARNATION_BITS) | 1
         loop = self._loop = asyncio.get_running_loop()
         node = self.config.node(self.node_id)
-        self._failed_event = asyncio.Event()
+        self._has_ended = asyncio.Event()  # set when the node has failed or was stopped
         self.events_stream = EventStream(loop)
         self.persistence = Persistence(self)
         machine = await self.persistence.open()
@@ -177,9 +177,10 @@ class Runtime(Callers):
             raise Unavailable(refusal.reason, f"{refusal.detail} (waited {wait_ms} ms)")
 
     async def wait_failed(self) -> str:
-        """Return when the node has stopped serving for good, and say why."""
-        await self._failed_event.wait()
-        assert self.failed is not None
+        """Return when the node has stopped serving for good, and say why. Raises Unavailable if it is stopped first."""
+        await self._has_ended.wait()
+        if self.failed is None:
+            raise Unavailable(Reason.NODE_STOPPING, f"{self.node_id} was stopped")
         return f"{self.failed[0]}: {self.failed[1]}"
 
     async def stop(self, *, drain: bool, may_say_goodbye: bool = True) -> None:
@@ -215,6 +216,7 @@ class Runtime(Callers):
                     await self.execute(self.requests.make(ops.leave, (), STOP_STEP_MS))
             core.close("stopped")
         self.is_open = False
+        self._has_ended.set()
         self._housekeeping.cancel()
         self._watchdog.stop()
         self.events_stream.close()
@@ -390,7 +392,7 @@ class Runtime(Callers):
             self.failed = (reason, detail)
             self.report(reason, detail)
             log.critical("%s stops serving: %s: %s", self.node_id, reason, detail)
-            self._failed_event.set()
+            self._has_ended.set()
 
     def fail_soon(self, reason: str, detail: str) -> None:
         """Stop serving at the next turn of the event loop. Any thread may call this."""

@@ -335,3 +335,19 @@ def test_a_node_that_cannot_look_after_its_files_stops_serving(tmp_path: Path) -
                 assert await node.wait_failed() == "INTERNAL_ERROR: KeyError('missing')"
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("own_thread", [True, False])
+def test_a_stop_ends_the_wait_for_a_failure(tmp_path: Path, own_thread: bool) -> None:
+    """The caller gets an error, and no task stays behind on the node's event loop."""
+
+    async def main() -> None:
+        async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True, own_thread=own_thread) as node:
+            waiting = asyncio.create_task(node.wait_failed())
+            await node.create("alice")  # Meanwhile the wait begins.
+        assert asyncio.all_tasks(node._bridge.loop) <= {asyncio.current_task(), waiting}
+        with pytest.raises(Unavailable) as refused:
+            await asyncio.wait_for(waiting, PATIENCE_S)
+        assert refused.value.reason is Reason.NODE_STOPPING
+
+    asyncio.run(main())
