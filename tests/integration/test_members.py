@@ -158,6 +158,7 @@ def test_the_timing_changes_while_the_cluster_serves(own):
             own.start(leader)
             shown = json.loads(await typed(own, "config", "show", "-o", "json"))
             assert shown["settings"].items() >= pairs.items()
+            await own.wait_ready(leader)  # The next command may ask this node, which refuses while it catches up.
 
     under_load(own, change)
 
