@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 from dataclasses import replace
+from functools import cache
 from importlib import import_module
 from pathlib import Path
 
@@ -13,7 +14,7 @@ import pytest
 
 from jepsen_like.sim.bounds import CONSTANTS, RAFT_BOUNDS, small_bounds
 from jepsen_like.sim.plan import draw
-from jepsen_like.sim.run import Options, plan_of, run_plan, run_seed
+from jepsen_like.sim.run import Options, Result, plan_of, run_plan, run_seed
 from raftstore.ownership import sessions
 from raftstore.ownership.machine import Machine, Step
 from raftstore.ownership.sessions import Sessions
@@ -23,10 +24,16 @@ ROOT = Path(__file__).resolve().parents[2]
 SHORT = Options(time_limit_s=12)
 
 
+@cache
+def short_run(seed: int, workload: str = "mix") -> Result:
+    """The result of a short run, at which several tests look."""
+    return run_seed(seed, SHORT._replace(workload=workload))
+
+
 @pytest.mark.parametrize("seed", some_of(range(6)))
 def test_a_seed_passes(seed: int) -> None:
     """A cluster under random load and faults keeps every promise and serves again afterwards."""
-    result = run_seed(seed, SHORT)
+    result = short_run(seed)
     assert result.valid is True, result.line()
 
 
@@ -39,34 +46,24 @@ def test_a_sticky_node_keeps_its_sessions_through_crashes() -> None:
 @pytest.mark.parametrize("seed", range(2))
 def test_real_gateways_serve_each_client_once(seed: int) -> None:
     """Their kernels fail and hang at times, besides all other faults."""
-    result = run_seed(seed, SHORT._replace(workload="gateway"))
+    result = short_run(seed, "gateway")
     assert result.valid is True, result.line()
 
 
 def test_a_seed_decides_everything() -> None:
-    """The same seed gives the same history, even if Python hashes strings differently."""
+    """The same seed gives the same history in another process, in which Python hashes strings differently."""
     code = (
         "from jepsen_like.sim.run import Options, run_seed\n"
-        "for workload in ('mix', 'gateway'):\n"
-        "    print(run_seed(3, Options(12, workload=workload)).digest)"
+        "print(run_seed(3, Options(12)).digest, run_seed(1, Options(12, workload='gateway')).digest)"
     )
-    digests = set()
-    for hash_seed in ("1", "2"):
-        done = subprocess.run(
-            [sys.executable, "-c", code],
-            cwd=ROOT,
-            env={**os.environ, "PYTHONHASHSEED": hash_seed},
-            capture_output=True,
-            text=True,
-            check=True,
-        )
-        digests.add(done.stdout)
-    assert len(digests) == 1
+    environment = os.environ | {"PYTHONHASHSEED": "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"}
+    told = subprocess.check_output([sys.executable, "-c", code], cwd=ROOT, env=environment, text=True)
+    assert told.split() == [short_run(3).digest, short_run(1, "gateway").digest]
 
 
 def test_two_seeds_differ() -> None:
     """Different seeds give different histories."""
-    assert run_seed(1, SHORT).digest != run_seed(2, SHORT).digest
+    assert short_run(0).digest != short_run(3).digest
 
 
 @pytest.mark.plain
