@@ -91,14 +91,17 @@ def pytest_collection_finish() -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def fast_starts() -> Iterator[None]:
-    """Let `LocalProcesses` start its nodes faster."""
-    from tests.prepared import PreparedProcess  # not at the top, because aiohttp needs the settings above
+    """Let the nodes of local clusters start faster."""
+    from raftstore.local import SMALL_DISK  # not at the top, because aiohttp needs the settings above
+    from tests.effort import SMALL_LOG
+    from tests.prepared import PreparedProcess
 
     # The process that makes the copies has its socket in a temporary directory. Make that directory now, because some
     # tests change where temporary files go, and remove that place afterwards.
     multiprocessing.util.get_temp_dir()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("raftstore.local.ChildProcess", PreparedProcess)
+        patch.setitem(SMALL_DISK, "wal_segment_bytes", SMALL_LOG.segment_bytes)
         yield
 
 

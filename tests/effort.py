@@ -1,8 +1,14 @@
-"""Says how far the tests search that try the same thing with many random seeds."""
+"""Says how much work tests do where more would show little: how many random seeds they try, and how large a log is."""
 
 import os
 
+from raftstore.storage.values import Limits
+
 IS_THOROUGH = bool(os.environ.get("RAFTSTORE_THOROUGH"))
+
+# Each start of a node reads its log file to the end, so these files are as small as the other limits allow.
+SMALL_LOG = Limits(segment_bytes=2 << 20)
+SMALL_STORAGE = {"disk_free_min_bytes": 0, "wal_segment_bytes": SMALL_LOG.segment_bytes}  # [storage] in cluster.conf
 
 
 def some_of(seeds: range) -> range:

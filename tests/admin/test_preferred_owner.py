@@ -18,6 +18,7 @@ from raftstore.routing import Placement, mint
 from raftstore.types import OpId, Reason, Session
 from tests.admin.fake_node import FakeNode
 from tests.admin.serving import serving
+from tests.effort import SMALL_STORAGE
 
 BINDING = {"transport_id": "t1", "proto": "udp", "remote": "198.51.100.7:51820"}
 WEIGHTS = {"vpn-1": 1, "vpn-2": 0, "vpn-3": 5}
@@ -35,7 +36,7 @@ def config_in(directory: Path, weights: dict[str, int]) -> ClusterConfig:
         for (name, weight), port in zip(weights.items(), free_ports(len(weights)), strict=True)
     ]
     timing = {"election_timeout_min_ms": 3_000, "election_timeout_max_ms": 6_000, "lease_ttl_ms": 12_000}
-    data = {"cluster": "test", "timing": timing, "node": nodes, "storage": {"disk_free_min_bytes": 0}}
+    data = {"cluster": "test", "timing": timing, "node": nodes, "storage": SMALL_STORAGE}
     return ClusterConfig.from_dict(data, base_dir=directory)
 
 

@@ -31,6 +31,7 @@ from raftstore.ports import OsDisk
 from raftstore.storage.store import Store
 from raftstore.transport.tls import TlsFiles, check_files
 from tests.cli.conftest import cli
+from tests.effort import SMALL_LOG
 
 WAIT_S = 30.0  # The longest that a test waits. It is generous, because machines are shared.
 
@@ -300,7 +301,7 @@ def test_run_refuses_the_data_of_the_other_strategy(tmp_path: Path, before: str,
     path.write_text(path.read_text().replace('strategy = "shared"', f'strategy = "{after}"'))
     config = ClusterConfig.load(path)
     data = config.node("vpn-1").data_dir
-    Store.open(OsDisk(), str(data), cluster="vpn", node_id="vpn-1", strategy=before)[0].close()
+    Store.open(OsDisk(), str(data), cluster="vpn", node_id="vpn-1", strategy=before, limits=SMALL_LOG)[0].close()
 
     async def start() -> None:
         async with asyncio.timeout(WAIT_S):
@@ -314,7 +315,7 @@ def test_run_refuses_the_data_of_the_other_strategy(tmp_path: Path, before: str,
     assert len(lines) == 1
     assert str(data) in lines[0]
     assert "give every node an empty data directory" in lines[0]
-    Store.open(OsDisk(), str(data), cluster="vpn", node_id="vpn-1", strategy=before)[0].close()
+    Store.open(OsDisk(), str(data), cluster="vpn", node_id="vpn-1", strategy=before, limits=SMALL_LOG)[0].close()
 
 
 def test_wal_commands_show_a_whole_log(ran: ClusterConfig) -> None:

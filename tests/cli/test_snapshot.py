@@ -25,6 +25,7 @@ from raftstore.storage.values import HardState
 from raftstore.storage.wal_format import digest16
 from raftstore.types import Reason
 from tests.cli.conftest import CONFIG, cli
+from tests.effort import SMALL_LOG
 from tests.machine_support import encode_batch, encode_map, pack
 
 BINDING = ("t1", "udp", "198.51.100.7:51820")
@@ -127,7 +128,7 @@ def test_an_interrupted_recovery_says_where_the_data_is(conf):
 def test_a_stopped_node_is_read_with_all_entries_of_its_log(conf):
     """Nobody knows which of them were committed, and an acknowledged one may be among the last."""
     directory = conf.parent / "data" / "vpn-1"
-    store, _ = Store.open(OsDisk(), str(directory), cluster="test", node_id="vpn-1")
+    store, _ = Store.open(OsDisk(), str(directory), cluster="test", node_id="vpn-1", limits=SMALL_LOG)
     store.set_hard_state(HardState(1, None))
     first, second = entries()
     store.append([(b"\x02" + first, 1, 1), (b"\x01", 2, 1), (b"\x00" + second, 3, 1)])
@@ -140,7 +141,7 @@ def test_a_stopped_node_is_read_with_all_entries_of_its_log(conf):
 def test_a_recovery_completes_the_audit_trail(conf):
     """A node writes its audit files twice a second. So when it crashes, its log knows more than they do."""
     node = ClusterConfig.load(conf).node("vpn-1")
-    store, _ = Store.open(OsDisk(), str(node.data_dir), cluster="test", node_id="vpn-1")
+    store, _ = Store.open(OsDisk(), str(node.data_dir), cluster="test", node_id="vpn-1", limits=SMALL_LOG)
     store.set_hard_state(HardState(1, None))
     store.append([(b"\x02" + entries()[0], 1, 1), (b"\x00" + entries()[1], 2, 1)])
     store.close()
@@ -161,7 +162,7 @@ def test_a_recovery_adds_nothing_to_a_trail_that_tells_another_history(conf):
         first, done = machine.event_seq + 1, machine.apply(index, 1, data)
         trail.append(index, first, done.events, done.head)
     trail.close(1)
-    store, _ = Store.open(OsDisk(), str(node.data_dir), cluster="test", node_id="vpn-1")
+    store, _ = Store.open(OsDisk(), str(node.data_dir), cluster="test", node_id="vpn-1", limits=SMALL_LOG)
     store.set_hard_state(HardState(1, None))
     begun, joined = entries()
     eve = encode_batch(
@@ -177,7 +178,7 @@ def test_a_recovery_adds_nothing_to_a_trail_that_tells_another_history(conf):
 def test_a_log_of_a_newer_level_is_not_read(conf, monkeypatch):
     """This release would leave out the operations that it does not know, and nobody would notice."""
     directory = conf.parent / "data" / "vpn-1"
-    store, _ = Store.open(OsDisk(), str(directory), cluster="test", node_id="vpn-1")
+    store, _ = Store.open(OsDisk(), str(directory), cluster="test", node_id="vpn-1", limits=SMALL_LOG)
     store.set_hard_state(HardState(1, None))
     store.append([(b"\x02" + entries()[0], 1, 1)])
     store.close()

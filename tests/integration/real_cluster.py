@@ -26,6 +26,7 @@ from raftstore.client import Client
 from raftstore.config import ClusterConfig
 from raftstore.local import LocalProcesses, loopback_nodes, write_config
 from tests import prepared
+from tests.effort import SMALL_STORAGE
 
 STOP_TIMEOUT_S = 15.0
 VERIFY_EVERY_S = 0.1  # Each time all audit files are read from the beginning.
@@ -33,7 +34,7 @@ SETTINGS = {
     "cluster": "itest",
     # Tests run in parallel, so a leader may have to wait for the processor. It should not lose its office for that.
     "timing": {"lease_ttl_ms": 2_000, "election_timeout_min_ms": 500, "election_timeout_max_ms": 1_000},
-    "storage": {"disk_free_min_bytes": 0, "wal_segment_bytes": 4 << 20},
+    "storage": SMALL_STORAGE,
 }
 
 

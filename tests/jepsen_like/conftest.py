@@ -5,6 +5,7 @@ import pytest
 from jepsen_like.bench import plot
 from jepsen_like.bench.peers.raftstore import STORAGE
 from jepsen_like.report import plots
+from tests.effort import SMALL_LOG
 from tests.prepared import PreparedCallers, PreparedProcess
 
 
@@ -25,7 +26,7 @@ def light(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(autouse=True)
 def light_benchmarks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Start the nodes of benchmarks faster, and with small log files, because a node reads them to their end."""
+    """Start the nodes of benchmarks faster, and with small log files."""
     monkeypatch.setattr("jepsen_like.bench.peers.base.CallerProcess", PreparedCallers)
     monkeypatch.setattr("jepsen_like.bench.peers.base.ChildProcess", PreparedProcess)
-    monkeypatch.setitem(STORAGE, "wal_segment_bytes", 4 << 20)
+    monkeypatch.setitem(STORAGE, "wal_segment_bytes", SMALL_LOG.segment_bytes)

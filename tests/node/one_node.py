@@ -15,6 +15,7 @@ from raftstore.node import blocking
 from raftstore.node.blocking import BlockingNode
 from raftstore.node.node import Node
 from raftstore.ports import OsDisk
+from tests.effort import SMALL_STORAGE
 
 PATIENCE_S = 30.0
 
@@ -23,8 +24,7 @@ def config_in(directory: Path) -> ClusterConfig:
     """A cluster of one node on a free loopback port, with short election timeouts."""
     timing = {"election_timeout_min_ms": 50, "election_timeout_max_ms": 100, "heartbeat_interval_ms": 10}
     node = {"id": "vpn-1", "peer": f"127.0.0.1:{free_ports(1)[0]}", "api": f"unix:{directory}/api.sock"}
-    storage = {"disk_free_min_bytes": 0, "wal_segment_bytes": 4 << 20}  # A restart reads the whole segment.
-    data = {"cluster": "one", "timing": timing, "node": [node], "storage": storage}
+    data = {"cluster": "one", "timing": timing, "node": [node], "storage": SMALL_STORAGE}
     return ClusterConfig.from_dict(data, base_dir=directory)
 
 

@@ -94,7 +94,7 @@ def test_a_follower_gets_entries_that_are_larger_than_the_lowered_limits_allow(t
         data = {"cluster": "c", "node": nodes, "limits": limits, "storage": {"disk_free_min_bytes": 0, **storage}}
         return ClusterConfig.from_dict(data, base_dir=tmp_path)
 
-    large = config({"entry_bytes_max": 4 << 20}, {})
+    large = config({"entry_bytes_max": 4 << 20}, {"wal_segment_bytes": 16 << 20})
     small = config({"entry_bytes_max": 4_096, "send_queue_bytes_max": 65_536}, {"wal_segment_bytes": 1 << 20})
 
     async def main() -> None:

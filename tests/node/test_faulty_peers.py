@@ -28,6 +28,7 @@ from raftstore.raft.hardened import TERM_LEAP_MAX
 from raftstore.storage.store import Store
 from raftstore.storage.values import HardState, Limits, SnapshotInfo
 from raftstore.storage.worker import StorageWorker
+from tests.effort import SMALL_LOG
 from tests.machine_support import encode_batch, encode_map, pack
 
 U64_MAX = 2**64 - 1
@@ -99,9 +100,6 @@ class Receiving:
         return installed
 
 
-SMALL_LOG = Limits(segment_bytes=8 << 20)  # A start reads the whole file.
-
-
 def opened(directory: Path, disk: OsDisk | None = None) -> Store:
     store, _ = Store.open(
         disk or OsDisk(), str(directory), cluster="c", node_id="n", limits=SMALL_LOG, entropy=random.Random(1).randbytes
@@ -132,7 +130,7 @@ def test_a_snapshot_that_cannot_be_loaded_never_takes_the_place_of_a_good_one(
     rig = Receiving(tmp_path)
     assert rig.receive(9, chunks) == [] and rig.failures == ["SNAPSHOT_UNREADABLE"]
     rig.store.close()
-    store, found = Store.open(OsDisk(), str(tmp_path / "own"), cluster="c", node_id="n")
+    store, found = Store.open(OsDisk(), str(tmp_path / "own"), cluster="c", node_id="n", limits=SMALL_LOG)
     assert found.snapshot is not None
     assert restore(store.snapshot_reader().chunks(found.snapshot)).index == found.snapshot.index == 5
     store.close()
