@@ -131,3 +131,14 @@ def addresses(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
     monkeypatch.setattr(socket, "getaddrinfo", resolve)
     return known
+
+
+@pytest.fixture
+def without_tls(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the nodes of `local_cluster` talk without TLS, in tests of what happens far above their connections.
+
+    TLS would take a quarter of the processor time of these tests. Nodes in processes of their own always use it.
+    """
+    from raftstore.local import LocalNode  # not at the top, because aiohttp needs the settings above
+
+    monkeypatch.setattr("raftstore.local.LocalNode", functools.partial(LocalNode, insecure=True))

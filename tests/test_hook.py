@@ -28,6 +28,8 @@ while [ -e "$0.$1-waits" ]; do sleep 0.01; done
 echo "end $1 $session" >> "$0.calls"
 """
 
+pytestmark = pytest.mark.usefixtures("without_tls")
+
 
 class TestGate(FakeGate):
     """A gate that needs no kernel."""

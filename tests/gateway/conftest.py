@@ -1,4 +1,4 @@
-"""Lets each gateway compare more often, so that no test has to wait for it."""
+"""Lets each gateway compare more often, so that no test has to wait for it, and lets its node start without TLS."""
 
 from __future__ import annotations
 
@@ -8,5 +8,5 @@ from raftstore import gateway
 
 
 @pytest.fixture(autouse=True)
-def quick(monkeypatch: pytest.MonkeyPatch) -> None:
+def quick(monkeypatch: pytest.MonkeyPatch, without_tls: None) -> None:
     monkeypatch.setattr(gateway, "COMPARE_S", 0.1)

@@ -13,6 +13,8 @@ from raftstore.node.arrivals import hand_over
 HOME, AWAY = Binding("t1", "udp", "198.51.100.7:51820"), Binding("t2", "udp", "203.0.113.9:4500")
 PATIENCE_MS = 20_000
 
+pytestmark = pytest.mark.usefixtures("without_tls")
+
 
 def test_at_its_owner_a_client_is_bound_anew() -> None:
     """The first call creates the session. A repeated one changes nothing. An ended session begins again."""

@@ -12,6 +12,8 @@ from virtual_cluster import BINDING
 from raftstore import Node, Reason, Rejected, Session, SessionState, Unavailable, local_cluster
 from raftstore.node import dispatch
 
+pytestmark = pytest.mark.usefixtures("without_tls")
+
 
 class Gateway:
     """A program that embeds a node. It notes what it hears, and can fail to release a session."""

@@ -17,6 +17,8 @@ from raftstore.node.procedures import GATEWAYS
 TIMING = {"lease_ttl_ms": 1_200}  # The tests wait until a lost node may not act any more.
 NAMES = [f"s{i}" for i in range(12)]
 
+pytestmark = pytest.mark.usefixtures("without_tls")
+
 
 async def fill(node: Node) -> None:
     """Create the sessions of NAMES. The client of the first one has left."""
