@@ -127,14 +127,16 @@ class Storm:
         """Run callers and watchers until the work is done and every node serves."""
         callers = [asyncio.create_task(self.caller(name)) for name in self.names]
         watchers = [asyncio.create_task(self.watch()) for _ in range(WATCHERS)]
-        await work
-        await self.cluster.wait_ready(*self.cluster.node_ids)
 
         async def watched() -> bool:
             return self.looks >= LOOKS_MIN
 
-        await until("the watchers have looked often enough", watched)
-        self.over = True
+        try:
+            await work
+            await self.cluster.wait_ready(*self.cluster.node_ids)
+            await until("the watchers have looked often enough", watched)
+        finally:
+            self.over = True  # After a failure too, because `wait_for` can lose the cancellation of a watcher.
         await asyncio.gather(*callers, *watchers)
 
 

@@ -156,9 +156,9 @@ def test_the_timing_changes_while_the_cluster_serves(own):
             own.kill(leader)
             await own.leader([n for n in own.node_ids if n != leader])
             own.start(leader)
+            await own.wait_ready(*own.node_ids)  # A command asks the first node that answers, even if it is not ready.
             shown = json.loads(await typed(own, "config", "show", "-o", "json"))
             assert shown["settings"].items() >= pairs.items()
-            await own.wait_ready(leader)  # The next command may ask this node, which refuses while it catches up.
 
     under_load(own, change)
 
