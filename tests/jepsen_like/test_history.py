@@ -225,9 +225,11 @@ def _read(text: str) -> tuple[Any, str]:
     return (token[1:] if token[0] == ":" else json.loads(token.removesuffix("N"))), rest
 
 
+# These are the same texts as those of `st.text()`, which would first try to encode every character that there is.
+TEXT = st.text(st.characters(exclude_categories=["Cs"]))
 JSON = st.recursive(
-    st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | st.text(),
-    lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(), inner, max_size=4),
+    st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | TEXT,
+    lambda inner: st.lists(inner, max_size=4) | st.dictionaries(TEXT, inner, max_size=4),
     max_leaves=12,
 )
 
