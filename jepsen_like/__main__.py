@@ -2,7 +2,7 @@
 
 import gc
 
-gc.disable()  # Imports leave no garbage, and the search for it would take a quarter of their time.
+gc.disable()  # Imports leave little garbage, and the search for it would take a quarter of their time.
 from jepsen_like.cli import main  # noqa: E402
 
 gc.freeze()

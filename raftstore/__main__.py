@@ -8,7 +8,7 @@ def run() -> None:
     """Run the command that the process was given, and end the process.
 
     Python would search all imported modules for garbage, several times during the imports and once more at the end.
-    That would be a third of the time that a short command takes.
+    That would be a fifth of the time that a short command takes.
     """
     calm_collector()
     try:

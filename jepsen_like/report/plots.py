@@ -132,7 +132,7 @@ def _figure(material: Material, draw: Callable[[Axes, Material], None], path: Pa
     figure.legend(handles=axes.get_legend_handles_labels()[0], loc="outside right upper", fontsize=8, frameon=False)
     if bands:
         figure.legend(handles=bands, loc="outside right lower", fontsize=8, frameon=False, title="faults")
-    # `savefig` would draw everything twice.
+    # `savefig` gives the same picture, but goes through all its parts twice.
     FigureCanvasAgg(figure).print_png(path)  # type: ignore[no-untyped-call]
 
 

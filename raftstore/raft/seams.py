@@ -129,6 +129,8 @@ class Seams(SyncObj, RaftState):  # type: ignore[misc]  # the library ships no t
     rng: Random
     journal: HardenedJournal
 
+    _is_made = False  # whether the constructor of PySyncObj has returned
+
     def __init__(self, transport: Transport, timing_of: Callable[[ClusterMap | None], RaftTiming]) -> None:
         self.peers: dict[str, Peer] = {}  # the other members, and every other node that is connected
         self.received_ns = self.clock.now_ns()  # All entries of the log that are not empty were made before this time.
@@ -137,7 +139,6 @@ class Seams(SyncObj, RaftState):  # type: ignore[misc]  # the library ships no t
         self.leader_id = None
         self._use_map()
         self.journal.on_new_map = self._use_map
-        self._is_made = False
         # Nothing that runs looks at the times in this configuration. Ours are in `timing`.
         super().__init__(PeerNode(self.self_id), [], SyncObjConf(autoTick=False), transport=transport)
         self._is_made = True
@@ -148,7 +149,10 @@ class Seams(SyncObj, RaftState):  # type: ignore[misc]  # the library ships no t
         self.commit_index = self.last_applied = journal.base_index
 
     def __dir__(self) -> Iterable[str]:
-        """Show PySyncObj's constructor no attributes. It would read them all to find replicated methods, in vain."""
+        """Hide all attributes from the constructor of PySyncObj, so that a node is made faster.
+
+        That constructor reads each attribute several times to find replicated methods, and this class has none.
+        """
         return object.__dir__(self) if self._is_made else ()
 
     # --- the cluster map --------------------------------------------------------------------------------
