@@ -27,10 +27,12 @@ BINDING = Binding("t", "udp", "192.0.2.1:1")
 
 
 def config_in(directory: Path, ports: list[int]) -> ClusterConfig:
-    """A cluster with a node on each port."""
+    """A cluster with a node on each port, which keeps its first leader even if the machine is very busy."""
     nodes = [{"id": f"vpn-{number}", "peer": f"127.0.0.1:{port}"} for number, port in enumerate(ports, 1)]
     storage = {"disk_free_min_bytes": 0, "wal_segment_bytes": 4 << 20}
-    return ClusterConfig.from_dict({"cluster": "f", "storage": storage, "node": nodes}, base_dir=directory)
+    timing = {"election_timeout_min_ms": 3_000, "election_timeout_max_ms": 6_000, "lease_ttl_ms": 12_000}
+    data = {"cluster": "f", "storage": storage, "timing": timing, "node": nodes}
+    return ClusterConfig.from_dict(data, base_dir=directory)
 
 
 class Embedder:
