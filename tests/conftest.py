@@ -135,9 +135,9 @@ def addresses(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 @pytest.fixture
 def without_tls(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let the nodes of `local_cluster` talk without TLS, in tests of what happens far above their connections.
+    """Let the nodes of `local_cluster` talk without TLS, for tests that do not look at the connections.
 
-    TLS would take a quarter of the processor time of these tests. Nodes in processes of their own always use it.
+    TLS would take a quarter of the processor time of these tests. Nodes of `LocalProcesses` still use it.
     """
     from raftstore.local import LocalNode  # not at the top, because aiohttp needs the settings above
 

@@ -1,4 +1,4 @@
-"""Says how much work tests do where more would show little: how many random seeds they try, and how large a log is."""
+"""Keeps the tests short. This file says how many random seeds they try, and how large their log files are."""
 
 import os
 

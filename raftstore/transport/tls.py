@@ -201,7 +201,7 @@ def check_files(files: TlsFiles, cluster: str, node_id: str, *, now: datetime | 
 
 
 def _check_contents(files: TlsFiles, cluster: str, node_id: str, now: datetime) -> Checked:
-    """Do the rest of `check_files`, for files of which a TLS context could be made."""
+    """Check who has signed the certificate, its dates and its name. Make a TLS context of the files before this."""
     if os.stat(files.key).st_mode & 0o077:
         log.warning("%s: other users may read this private key (run chmod 600 on it)", files.key)
     cert, authorities = certificates_in(files.cert)[0], certificates_in(files.ca)

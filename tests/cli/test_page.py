@@ -202,7 +202,7 @@ def test_the_trail_tells_who_was_gone() -> None:
 @pytest.fixture(scope="module")
 def chromium() -> Iterator[Browser]:
     if browsers.path() is None:
-        pytest.skip("no chromium is installed on this machine")
+        pytest.skip(browsers.MISSING)
     with browsers.browser() as found:
         yield found
 

@@ -136,7 +136,8 @@ class Storm:
             await self.cluster.wait_ready(*self.cluster.node_ids)
             await until("the watchers have looked often enough", watched)
         finally:
-            self.over = True  # After a failure too, because `wait_for` can lose the cancellation of a watcher.
+            # Stop callers and watchers after a failure too. A cancellation may not reach a watcher inside `wait_for`.
+            self.over = True
         await asyncio.gather(*callers, *watchers)
 
 

@@ -18,6 +18,7 @@ from typing import Any
 
 # The first one has no windows and no menus, so it needs half the processor time of the others.
 NAMES = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome", "chrome")
+MISSING = "no browser is installed (Debian: chromium-headless-shell)"
 ANSWER_WAIT_S = 60.0
 FLAGS = (
     "--headless --no-sandbox --disable-gpu --disable-quic --no-first-run --disable-background-networking"

@@ -14,7 +14,7 @@ from tests.jepsen_like import browser as browsers
 from tests.jepsen_like.browser import Browser
 from tests.jepsen_like.runs_on_disk import history, two_owners, write_run
 
-pytestmark = pytest.mark.skipif(browsers.path() is None, reason="no chromium is installed on this machine")
+pytestmark = pytest.mark.skipif(browsers.path() is None, reason=browsers.MISSING)
 
 ON_SCREEN = """
 (() => {
