@@ -30,6 +30,18 @@ class CorruptionError(StorageError):
     """A file on disk is damaged, so the node refuses to start. The message names the file and the place in it."""
 
 
+class FormatError(StorageError):
+    """A file is intact, but another release wrote it in a format that this one does not read. It was left as it is.
+
+    `path` is the file, and `version` is the version of its format. The message names both and says what to do.
+    """
+
+    def __init__(self, path: str, version: int, problem: str) -> None:
+        super().__init__(f"{path}: {problem}")
+        self.path = path
+        self.version = version
+
+
 class TransportError(RaftstoreError):
     """A port cannot be opened, or a certificate cannot be used. The message says which one and what to do."""
 

@@ -11,15 +11,16 @@ apart by looking whether the log was used (`Store._refuse_unless_untouched`).
 from __future__ import annotations
 
 import json
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from zlib import crc32
 
-from raftstore.errors import StorageError
+from raftstore.errors import CorruptionError, StorageError
+from raftstore.formats import DATA_FORMAT, other_data_format
 from raftstore.ports import Disk, replace_file
 from raftstore.storage.wal_reading import corrupt, read_file
 
 FILE_NAME = "identity"
-FORMAT_VERSION = 3
+FORMAT_VERSION = DATA_FORMAT
 DEFAULT_STRATEGY = "shared"
 
 
@@ -38,12 +39,45 @@ class Identity(NamedTuple):
     store_id: int
 
 
+def format_version(disk: Disk, directory: str) -> int | None:
+    """Return the data format of the directory, whichever release wrote it, or None if it has no identity.
+
+    Raises CorruptionError if the file is damaged.
+    """
+    found = _read_fields(disk, f"{directory}/{FILE_NAME}")
+    return None if found is None else found[0]
+
+
+def check_format(disk: Disk, directory: str) -> None:
+    """Raise FormatError if the directory has another data format than this release reads. Nothing is changed."""
+    version = format_version(disk, directory)
+    if version is not None and version != FORMAT_VERSION:
+        raise other_data_format(f"{directory}/{FILE_NAME}", "the data directory", version)
+
+
 def read_identity(disk: Disk, directory: str) -> Identity | None:
     """Return the identity of the data directory, or None if the file is missing.
 
-    Raises CorruptionError if the file is damaged, and StorageError if another version of raftstore wrote it.
+    Raises CorruptionError if the file is damaged, and FormatError if the directory has another data format.
     """
     path = f"{directory}/{FILE_NAME}"
+    found = _read_fields(disk, path)
+    if found is None:
+        return None
+    version, fields = found
+    if version != FORMAT_VERSION:
+        raise other_data_format(path, "the data directory", version)
+    try:
+        identity = Identity(**fields)
+    except TypeError as error:
+        raise _damaged(path, str(error)) from None
+    if type(identity.store_id) is not int or identity.store_id < 1:
+        raise _damaged(path, "it has no store_id")
+    return identity
+
+
+def _read_fields(disk: Disk, path: str) -> tuple[int, dict[str, Any]] | None:
+    """Return the format version and the other fields, or None if the file is missing. All formats have this frame."""
     if not disk.exists(path):
         return None
     try:
@@ -52,15 +86,15 @@ def read_identity(disk: Disk, directory: str) -> Identity | None:
             raise ValueError("the checksum is wrong")
         fields = json.loads(text)
         version = fields.pop("format_version")
-        if version != FORMAT_VERSION:
-            problem = f"the file has format version {version}, but this raftstore reads version {FORMAT_VERSION}"
-            raise StorageError(f"{path}: {problem}; start the node with the release of raftstore that wrote the file")
-        identity = Identity(**fields)
-        if type(identity.store_id) is not int or identity.store_id < 1:
-            raise ValueError("it has no store_id")
-        return identity
     except (ValueError, KeyError, TypeError, AttributeError) as error:
-        raise corrupt(path, 0, f"this is not an intact identity file ({error})") from None
+        raise _damaged(path, str(error)) from None
+    if type(version) is not int:
+        raise _damaged(path, "its format version is not a number")
+    return version, fields
+
+
+def _damaged(path: str, problem: str) -> CorruptionError:
+    return corrupt(path, 0, f"this is not an intact identity file ({problem})")
 
 
 def write_identity(disk: Disk, directory: str, identity: Identity) -> None:

@@ -94,7 +94,7 @@ class Store:
         the log apart. `wall_ms` is the date of a new directory, for people.
 
         Raises StorageError if the directory is in use, if it belongs to another node or strategy, or if the disk fails.
-        Raises CorruptionError if a file is damaged or missing.
+        Raises CorruptionError if a file is damaged or missing, and FormatError if another release wrote one.
         """
         store = cls(disk, directory, Owner(digest16(cluster), digest16(node_id)), limits, entropy)
         with ExitStack() as undo:
@@ -109,6 +109,7 @@ class Store:
     # --- opening -------------------------------------------------------------------------------------
     def _open(self, wanted: identities.Identity) -> Recovered:
         disk, directory = self._disk, self.directory
+        identities.check_format(disk, directory)  # before the lock, because taking it writes to the directory
         disk.makedirs(directory)
         try:
             self._unlock = disk.lock(f"{directory}/lock")

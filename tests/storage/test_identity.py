@@ -10,8 +10,8 @@ from fake_disk import FakeDisk, PowerLoss
 from storage_scenes import DATA, SMALL, append, entries, open_store, ready_store
 
 from raftstore.config import STRATEGIES
-from raftstore.errors import CorruptionError, StorageError
-from raftstore.storage.identity import Identity, read_identity, write_identity
+from raftstore.errors import CorruptionError, FormatError, StorageError
+from raftstore.storage.identity import Identity, format_version, read_identity, write_identity
 from raftstore.storage.store import Store
 from raftstore.storage.values import HardState
 
@@ -161,7 +161,7 @@ def test_a_setup_that_was_cut_short_never_mixes_strategies() -> None:
         (TEXT.replace(b"77", b"0"), "not an intact identity file"),
         (TEXT.replace(b"{", b'{"extra": 1, '), "not an intact identity file"),
         (b"[]\n", "not an intact identity file"),
-        (TEXT.replace(b'"format_version": 3', b'"format_version": 4, "more": 3'), "format version 4"),
+        (TEXT.replace(b'"format_version": 3', b'"format_version": 4, "more": 3'), "data format 4"),
     ],
 )
 def test_an_identity_that_is_not_understood_is_refused(text: bytes, problem: str) -> None:
@@ -169,6 +169,21 @@ def test_an_identity_that_is_not_understood_is_refused(text: bytes, problem: str
     with pytest.raises(StorageError, match=problem) as refusal:
         read_identity(disk_with(sealed(text)), DATA)
     assert PATH in str(refusal.value)
+
+
+def test_a_directory_of_the_first_release_names_the_upgrade_and_stays_as_it_is() -> None:
+    """Not even the lock is taken, because that writes a file."""
+    text = b'{"cluster": "c", "created_wall_ms": 1700000000000, "format_version": 1, "node_id": "n1"}\n'
+    disk = disk_with(sealed(text))
+    with pytest.raises(FormatError, match=r"data format 1.*stop all nodes and type `raftstore upgrade`$") as refusal:
+        open_store(disk)
+    assert (refusal.value.path, refusal.value.version) == (PATH, 1)
+    assert format_version(disk, DATA) == 1
+    assert disk.listdir(DATA) == ["identity"]
+
+
+def test_a_directory_without_an_identity_has_no_format() -> None:
+    assert format_version(FakeDisk(), DATA) is None
 
 
 def test_a_strategy_from_the_future_is_refused_by_name() -> None:

@@ -1,0 +1,34 @@
+"""What a reader says when it meets a format of another release.
+
+Everything that is stored or sent has a version, and its reader checks it. Something intact of another version is not
+damage. The advice for damage is to move the data away, and here that would lose data that another release reads well.
+
+The *data format* is the version of a whole data directory. It stands in the file `identity` and in the content of each
+snapshot. docs/architecture.md lists the other versions.
+"""
+
+from __future__ import annotations
+
+from raftstore.errors import FormatError
+
+DATA_FORMAT = 3
+FIRST_DATA_FORMAT = 1  # `raftstore upgrade` converts it. No release wrote format 2.
+
+UPGRADE = "stop all nodes and type `raftstore upgrade`"
+
+
+def other_format(path: str, what: str, version: int, known: int) -> FormatError:
+    """Return the error for `what` in the file `path`, which has format `version` where this release reads `known`."""
+    found = f"{what} has format version {version}, but this raftstore reads version {known}"
+    return FormatError(path, version, f"{found}; {_use_its_release(version, known)}")
+
+
+def other_data_format(path: str, what: str, version: int) -> FormatError:
+    """Return the error for `what` in the file `path`, which belongs to the data format `version`."""
+    found = f"{what} has data format {version}, but this raftstore reads data format {DATA_FORMAT}"
+    advice = UPGRADE if version == FIRST_DATA_FORMAT else _use_its_release(version, DATA_FORMAT)
+    return FormatError(path, version, f"{found}; {advice}")
+
+
+def _use_its_release(version: int, known: int) -> str:
+    return f"keep the file, and use the {'newer' if version > known else 'older'} release of raftstore that wrote it"
