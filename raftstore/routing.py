@@ -12,7 +12,8 @@ None of this decides who owns a session. If a router is wrong, the node that it 
 
 The node tag is the first 32 bits of SHA-256("node" NUL node_id). It does not depend on the other nodes, so an id keeps
 its meaning when nodes are added or removed. The nonce has 96 random bits. So a node never makes the same id twice, even
-if it has lost its disk. In the sticky strategy this is why an ended or lost session can never begin again.
+if it has lost its disk. In the sticky strategy this is why an ended or lost session can never begin again. An id of an
+earlier release has 16 further hexadecimal digits, and names its node all the same.
 
 **For any other id there is advice**, which follows the weights of the nodes. Every node gets a score for the session,
 and the best score wins (weighted rendezvous hashing). The score of a node depends on the session, the node and the
@@ -35,9 +36,11 @@ formula for people who write it in another language, with test vectors.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections import abc
+from collections.abc import Callable, Iterator
 from hashlib import sha256
 from struct import Struct
+from typing import TYPE_CHECKING, Any
 
 from raftstore.config import node_tag
 from raftstore.errors import InvalidArgument
@@ -48,8 +51,10 @@ VERSION = "m1"
 NONCE_BYTES = 12
 PREFIX_CHARS = 10
 MINTED_CHARS = PREFIX_CHARS + 2 * NONCE_BYTES
+CHECK_CHARS = 16  # what ids of an earlier release have in addition
 
-_FORM = re.compile(f"{VERSION}[0-9a-f]{{{MINTED_CHARS - len(VERSION)}}}", re.ASCII)
+_REST = f"[0-9a-f]{{{MINTED_CHARS - PREFIX_CHARS}}}([0-9a-f]{{{CHECK_CHARS}}})?"  # what follows the prefix
+_FORM = re.compile(f"{VERSION}[0-9a-f]{{{PREFIX_CHARS - len(VERSION)}}}{_REST}", re.ASCII)
 
 
 def minted_prefix(node_id: str) -> str:
@@ -57,9 +62,17 @@ def minted_prefix(node_id: str) -> str:
     return VERSION + node_tag(node_id)
 
 
-def mint(node_id: str, entropy: Callable[[int], bytes]) -> str:
-    """Return a new session id that names this node. `entropy(n)` returns n random bytes, as `os.urandom` does."""
-    return minted_prefix(node_id) + entropy(NONCE_BYTES).hex()
+def mint(node_id: str, entropy: Callable[[int], bytes], key: bytes | None = None) -> str:
+    """Return a new session id that names this node. `entropy(n)` returns n random bytes, as `os.urandom` does.
+
+    `key` is deprecated.
+    """
+    session_id = minted_prefix(node_id) + entropy(NONCE_BYTES).hex()
+    if key is None:
+        return session_id
+    from raftstore.compat.routing import with_check  # It is built on this module.
+
+    return with_check(session_id, key)
 
 
 def is_minted(session_id: str) -> bool:
@@ -123,7 +136,7 @@ def cost(h: int) -> int:
 class Placement:
     """Knows the nodes and their weights, and answers for any session id. It never changes, so any thread may ask."""
 
-    def __init__(self, weights: Mapping[str, int]) -> None:
+    def __init__(self, weights: abc.Mapping[str, int]) -> None:
         self.weights = dict(sorted(weights.items()))
         self._named = {minted_prefix(node_id): node_id for node_id in weights}
         self._seeds = [(_seed(node_id), weight, node_id) for node_id, weight in self.weights.items() if weight]
@@ -167,7 +180,6 @@ def _seed(node_id: str) -> int:
 
 TITLE = "# raftstore: minted session ids, and the node that each names\n"
 _NAME = re.compile(r"[A-Za-z0-9._-]+")  # in both programs these characters mean themselves and need no quotes
-_REST = f"[0-9a-f]{{{MINTED_CHARS - PREFIX_CHARS}}}"
 
 
 def _patterns(placement: Placement) -> Iterator[tuple[str, str]]:
@@ -193,3 +205,14 @@ def _haproxy(placement: Placement) -> str:
 
 
 FORMS = {"nginx": _nginx, "haproxy": _haproxy}  # Each returns the text of the file.
+
+
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> Any:
+        """Return a deprecated name. Python calls this only for names that the module does not have."""
+        if name.startswith("_"):  # The import system asks for `__path__`, even while it imports the module below.
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from raftstore.compat.routing import old_name
+
+        return old_name(name)

@@ -52,6 +52,8 @@ class Reason(StrEnum):
     NOT_RELEASED = "NOT_RELEASED"
     # This is the reason of an `OutcomeUnknown`: no answer came in time.
     DEADLINE_PASSED = "DEADLINE_PASSED"
+    # Nothing is refused with this any more. It is here for programs that name it.
+    MAPPING_UNSETTLED = "MAPPING_UNSETTLED"
 
 
 class Binding(NamedTuple):

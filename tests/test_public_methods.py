@@ -41,6 +41,7 @@ ONLY_FOR_CLIENTS = {
     "list_placed": "`list_sessions`, with the preferred owner in its answer",
 }
 OTHER_ARGUMENTS = {"events": "a client may end at the present, with follow=False"}
+ALSO_BY_POSITION = {"get", "list_sessions"}  # Released programs call these methods of a client so.
 
 
 def methods(door: type) -> dict[str, Any]:
@@ -65,8 +66,11 @@ def test_clients_have_the_methods_of_a_node() -> None:
     node, client = methods(Node), methods(Client)
     assert node.keys() - client.keys() == NOT_FOR_CLIENTS.keys()
     assert client.keys() - node.keys() == ONLY_FOR_CLIENTS.keys()
-    for name in node.keys() & client.keys() - OTHER_ARGUMENTS.keys():
+    for name in node.keys() & client.keys() - OTHER_ARGUMENTS.keys() - ALSO_BY_POSITION:
         assert arguments(client[name]) == arguments(node[name]), name
+    for name in ALSO_BY_POSITION:
+        ours, theirs = ([(word, default) for word, _, default in arguments(door[name])] for door in (client, node))
+        assert ours == theirs, name
 
 
 def test_the_api_takes_the_arguments_of_the_methods() -> None:

@@ -16,6 +16,8 @@ from prometheus_client import CollectorRegistry, Counter, Histogram, generate_la
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from raftstore.compat.api import old_metrics
+
 ROLES = ("leader", "follower", "candidate", "learner", "new")
 
 # For each metric: the key in `Node.status()`, the name, the explanation, and the factor that gives the base unit.
@@ -139,6 +141,7 @@ class ApiMetrics(Collector):
         yield from _counters(status["counters"])
         for name, value in sorted(status["histograms"].items()):
             yield _histogram(name, value)
+        yield from old_metrics(status)
 
     def page(self) -> bytes:
         """The text that Prometheus reads."""

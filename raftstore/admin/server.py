@@ -5,6 +5,7 @@ who may call:
 
 - A Unix socket can be opened only by the user that runs the node.
 - A TCP port serves only callers with a client certificate from the cluster's CA. Its role says what it may do.
+- A TCP port without TLS is deprecated. `raftstore/compat/api.py` says what its callers may do.
 
 Requests that a web page sends are refused everywhere.
 
@@ -34,6 +35,8 @@ from raftstore.admin.nodes import NodeHandlers
 from raftstore.admin.roles import identify
 from raftstore.admin.routes import Route
 from raftstore.admin.sessions import SessionHandlers
+from raftstore.compat import api as compat
+from raftstore.compat.config import PLAIN_TCP
 from raftstore.node.listing import Turns
 from raftstore.node.node import Node
 from raftstore.transport.certs import READ
@@ -103,9 +106,8 @@ class AdminServer:
         self._timer: asyncio.TimerHandle | None = None
         self._metrics = ApiMetrics(node.status)
         self._stranger_notices = Notices(log)
-        self._places = Places(
-            places_max, places_of_one_max, partial(identify, tls=self._tls), self._serve, self._metrics.refused.inc
-        )
+        user_of = compat.plain_user if endpoint.kind == PLAIN_TCP else partial(identify, tls=self._tls)
+        self._places = Places(places_max, places_of_one_max, user_of, self._serve, self._metrics.refused.inc)
         self._listener = Listener(
             "the API",
             "api",
@@ -126,7 +128,11 @@ class AdminServer:
             *NodeHandlers(node, self._turns, debug_faults=debug_faults).routes(),
             *self._audit.routes(),
             Route("GET", "/metrics", READ, schema.NOTHING, self._metrics_page),
+            *compat.old_routes(node),
         ]
+        if endpoint.kind == PLAIN_TCP:
+            app.middlewares.append(compat.loopback_hosts_only)
+            routes = compat.plain_routes(routes)
         app.add_routes(route.on(node.node_id) for route in routes)
         self._runner = web.AppRunner(
             app,

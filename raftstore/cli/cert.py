@@ -8,11 +8,13 @@ from difflib import get_close_matches
 from pathlib import Path
 
 import click
+from click.core import ParameterSource
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from raftstore.cli.exits import Failure
 from raftstore.cli.status import NOT_IN_FILE, ask_all
 from raftstore.cli.target import OPERATOR, Target, common_options, node_option
+from raftstore.compat.options import ca_key_option
 from raftstore.config import ClusterConfig
 from raftstore.transport import certs
 from raftstore.transport.certs import GATEWAY, READ, ROLES, Issued, client_uri, issue_client, issue_node, revoked_path
@@ -29,8 +31,9 @@ def cert() -> None:
 
 @cert.command("renew")
 @click.argument("names", metavar="NODE...", nargs=-1, required=True)
+@ca_key_option
 @common_options()
-def renew(target: Target, names: tuple[str, ...]) -> None:
+def renew(target: Target, names: tuple[str, ...], ca_key: Path | None) -> None:
     """Write new certificates and keys for these nodes over the old ones.
 
     Copy both files to their node. The node uses them for its next connections, without a restart. The name "operator"
@@ -42,7 +45,7 @@ def renew(target: Target, names: tuple[str, ...]) -> None:
     for name in names:
         if name != OPERATOR:
             target.config.node(name)  # This raises ConfigError if there is no such node.
-    ca = read_ca(target.config)
+    ca = read_ca(target.config, ca_key)
     for name in names:
         cert_path, key_path = certify(ca, target.config, name)
         whose = "everybody who uses them" if name == OPERATOR else f"node {name}"
@@ -65,8 +68,9 @@ def certify(ca: Issued, config: ClusterConfig, name: str) -> tuple[Path, Path]:
 @click.argument("name")
 @click.argument("directory", metavar="[DIR]", type=click.Path(path_type=Path, file_okay=False), default=Path())
 @click.option("--role", type=click.Choice(ROLES), default=READ, help="What its holder may do.")
+@ca_key_option
 @common_options(node_option("With --role gateway: the node whose sessions the holder steers."))
-def client(target: Target, name: str, directory: Path, role: str) -> None:
+def client(target: Target, name: str, directory: Path, role: str, ca_key: Path | None) -> None:
     """Write a certificate for a person or a program that uses an API on a TCP port.
 
     NAME stands in the certificate, and in the audit trail beside everything that its holder changes. DIR gets the two
@@ -85,10 +89,12 @@ def client(target: Target, name: str, directory: Path, role: str) -> None:
         raise click.UsageError("Use --role gateway and --node together, or none of them.")
     if target.node_id is not None:
         target.config.node(target.node_id)  # This raises ConfigError if there is no such node.
-    issued = issue_client(read_ca(target.config), target.config.cluster, name, role, target.node_id)
+    issued = issue_client(read_ca(target.config, ca_key), target.config.cluster, name, role, target.node_id)
     directory.mkdir(parents=True, exist_ok=True)
     pem, key = directory / f"{name}.pem", directory / f"{name}.key"
     issued.write(pem, key)
+    if click.get_current_context().get_parameter_source("role") is ParameterSource.DEFAULT:
+        click.echo(f"{name} has the role {role}, and can change nothing. Choose another one with --role.")
     click.echo(f"{pem} and {key} are new. To use them here: export RAFTSTORE_CERT={pem} RAFTSTORE_KEY={key}")
 
 
@@ -177,8 +183,9 @@ def _check_nodes(target: Target, ca_path: Path, key: str, remedy: str) -> None:
             raise Failure(f"{node_id} does not use the new authority yet. {remedy}, and type this command again.")
 
 
-def read_ca(config: ClusterConfig) -> Issued:
+def read_ca(config: ClusterConfig, key: Path | None = None) -> Issued:
+    """Return the CA with its key, which lies beside its certificate unless `key` names another file."""
     end = certificates_in(config.ca_path)[0].not_valid_after_utc
     if end - datetime.now(UTC) < RENEW_BEFORE:
         click.echo(f"The authority ends on {end:%Y-%m-%d}. Replace it soon: raftstore cert rotate-ca", err=True)
-    return Issued.read(config.ca_path, config.ca_path.with_suffix(".key"))
+    return Issued.read(config.ca_path, key or config.ca_path.with_suffix(".key"))

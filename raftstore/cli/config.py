@@ -20,6 +20,8 @@ from raftstore.cli.target import (
     output_option,
     slow_command,
 )
+from raftstore.compat.config import digest_of
+from raftstore.compat.notices import print_once
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.errors import TransportError
 from raftstore.members import ClusterMap
@@ -50,6 +52,8 @@ def check(target: Target, file: Path | None) -> None:
     found, asked = target.config, () if target.node_id is None else target.nodes
     certificates = {node.id: _certificate(found, node, required=node in asked) for node in found.nodes}
     _show(found, certificates, target.output)
+    for deprecated in found.deprecated:
+        print_once(*deprecated)
     now = map_in_force(target)
     for difference in () if now is None else found.differences(now):
         click.echo(f"{found.source}: {difference}. The cluster map counts.", err=True)
@@ -127,4 +131,4 @@ def _show(config: ClusterConfig, certificates: dict[str, str], output: str) -> N
     ]
     rows = [(n.id, n.peer, n.bind, n.api, n.data_dir, certificates[n.id]) for n in config.nodes]
     table = table_of(("NODE", "PEER", "BIND", "API", "DATA", "CERTIFICATE"), rows)
-    show(output, {**about, "nodes": nodes}, table_of_one(about.items()), table)
+    show(output, {**about, "digest": digest_of(config), "nodes": nodes}, table_of_one(about.items()), table)

@@ -21,8 +21,8 @@ class LazyCommand(click.Command):
     needs only its own imports.
     """
 
-    def __init__(self, name: str, module: str, summary: str) -> None:
-        super().__init__(name, short_help=summary)
+    def __init__(self, name: str, module: str, summary: str, *, hidden: bool = False) -> None:
+        super().__init__(name, short_help=summary, hidden=hidden)
         self._module = module
 
     def load(self) -> click.Command:
@@ -59,6 +59,8 @@ COMMANDS = (
     LazyCommand("status", "raftstore.cli.status", "Show the state of every node, and what needs attention."),
     LazyCommand("wal", "raftstore.cli.wal", "Look into the data directory of a node, even while it runs."),
     LazyCommand("wireguard", "raftstore.cli.wireguard", "Add, show, move and remove clients of WireGuard gateways."),
+    LazyCommand("bench", "raftstore.compat.cli_bench", "Deprecated.", hidden=True),
+    LazyCommand("mapping", "raftstore.compat.cli_mapping", "Deprecated.", hidden=True),
 )
 
 

@@ -99,4 +99,5 @@ def _api_like_the_others(config: ClusterConfig, peer: Address) -> ApiEndpoint:
     if first.api.address is None:
         return first.api
     distance = first.api.address.port - first.peer.port
-    return first.api._replace(address=Address(peer.host, peer.port + distance))
+    host = peer.host if first.api.kind == "tcp" else first.api.address.host  # Without TLS it must stay on loopback.
+    return first.api._replace(address=Address(host, peer.port + distance))

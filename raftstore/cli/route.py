@@ -6,14 +6,24 @@ import click
 
 from raftstore.cli.output import show, table_of
 from raftstore.cli.target import Target, common_options, map_in_force, output_option
+from raftstore.compat.cli_route import json_map, weights_at_node, with_old_keys
+from raftstore.compat.options import certificate_options, from_node_option
 from raftstore.ops import Word
 from raftstore.routing import FORMS, FORMULA, Placement
+
+_MAPS = {**FORMS, "json": json_map}
 
 
 @click.command()
 @click.argument("keys", nargs=-1, metavar="[KEY]...")
-@click.option("--map", "form", type=click.Choice(FORMS), help="Print a map from ids to nodes for this load balancer.")
-@common_options(output_option)
+@click.option(
+    "--map",
+    "form",
+    type=click.Choice(_MAPS),
+    metavar=f"[{'|'.join(FORMS)}]",
+    help="Print a map from ids to nodes for this load balancer.",
+)
+@common_options(output_option, from_node_option, *certificate_options)
 def route(target: Target, keys: tuple[str, ...], form: str | None) -> None:
     """Show which node to ask for each KEY.
 
@@ -31,14 +41,23 @@ def route(target: Target, keys: tuple[str, ...], form: str | None) -> None:
         raise click.UsageError("Give either one or more KEYs, or --map with the name of a load balancer.")
     for key in keys:
         Word("key").validate(key)
-    config = target.config
-    now = None if config.is_sticky else map_in_force(target)  # A sticky node knows only itself.
-    placement = Placement(config.weights if now is None else now.weights)
-    source = config.source if now is None else f"version {now.version} of the cluster map"
+    weights, source = _weights(target)
+    placement = Placement(weights)
     click.echo(f"The nodes and weights are those of {source}.", err=True)
     if form is not None:
-        click.echo(FORMS[form](placement), nl=False)
+        click.echo(_MAPS[form](placement), nl=False)
         return
     routes = [(key, placement.preferred_node(key)) for key in keys]
     told = {"formula": FORMULA, "routes": [{"key": key, "node": node} for key, node in routes]}
-    show(target.output, told, table_of(("KEY", "NODE"), routes))
+    show(target.output, with_old_keys(told, placement), table_of(("KEY", "NODE"), routes))
+
+
+def _weights(target: Target) -> tuple[dict[str, int], str]:
+    """Return the weights of the nodes, and whose they are."""
+    if target.node_id is not None:
+        return weights_at_node(target), target.node_id
+    config = target.config
+    now = None if config.is_sticky else map_in_force(target)  # A sticky node knows only itself.
+    if now is None:
+        return config.weights, config.source
+    return now.weights, f"version {now.version} of the cluster map"

@@ -28,6 +28,7 @@ from raftstore.admin.server import DESCRIPTORS_MAX, AdminServer
 from raftstore.cli.exits import ERROR, Failure
 from raftstore.cli.target import Target, common_options, node_option
 from raftstore.collector import calm_collector
+from raftstore.compat.options import insecure_option
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.errors import RaftstoreError
 from raftstore.gate import Gate
@@ -70,6 +71,7 @@ RESUMES_MAX = 1_024  # resumes at once; the cluster releases sessions beyond tha
 @click.option("--debug-faults", is_flag=True, help="Let the API cut connections to nodes. For demonstrations only.")
 @click.option("--log-level", type=click.Choice(LOG_LEVELS), default="info", help="How much to log.")
 @click.option("--log-format", type=click.Choice(LOG_FORMATS), default="text", help="Log text or JSON objects.")
+@insecure_option
 @common_options(node_option("Run the node that has this id.", required=True))
 def run(
     target: Target,
@@ -80,6 +82,7 @@ def run(
     debug_faults: bool,
     log_level: str,
     log_format: str,
+    insecure: bool,
 ) -> None:
     """Run one node in the foreground.
 
@@ -104,7 +107,7 @@ def run(
     config, [node] = target.config, target.nodes
     gateway = _gateway_maker(config, node, hook, gates, has_gate=not no_gate)
     configure_logging(node.id, log_level, log_format)
-    work = serve(config, node.id, drain=drain, debug_faults=debug_faults, gateway=gateway)
+    work = serve(config, node.id, drain=drain, debug_faults=debug_faults, insecure=insecure, gateway=gateway)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         failure = runner.run(work)
     if failure is not None:
@@ -155,6 +158,7 @@ async def serve(
     *,
     drain: bool = False,
     debug_faults: bool = False,
+    insecure: bool = False,
     beside: Callable[[Node], AbstractAsyncContextManager[object]] = nullcontext,
     gateway: Callable[[Node], Gateway | Hook] | None = None,
 ) -> str | None:
@@ -166,7 +170,7 @@ async def serve(
     """
     stop = asyncio.Event()
     _stop_on_signals(stop)
-    node = Node(config, node_id, own_thread=False)
+    node = Node(config, node_id, insecure=insecure, own_thread=False)
     serving = node if gateway is None else gateway(node)
     if gateway is None:
         node.on_assigned(Resumer(node))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -17,6 +18,7 @@ from rich.text import Text
 from raftstore.cli.exits import DEGRADED, ERROR, NO_QUORUM, OK
 from raftstore.cli.output import console, duration, show, table_of
 from raftstore.cli.target import Target, api_command
+from raftstore.compat.options import interval_option, rounds_option
 
 WATCH_EVERY_S = 1.0
 HEADINGS = ("NODE", "ROLE", "STATE", "SESSIONS", "LEASE", "LAG")
@@ -36,8 +38,10 @@ UNRELEASED_SHOWN = 3  # sessions that a node could not give up, for each node
 @click.command()
 @click.option("--watch", "-w", is_flag=True, help="Show the table again and again until you press Ctrl-C.")
 @click.option("--wide", is_flag=True, help="Add columns about the log, the connections and the audit chain.")
+@interval_option
+@rounds_option
 @api_command
-def status(target: Target, watch: bool, wide: bool) -> None:
+def status(target: Target, watch: bool, wide: bool, interval_s: float | None, rounds: int | None) -> None:
     """Show one row for each node, and at the end what is wrong and what to type.
 
     SESSIONS counts the sessions that a node owns, even if the node is gone. LAG says how many entries of the log it
@@ -54,7 +58,7 @@ def status(target: Target, watch: bool, wide: bool) -> None:
       1  No node answers, or two nodes have different histories.
     """
     if watch and target.output == "table":
-        _watch(target, wide)
+        _watch(target, wide, interval_s or WATCH_EVERY_S, rounds)
         return
     views = asyncio.run(ask_all(target))
     found = verdict(views)
@@ -64,11 +68,13 @@ def status(target: Target, watch: bool, wide: bool) -> None:
         raise click.exceptions.Exit(found.exit_code)
 
 
-def _watch(target: Target, wide: bool) -> None:
+def _watch(target: Target, wide: bool, interval_s: float, rounds: int | None) -> None:
     with suppress(KeyboardInterrupt), Live(console=console(), auto_refresh=False) as live:
-        while True:
+        for shown in itertools.count(1):
             live.update(render(asyncio.run(ask_all(target)), wide), refresh=True)
-            time.sleep(WATCH_EVERY_S)
+            if shown == rounds:
+                return
+            time.sleep(interval_s)
 
 
 async def ask_all(target: Target) -> dict[str, dict[str, Any]]:

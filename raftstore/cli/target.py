@@ -20,6 +20,9 @@ import click
 
 from raftstore.cli.exits import OUTPUT, RENEW, Failure
 from raftstore.client import CertificateEnded, Forbidden
+from raftstore.compat.config import PLAIN_API, PLAIN_TCP
+from raftstore.compat.notices import print_once
+from raftstore.compat.options import certificate_options
 from raftstore.config import STRATEGIES, ClusterConfig, NodeConfig
 from raftstore.errors import RaftstoreError
 
@@ -46,6 +49,8 @@ class Target:
     node_id: str | None = None
     output: str = "table"
     timeout_s: float = TIMEOUT_DEFAULT_S
+    cert_path: Path | None = None  # These two come before RAFTSTORE_CERT and RAFTSTORE_KEY.
+    key_path: Path | None = None
 
     @functools.cached_property
     def config(self) -> ClusterConfig:
@@ -69,6 +74,9 @@ class Target:
         api = node.api
         if api.path is not None:
             return Client(f"unix:{api.path}", timeout_s=timeout_s, node_id=node.id)
+        if api.kind == PLAIN_TCP:
+            print_once(*PLAIN_API)
+            return Client(f"http://{api.address}", timeout_s=timeout_s, node_id=node.id)
         from raftstore.transport.certs import read_revoked  # a Unix socket does not need this import
 
         revoked = read_revoked(self.config.ca_path)
@@ -123,8 +131,8 @@ class Target:
         from raftstore.transport.tls import TlsFiles, certificates_in, check_dates, client_context  # nor this one
 
         directory = self.config.tls_dir
-        cert = Path(os.environ.get("RAFTSTORE_CERT") or directory / f"{OPERATOR}.pem")
-        key = Path(os.environ.get("RAFTSTORE_KEY") or directory / f"{OPERATOR}.key")
+        cert = Path(self.cert_path or os.environ.get("RAFTSTORE_CERT") or directory / f"{OPERATOR}.pem")
+        key = Path(self.key_path or os.environ.get("RAFTSTORE_KEY") or directory / f"{OPERATOR}.key")
         for path in (cert, key):
             if not path.exists():
                 raise Failure(
@@ -198,6 +206,6 @@ def common_options(*options: Option) -> Callable[[Callable[..., None]], Callable
     return decorate
 
 
-_where = (node_option("Ask this node. [default: any that answers]"), output_option)
+_where = (node_option("Ask this node. [default: any that answers]"), output_option, *certificate_options)
 api_command = common_options(*_where, timeout_option(TIMEOUT_DEFAULT_S))
 slow_command = common_options(*_where, timeout_option(SLOW_TIMEOUT_S))

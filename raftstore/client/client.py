@@ -31,6 +31,8 @@ from raftstore.client.reading import (
     placed_from,
     raise_outcome,
 )
+from raftstore.compat import client as compat
+from raftstore.compat.loopback import accepts_plain
 from raftstore.errors import InvalidArgument
 from raftstore.members import ClusterMap, map_as_dict, map_from_dict
 from raftstore.ops import Operation, revive
@@ -79,9 +81,10 @@ class Client(SessionOps):
         self._tls = tls
         self._revoked = revoked or {}
         self._timeout_s = timeout_s
-        if not re.match(r"unix:." if tls is None else "https://", endpoint):
+        self._is_plain = tls is None and accepts_plain(endpoint)
+        if not self._is_plain and not re.match(r"unix:." if tls is None else "https://", endpoint):
             raise InvalidArgument("endpoint", "must be unix:PATH, or https://HOST:PORT with a TLS context")
-        self._base = "http://raftstore" if tls is None else endpoint.rstrip("/")
+        self._base = "http://raftstore" if endpoint.startswith("unix:") else endpoint.rstrip("/")
         self._http: aiohttp.ClientSession | None = None
         self._turns = asyncio.Semaphore(CALLS_AT_ONCE_MAX)
 
@@ -114,14 +117,14 @@ class Client(SessionOps):
         return self._placed(await self._json("POST", path, body))
 
     async def look(
-        self, session_id: str, *, consistency: str = "linearizable", timeout_ms: int | None = None
+        self, session_id: str, consistency: str = "linearizable", *, timeout_ms: int | None = None
     ) -> Placed:
         """Read the session as `get` does, and also the node where it had better be."""
         query = {"consistency": consistency, "timeout_ms": timeout_ms}
         return self._placed(await self._json("GET", _of(session_id), query=query))
 
     async def get(
-        self, session_id: str, *, consistency: str = "linearizable", timeout_ms: int | None = None
+        self, session_id: str, consistency: str = "linearizable", *, timeout_ms: int | None = None
     ) -> Session:
         """Read the session. With `consistency="local"` the node answers from its own copy, which may be old."""
         return (await self.look(session_id, consistency=consistency, timeout_ms=timeout_ms)).session
@@ -154,7 +157,6 @@ class Client(SessionOps):
 
     async def list_sessions(
         self,
-        *,
         owner: str | None = None,
         state: SessionState | str | None = None,
         limit: int = 100,
@@ -168,7 +170,11 @@ class Client(SessionOps):
         return [placed.session for placed in found]
 
     async def list_placed(
-        self, *, owner: str | None, state: SessionState | str | None, limit: int, after: str | None
+        self,
+        owner: str | None = None,
+        state: SessionState | str | None = None,
+        limit: int = 100,
+        after: str | None = None,
     ) -> list[Placed]:
         """The same page as `list_sessions`, with the node where each session had better be."""
         state = state.name if isinstance(state, SessionState) else state
@@ -270,6 +276,11 @@ class Client(SessionOps):
             async for piece in content.iter_any():
                 yield piece
 
+    # ---- deprecated
+
+    mapping = compat.mapping
+    change_mapping = compat.change_mapping
+
     # ---- transport
 
     @asynccontextmanager
@@ -349,7 +360,9 @@ class Client(SessionOps):
     def _session_for_http(self) -> aiohttp.ClientSession:
         if self._http is None:
             connector: aiohttp.BaseConnector
-            if self._tls is None:
+            if self._is_plain:
+                connector = aiohttp.TCPConnector(limit=0)
+            elif self._tls is None:
                 connector = aiohttp.UnixConnector(self.endpoint[5:], limit=0)  # no limit here, because `_turn` has one
             else:
                 connector = _NodeConnector(self.endpoint, self._node_id, self._tls, self._revoked)

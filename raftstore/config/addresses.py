@@ -10,6 +10,8 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from pathlib import Path
 from typing import NamedTuple
 
+from raftstore.compat.config import PLAIN_TCP
+
 UNIX_PATH_BYTES_MAX = 100  # Linux accepts 107 bytes for the path of a socket, and some systems only 103
 
 _HOST_NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,252})\Z")
@@ -65,6 +67,7 @@ class ApiEndpoint(NamedTuple):
 
     - "unix" is a Unix socket at `path`.
     - "tcp" is TCP at `address`, for callers with a certificate of the cluster.
+    - "tcp-insecure" is deprecated. It is TCP without TLS at `address`, which is a loopback address.
     """
 
     kind: str
@@ -88,6 +91,9 @@ class ApiEndpoint(NamedTuple):
                     f"a socket cannot have the path {path}, which is longer than {UNIX_PATH_BYTES_MAX} bytes"
                 )
             return cls(kind, path, None)
-        if kind != "tcp":
+        if kind not in ("tcp", PLAIN_TCP):
             raise ValueError("it has none of the known forms")
-        return cls(kind, None, Address.parse(rest))
+        address = Address.parse(rest)
+        if kind == PLAIN_TCP and not address.is_loopback():
+            raise ValueError("TCP without TLS is for loopback addresses only")
+        return cls(kind, None, address)

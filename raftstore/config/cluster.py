@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Self
 
+from raftstore.compat import config as compat
 from raftstore.config.reading import ConfigReader, NodeConfig, read_toml
 from raftstore.config.tables import SHARED_CHOICES, SHARED_KEYS, TABLES, Tables, WireguardTable
 from raftstore.errors import ConfigError
 from raftstore.members import LEARNER, ClusterMap, Member
 
 
+@compat.accepts_old_order
 @dataclass(frozen=True)
 class ClusterConfig(Tables):
     """What `cluster.conf` says. Make it with `load`, which checks that all values are allowed and fit together.
@@ -25,11 +27,17 @@ class ClusterConfig(Tables):
     cluster: str
     strategy: str
     partition_policy: str
-    takeover: str
-    wireguard: WireguardTable | None
-    nodes: tuple[NodeConfig, ...]
-    base_dir: Path
-    source: str
+    takeover: str = "manual"
+    wireguard: WireguardTable | None = None
+    nodes: tuple[NodeConfig, ...] = ()
+    base_dir: Path = Path()
+    source: str = "<dict>"
+    deprecated: tuple[compat.Deprecated, ...] = field(
+        default=(), compare=False
+    )  # what the file should not say any more
+
+    digest = compat.digest
+    machine_params = compat.machine_params
 
     @classmethod
     def load(cls, path: str | Path) -> Self:
@@ -39,7 +47,8 @@ class ClusterConfig(Tables):
     @classmethod
     def from_dict(cls, data: Mapping[str, Any], *, base_dir: str | Path = ".", source: str = "<dict>") -> Self:
         """Do what `load` does, but with values that are in memory already. Relative paths start at `base_dir`."""
-        return cls(**ConfigReader(source, Path(base_dir).absolute()).read(data))
+        data, deprecated = compat.modernize(data)
+        return cls(**ConfigReader(source, Path(base_dir).absolute()).read(data), deprecated=deprecated)
 
     @property
     def node_ids(self) -> tuple[str, ...]:

@@ -108,6 +108,8 @@ class ConfigReader:
         values |= self.shared_choices(data)
         for name, kind in TABLES.items():
             values[name] = self.table(name, kind, data.get(name, {}))
+        if "heartbeat_interval_ms" not in data.get("timing", {}):
+            values["timing"] = _with_fitting_heartbeat(values["timing"])
         self.check_timing(values["timing"])
         self.check_bounds(values["sessions"], values["limits"], values["storage"])
         values["nodes"] = self.nodes(data.get("node"), values)
@@ -343,6 +345,12 @@ class ConfigReader:
                     problem = f"node {seen[key, value]} has {value} already"
                     raise self.fail(f"node {node.id}.{key}", problem, "Give each node its own.")
                 seen[key, value] = node.id
+
+
+def _with_fitting_heartbeat(timing: TimingTable) -> TimingTable:
+    """Shorten the default heartbeat if three of them do not fit into the election timeout that the file has chosen."""
+    fitting_ms = min(timing.heartbeat_interval_ms, timing.election_timeout_min_ms // 3)
+    return replace(timing, heartbeat_interval_ms=fitting_ms)
 
 
 def _problem_with(value: Any) -> str:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, fields
 from typing import Any, get_type_hints
 
+from raftstore.compat import config as compat
 from raftstore.types import POLICIES
 
 STRATEGIES = ("shared", "sticky")
@@ -63,6 +64,8 @@ class LimitsTable:
     inflight_entries_max: int = _num(64, 1, 4_096)
     api_body_bytes_max: int = _num(65_536, 1_024, 1_048_576)
     api_connections_max: int = _num(1_024, 8, 65_536)
+
+    frame_bytes_max = property(compat.frame_bytes_max)
 
 
 @dataclass(frozen=True, slots=True)

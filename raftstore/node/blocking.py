@@ -173,6 +173,8 @@ class BlockingNode:
     on_node_back = _same(Node.on_node_back)
     on_late_commit = _same(Node.on_late_commit)
     on_table_changed = _same(Node.on_table_changed)
+    mapping = _same(Node.mapping)  # deprecated
+    change_mapping = _waits(Node.change_mapping)  # deprecated
 
 
 async def _next(items: AsyncIterator[T], end: T) -> T:

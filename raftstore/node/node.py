@@ -17,6 +17,7 @@ from typing import Any, Self, TypeVar
 from uvloop import new_event_loop
 
 from raftstore import ops
+from raftstore.compat import node as compat
 from raftstore.config import ClusterConfig
 from raftstore.core.proposals import Answer, Request, Requests, Ticket, error_of
 from raftstore.errors import InvalidArgument, Unavailable
@@ -76,8 +77,11 @@ class Node(SessionOps):
         api: bool = False,
         clock: Clock | None = None,
         environment: Environment = PRODUCTION,
+        surroundings: Environment | None = None,  # deprecated
     ) -> None:
         config.node(node_id)  # This raises ConfigError if cluster.conf has no such node.
+        compat.log_deprecated_keys(config)
+        environment = compat.environment_of(environment, surroundings)
         self.config = config
         self.node_id = node_id
         self._own_thread = own_thread
@@ -512,3 +516,7 @@ class Node(SessionOps):
     def on_table_changed(self, callback: TableCallback) -> None:
         """Call `callback(table)` with the newest table when this node has caught up, and after each change."""
         self._runtime.dispatcher.on_table_changed.append(callback)
+
+    # --- deprecated --------------------------------------------------------------------------------------------------
+    mapping = compat.mapping
+    change_mapping = compat.change_mapping

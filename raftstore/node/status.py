@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from raftstore.compat.mapping import sticky_mapping
 from raftstore.core.proposals import BEFORE_PROPOSAL
 from raftstore.errors import Rejected, Unavailable
 from raftstore.ops import SESSION_ID
@@ -108,6 +109,7 @@ def node_status(runtime: Runtime, why_not_serving: str | None = None) -> dict[st
         "drain": runtime.drain.progress(),
         "stopped": core.stopped,
         "strategy": runtime.config.strategy,
+        "mapping": sticky_mapping(runtime.config),
     }
 
 

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from raftstore.compat.config import SHORT_STALLS_MS
 from raftstore.config import ClusterConfig, WireguardTable
 from raftstore.core.core import TICK_NS
 from raftstore.errors import ConfigError
@@ -133,7 +134,8 @@ def test_node_keys_override_the_defaults() -> None:
 def test_every_number_is_held_to_its_range_and_type(spec: Any) -> None:
     """The error gives the key's full name, the bad value and the range."""
     table, name = spec.name.split(".")
-    for bad in (spec.low - 1, spec.high + 1, float(spec.default), str(spec.default), True, [1]):
+    lowest = SHORT_STALLS_MS.start if name == "loop_stall_max_ms" else spec.low  # Deprecated values still load.
+    for bad in (lowest - 1, spec.high + 1, float(spec.default), str(spec.default), True, [1]):
         text = problem_of(three_nodes() | {table: {name: bad}})
         assert f"cluster.conf: {spec.name}: the value {bad!r} is not allowed" in text
         assert f"from {spec.low} to {spec.high}" in text

@@ -26,6 +26,7 @@ DOCS = Path(__file__).parents[2] / "docs" / "routing.md"
 SBIN = os.pathsep.join([os.environ.get("PATH", ""), "/usr/sbin", "/usr/local/sbin"])
 STOP_S = 10.0
 NODES = ("vpn-1", "vpn-2", "vpn-3")
+CHECK = "a8a5eb125caecd28"  # Ids of release 07bbe2d end with 16 further digits.
 RESTING = "vpn-2"  # This node has the weight 0 if the test says so.
 
 # Surrounds the documented part, so that the program runs without privileges and writes only to the test's directory.
@@ -197,6 +198,7 @@ def test_a_load_balancer_sends_minted_sessions_to_their_node(program: str, resti
             for node in NODES:
                 for session_id in (mint(node, rng.randbytes) for _ in range(4)):
                     assert await running.nodes_for(session_id) == {node}
+                    assert await running.nodes_for(session_id + CHECK) == {node}
             minted = mint("vpn-1", rng.randbytes)
             others = [
                 None,

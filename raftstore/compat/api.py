@@ -1,0 +1,101 @@
+"""Former routes and metrics of the HTTP API, and the API over plain TCP.
+
+Plain TCP ("tcp-insecure") is for loopback addresses only, but there it cannot tell one user of the machine from
+another. Such a caller has the role of an operator, because the programs that use it steer sessions and drain nodes. It
+does not get the powers that operators have gained since: it cannot change the members, the settings or the table, and
+it cannot read a backup.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from aiohttp import web
+from prometheus_client.metrics_core import GaugeMetricFamily, Metric
+
+from raftstore.admin import schema
+from raftstore.admin.answers import Handler, answer, invalid
+from raftstore.admin.roles import Forbidden
+from raftstore.admin.routes import Route
+from raftstore.compat.loopback import is_loopback_host
+from raftstore.compat.mapping import answer_of, refusal
+from raftstore.compat.notices import log_once
+from raftstore.node.node import Node
+from raftstore.transport.certs import OPERATOR, READ
+from raftstore.transport.tls import ApiUser
+
+PLAIN_USER = ApiUser("loopback:anybody", OPERATOR)
+
+_MAPPING_CHANGE = {
+    name: schema.Argument(lambda _name, value: value) for name in ("nodes", "draining", "lost", "epoch")
+}  # Any values are taken, so that each caller gets the sentence that says what to do instead.
+
+# The operators' routes that plain TCP serves. No cluster could start or lose a node without the last two.
+_PLAIN_OPERATOR_PATHS = (
+    "/v1/node/drain",
+    "/v1/leader/transfer",
+    "/v1/debug/isolate",
+    "/v1/mapping",
+    "/v1/bootstrap",
+    "/v1/failover",
+)
+
+
+def old_routes(node: Node) -> list[Route]:
+    """Return the routes of the mapping."""
+
+    async def mapping(request: web.Request) -> web.Response:
+        log_once("GET /v1/mapping", "Use GET /v1/map, or the weights of cluster.conf in the sticky strategy.")
+        return answer(answer_of(node.config, node.node_id, node.cluster_map()))
+
+    async def change_mapping(request: web.Request, **_change: Any) -> web.Response:
+        raise refusal()
+
+    return [
+        Route("GET", "/v1/mapping", READ, schema.NOTHING, mapping),
+        Route("POST", "/v1/mapping", OPERATOR, _MAPPING_CHANGE, change_mapping),
+    ]
+
+
+def old_metrics(status: Mapping[str, Any]) -> Iterator[Metric]:
+    """Yield the metrics of a sticky node's mapping. They never change, so that alerts on them stay silent."""
+    mapping = status.get("mapping")
+    if mapping is None:
+        return
+    text = "Deprecated and constant, because sticky sessions do not move. Watch raftstore_sessions_owned in a drain"
+    yield GaugeMetricFamily("raftstore_mapping_epoch", text, value=mapping["epoch"])
+    yield GaugeMetricFamily("raftstore_mapping_settled", text, value=float(mapping["settled"]))
+    leaving = GaugeMetricFamily("raftstore_mapping_sessions_leaving", text, labels=["to"])
+    for node in mapping["nodes"]:
+        if node["node_id"] != status["node"]:
+            leaving.add_metric([node["node_id"]], 0)
+    yield leaving
+
+
+# -- plain TCP ---------------------------------------------------------------------------------------------------------
+
+
+def plain_user(_info: Any) -> ApiUser:
+    """Return who has opened a connection over plain TCP, which nobody can know."""
+    return PLAIN_USER
+
+
+def plain_routes(routes: list[Route]) -> list[Route]:
+    """Return these routes for an API over plain TCP. Those that it does not serve answer 403."""
+
+    async def forbidden(request: web.Request, **_arguments: Any) -> web.Response:
+        raise Forbidden('this needs an API that knows its callers, so use api = "unix:PATH" or "tcp:host:port"')
+
+    return [
+        route if route.role != OPERATOR or route.path in _PLAIN_OPERATOR_PATHS else route._replace(handler=forbidden)
+        for route in routes
+    ]
+
+
+@web.middleware
+async def loopback_hosts_only(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Refuse a request for another host, because a web page can let its own name point to 127.0.0.1 (DNS rebinding)."""
+    if not is_loopback_host(request.host):
+        return invalid("Host", "must name a loopback address", 403)
+    return await handler(request)

@@ -1,0 +1,34 @@
+"""Former forms of `raftstore route`: `--map json`, `--from-node`, and the keys of its JSON."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftstore.cli.target import Target
+from raftstore.compat.mapping import EPOCH
+from raftstore.compat.notices import print_once
+from raftstore.compat.routing import Mapping, map_text
+from raftstore.routing import Placement
+
+
+def json_map(placement: Placement) -> str:
+    """Return what `--map json` prints: the weight of each node, and the prefix of its ids."""
+    print_once("--map json", "Use `raftstore member list -o json`, or GET /v1/map.")
+    return map_text(Mapping.of(EPOCH, placement.weights), "json")
+
+
+def weights_at_node(target: Target) -> dict[str, int]:
+    """Return the weights by which the node of `--from-node` goes. If it does not answer, the command fails."""
+    if target.config.is_sticky:
+        mapping = target.ask(lambda client: client.status()).get("mapping")
+        if mapping is not None:
+            return {node["node_id"]: node["weight"] for node in mapping["nodes"]}
+    elif (now := target.ask(lambda client: client.cluster_map())) is not None:
+        return now.weights
+    return target.config.weights  # The cluster has not begun, or the node's release does not tell its weights.
+
+
+def with_old_keys(told: dict[str, Any], placement: Placement) -> dict[str, Any]:
+    """Return the JSON of the command with `epoch`, `digest`, and `session_id` beside each `key`."""
+    routes = [route | {"session_id": route["key"]} for route in told["routes"]]
+    return told | {"routes": routes, "epoch": EPOCH, "digest": Mapping.of(EPOCH, placement.weights).digest()}

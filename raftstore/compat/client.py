@@ -1,0 +1,36 @@
+"""Former methods of `Client`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import TYPE_CHECKING, Any
+
+from raftstore.compat.mapping import refusal
+from raftstore.compat.notices import warn
+
+if TYPE_CHECKING:
+    from raftstore.client.client import Client
+
+
+async def mapping(self: Client) -> dict[str, Any]:
+    """Return the nodes and their weights, as plain JSON types.
+
+    :meta private:
+    """
+    warn("Client.mapping()", "Use the weights of cluster_map(), or those of cluster.conf in the sticky strategy.")
+    return await self._json("GET", "/v1/mapping")
+
+
+async def change_mapping(
+    self: Client,
+    nodes: Mapping[str, int],
+    *,
+    draining: Collection[str] = (),
+    lost: Collection[str] = (),
+    epoch: int | None = None,
+) -> dict[str, Any]:
+    """Raise InvalidArgument, which says what to do instead.
+
+    :meta private:
+    """
+    raise refusal()

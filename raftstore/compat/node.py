@@ -1,0 +1,52 @@
+"""Former methods and arguments of `Node`. `:meta private:` keeps a method out of the documents."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import TYPE_CHECKING, Any
+
+from raftstore.compat.mapping import answer_of, refusal
+from raftstore.compat.notices import log_once, warn
+
+if TYPE_CHECKING:
+    from raftstore.config import ClusterConfig
+    from raftstore.node.environment import Environment
+    from raftstore.node.node import Node
+
+
+def log_deprecated_keys(config: ClusterConfig) -> None:
+    """Say in the log what is deprecated in the node's cluster.conf."""
+    for deprecated in config.deprecated:
+        log_once(*deprecated)
+
+
+def environment_of(environment: Environment, surroundings: Environment | None) -> Environment:
+    """Return the environment of a node, under whichever name the caller has given it."""
+    if surroundings is None:
+        return environment
+    warn("The argument surroundings of Node", "Use environment.")
+    return surroundings
+
+
+def mapping(self: Node) -> dict[str, Any]:
+    """Return the nodes and their weights, as plain JSON types.
+
+    :meta private:
+    """
+    warn("Node.mapping()", "Use cluster_map().weights, or config.weights in the sticky strategy.")
+    return answer_of(self.config, self.node_id, self.cluster_map())
+
+
+async def change_mapping(
+    self: Node,
+    nodes: Mapping[str, int],
+    *,
+    draining: Collection[str] = (),
+    lost: Collection[str] = (),
+    epoch: int | None = None,
+) -> Mapping[str, Any]:
+    """Raise InvalidArgument, which says what to do instead.
+
+    :meta private:
+    """
+    raise refusal()

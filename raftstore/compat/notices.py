@@ -1,0 +1,50 @@
+"""Tells users that a name is deprecated and what replaces it, once in the life of a process.
+
+A Python program gets a DeprecationWarning, a command prints a line on stderr, and a node logs a line.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+import warnings
+from types import FrameType
+
+log = logging.getLogger("raftstore.compat")
+
+_told: set[str] = set()  # Names come from the code and never from callers, so there are few.
+
+
+def warn(name: str, advice: str) -> None:
+    """Warn the Python program that has used this name. `advice` is a sentence that names the successor."""
+    if name not in _told:
+        warnings.warn(_notice(name, advice), DeprecationWarning, stacklevel=_level_of_caller())
+        _told.add(name)  # Not before, because a program that turns warnings into errors must get one each time.
+
+
+def print_once(name: str, advice: str) -> None:
+    """Tell whoever has typed a command. The line goes to stderr, because programs read stdout."""
+    if name not in _told:
+        _told.add(name)
+        sys.stderr.write(f"raftstore: {_notice(name, advice)}\n")
+
+
+def log_once(name: str, advice: str) -> None:
+    """Tell the operator of a node."""
+    if name not in _told:
+        _told.add(name)
+        log.warning("%s", _notice(name, advice))
+
+
+def _notice(name: str, advice: str) -> str:
+    return f"{name} is deprecated. {advice}"
+
+
+def _level_of_caller() -> int:
+    """Return the `stacklevel` of the first frame outside of raftstore, so that the warning names the user's line."""
+    level = 1
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] == "raftstore":
+        level += 1
+        frame = frame.f_back
+    return level
