@@ -30,5 +30,21 @@ def other_data_format(path: str, what: str, version: int) -> FormatError:
     return FormatError(path, version, f"{found}; {advice}")
 
 
+def unknown_format(path: str, what: str, name: str, number: int) -> FormatError:
+    """Return the error for `what` in the file `path`, whose format has a number that no release so far has used.
+
+    `name` says what the number is, such as "entry format".
+    """
+    found = f"{what} has {name} {number}, which this raftstore does not know"
+    return FormatError(path, number, f"{found}; keep the file, and use the release of raftstore that wrote it")
+
+
+def check_level(path: str, level: int, level_max: int) -> None:
+    """Raise FormatError if the cluster whose data is at `path` uses a protocol level above `level_max`."""
+    if level > level_max:
+        found = f"the cluster uses protocol level {level}, but this release knows only level {level_max}"
+        raise FormatError(path, level, f"{found}; {_use_its_release(level, level_max)}")
+
+
 def _use_its_release(version: int, known: int) -> str:
     return f"keep the file, and use the {'newer' if version > known else 'older'} release of raftstore that wrote it"

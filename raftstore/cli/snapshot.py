@@ -33,7 +33,8 @@ from raftstore.cli.exits import Failure
 from raftstore.cli.output import show, table_of_one
 from raftstore.cli.target import Target, api_command, common_options, node_option, output_option
 from raftstore.config import Address, ClusterConfig, NodeConfig
-from raftstore.errors import CorruptionError
+from raftstore.errors import CorruptionError, FormatError
+from raftstore.formats import check_level
 from raftstore.members import LEARNER, LEVEL_MAX, VOTER, ClusterMap, MapEntry, Member, pack_map_entry
 from raftstore.ops import NUMBER_MAX
 from raftstore.ownership import Machine
@@ -41,9 +42,10 @@ from raftstore.ownership.records import STATE_NAMES
 from raftstore.ownership.recovery import begin_again
 from raftstore.ownership.snapshot import FrozenState, restore
 from raftstore.ports import Disk, OsDisk
+from raftstore.raft.entries import check_entries
 from raftstore.raft.journal import NEW_MAP, NO_OP
-from raftstore.storage.identity import read_identity
-from raftstore.storage.snapshot_format import check_file, read_chunks
+from raftstore.storage import identity as identities
+from raftstore.storage.snapshot_format import check_file, check_format, read_chunks
 from raftstore.storage.store import Store
 from raftstore.storage.values import REMEDY, HardState, Limits
 from raftstore.storage.wal_format import digest16
@@ -92,7 +94,12 @@ def save(target: Target, file: Path, local: bool) -> None:
     with _new_file(file) as output:
         asyncio.run(copy(output))
         output.flush()
-        saved = read_saved(file)  # This proves that the file is whole.
+        try:
+            saved: Saved | FormatError = read_saved(file)  # This proves that the file is whole.
+        except FormatError as other:
+            saved = other  # The node runs another release, which can use the file. So it stays.
+    if isinstance(saved, FormatError):
+        raise saved
     _show(target, saved)
 
 
@@ -100,8 +107,12 @@ def save(target: Target, file: Path, local: bool) -> None:
 @_file
 @common_options(output_option)
 def inspect(target: Target, file: Path) -> None:
-    """Show what is in FILE. The exit status is 1 if the file is not whole."""
-    _show(target, read_saved(file))
+    """Show what is in FILE. The exit status is 1 if the file is not whole, or has the format of another release."""
+    try:
+        saved = read_saved(file)
+    except FormatError as other:
+        raise Failure(str(other), body={"whole": None, "format_version": other.version}) from None
+    _show(target, saved)
 
 
 _restoring = common_options(node_option("The node that begins the cluster.", required=True))
@@ -141,6 +152,8 @@ def restore_file(target: Target, file: Path, above: int, end_sessions: bool) -> 
       raftstore snapshot restore monday.snap --node vpn-1
     """
     config, node = _place(target)
+    with suppress(CorruptionError):
+        identities.check_format(DISK, str(node.data_dir))
     for directory in (node.data_dir, node.audit_dir):
         if directory.exists() and any(directory.iterdir()):
             raise Failure(f"{directory} is not empty. Move its content away if nobody needs this node's data.")
@@ -199,9 +212,10 @@ def recover(target: Target, above: int, end_sessions: bool, confirm: str | None)
 
 
 def read_saved(file: Path, disk: Disk = DISK) -> Saved:
-    """Check the whole file, and load the state in it."""
+    """Check the whole file, and load the state in it. Raises FormatError if another release has written it."""
     try:
         with closing(disk.open(str(file), read_only=True)) as opened:
+            check_format(opened, str(file))
             header, _ = check_file(opened, str(file), CHUNK_BYTES_MAX)
             machine = restore(data for _, data in read_chunks(opened, str(file), CHUNK_BYTES_MAX))
     except (CorruptionError, ValueError) as problem:
@@ -213,6 +227,7 @@ def read_saved(file: Path, disk: Disk = DISK) -> Saved:
 def _saved(source: str, end: tuple[int, int], cluster: bytes, machine: Machine) -> Saved:
     if machine.cluster_map is None:
         raise Failure(f"{source} holds no cluster, because the cluster had not begun.")
+    check_level(source, machine.cluster_map.level, LEVEL_MAX)
     return Saved(end, cluster, machine, machine.cluster_map)
 
 
@@ -223,7 +238,7 @@ def stopped_node(directory: Path, disk: Disk = DISK, trail: AuditTrail | None = 
     Nobody knows which of the last entries were committed. All of them count, because an acknowledged one may be there.
     The audit files may lack the events of these entries. Closing `trail` adds them.
     """
-    identity = read_identity(disk, str(directory))
+    identity = identities.read_identity(disk, str(directory))
     if identity is None:
         former = max(directory.parent.glob(f"{directory.name}.before-*"), default=None)
         hint = f" If `recover` was interrupted, the data is in {former}. Rename that to {directory}." if former else ""
@@ -231,6 +246,7 @@ def stopped_node(directory: Path, disk: Disk = DISK, trail: AuditTrail | None = 
     cluster, node_id, _, strategy, _ = identity
     store, found = Store.open(disk, str(directory), cluster=cluster, node_id=node_id, strategy=strategy)
     try:
+        check_entries(f"{directory}/wal", found.entries)
         info = found.snapshot
         machine = Machine() if info is None else restore(store.snapshot_reader().chunks(info))
         index, term = (0, 0) if info is None else (info.index, info.term)
@@ -241,11 +257,7 @@ def stopped_node(directory: Path, disk: Disk = DISK, trail: AuditTrail | None = 
                 first, done = machine.event_seq + 1, machine.apply(index, term, command[1:])
                 if trail is not None:
                     trail.append(index, first, done.events, done.head)
-        saved = _saved(str(directory), (index, term), digest16(cluster), machine)
-        if (level := saved.cluster_map.level) > LEVEL_MAX:  # The machine has left out what it does not know.
-            problem = f"the cluster uses protocol level {level}, but this release knows only level {LEVEL_MAX}"
-            raise Failure(f"{problem}. Use the release that ran on {node_id}.")
-        yield saved
+        yield _saved(str(directory), (index, term), digest16(cluster), machine)
     finally:
         store.abandon()
 

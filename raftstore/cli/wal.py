@@ -15,6 +15,7 @@ from raftstore.members import read_map_entry
 from raftstore.ops import OP_NAMES
 from raftstore.ownership.batches import decode_batch, who_asked
 from raftstore.ports import OsDisk
+from raftstore.raft.entries import check_entries, unknown_entry_format
 from raftstore.raft.journal import NEW_MAP, NO_OP, REGULAR
 from raftstore.storage import inspect
 from raftstore.storage.inspect import BAD, RecordView
@@ -36,13 +37,13 @@ def wal() -> None:
 def verify(directory: Path, output: str) -> None:
     """Check the log, the votes, the snapshots and the identity in a node's data directory.
 
-    Lines that begin with BAD name damage for which the node may refuse to start, and the exit status is 1 then. The
-    next start repairs what begins with NOTE.
+    Lines that begin with BAD name damage, or a format of another release. The node may refuse to start, and the exit
+    status is 1 then. The next start repairs what begins with NOTE.
 
     \b
       raftstore wal verify data/vpn-1
     """
-    findings = list(inspect.verify(OsDisk(), str(directory)))
+    findings = list(inspect.verify(OsDisk(), str(directory), check_entries))
     lines = [f"{f.level.upper():<5} {Path(f.file).name}:{f.offset}  {f.detail}" for f in findings]
     show(output, [finding._asdict() for finding in findings], *lines)
     bad = sum(finding.level == BAD for finding in findings)
@@ -81,6 +82,9 @@ def describe(payload: bytes) -> str:
     """What a log entry holds: the names of its operations, or the first bytes if it holds none."""
     if payload == NO_OP:
         return "a new leader's first entry"
+    if (unknown := unknown_entry_format(payload)) is not None:
+        name, number = unknown
+        return f"{len(payload)} bytes of {name} {number}, which another release has written"
     entry = read_map_entry(payload[1:]) if payload.startswith(NEW_MAP) else None
     if entry is not None:
         now = entry.cluster_map

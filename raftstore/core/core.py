@@ -42,6 +42,7 @@ from raftstore.ownership import Machine, SessionRecord
 from raftstore.ownership.sessions import ReplicaDiverged
 from raftstore.ports import Clock
 from raftstore.raft import messages as raft_messages
+from raftstore.raft.entries import unknown_entry_format
 from raftstore.raft.hardened import HardenedSyncObj
 from raftstore.raft.journal import HardenedJournal
 from raftstore.raft.messages import Outbox
@@ -61,7 +62,7 @@ INCARNATION_BITS = 62
 
 
 class ReleaseTooOld(Exception):  # noqa: N818 - names what happened
-    """The next entries of the log are written for a release that speaks a higher protocol level."""
+    """The next entries of the log are written for a release that knows another protocol level or entry format."""
 
 
 # Reasons to stop that explain themselves, so that nobody needs a traceback.
@@ -325,15 +326,29 @@ class Core:
         has applied the entry. A read here would not show it yet, so this leader must not answer reads alone until it
         has.
         """
-        level, speaks = self.journal.level_at(self.raft.commit_index), self.levels[self.node_id][1]
+        self._check_next_entries()
+        if self.outbox.has_work:
+            self.raft.read_lease_until_ns = 0  # The next step takes the lease again when the entry is applied.
+            self._send_out()
+
+    def _check_next_entries(self) -> None:
+        """Raise ReleaseTooOld if the machine would skip something that the replicas of another release apply."""
+        raft = self.raft
+        level, speaks = self.journal.level_at(raft.commit_index), self.levels[self.node_id][1]
         if level > speaks:
             raise ReleaseTooOld(
                 f"the cluster uses protocol level {level}, but this release knows only level {speaks}; "
                 f"install one that speaks level {level}, and start {self.node_id} again with the same data directory"
             )
-        if self.outbox.has_work:
-            self.raft.read_lease_until_ns = 0  # The next step takes the lease again when the entry is applied.
-            self._send_out()
+        last = min(raft.commit_index, raft.last_applied + raft.timing.apply_entries_max)
+        for command, index, _ in self.journal.entries_between(raft.last_applied, last):
+            unknown = unknown_entry_format(command)
+            if unknown is not None:
+                name, number = unknown
+                raise ReleaseTooOld(
+                    f"entry {index} of the log has {name} {number}, which this release does not know; install the "
+                    f"release of the other nodes, and start {self.node_id} again with the same data directory"
+                )
 
     def _set_timer(self) -> None:
         due = min(self.raft.next_deadline_ns(), self._tick_due_ns)

@@ -31,6 +31,7 @@ from raftstore.ownership import Machine
 from raftstore.ownership.sessions import ReplicaDiverged
 from raftstore.ownership.snapshot import FrozenState, restore
 from raftstore.ownership.sweep import DueIndex
+from raftstore.raft.entries import check_entry_formats
 from raftstore.raft.hardened import HardenedSyncObj
 from raftstore.raft.journal import DiskState, HardenedJournal
 from raftstore.raft.seams import LEADER
@@ -124,6 +125,7 @@ class Persistence:
             wall_ms=self._node.clock.wall_ms(),
         )
         self._store = store
+        check_entry_formats(f"{self._directory}/wal", recovered.entries)
         if recovered.hard_state is None:
             store.set_hard_state(HardState(0, None))
         return store, recovered

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from raftstore.errors import StorageError
+from raftstore.errors import FormatError, StorageError
 from raftstore.members import ClusterMap
 from raftstore.ownership import Machine
 from raftstore.ownership.snapshot import restore
@@ -80,7 +80,14 @@ class SnapshotKeeper:
         loaded: list[tuple[Machine, DueIndex]] = []
 
         def finished(info: SnapshotInfo | Exception | None) -> None:
-            if isinstance(info, ValueError):  # The checksum is right, so this is a bug or another release.
+            if isinstance(info, FormatError):
+                self._failed(
+                    "SNAPSHOT_UNREADABLE",
+                    f"the snapshot of entry {snapshot.index} from the leader has format version {info.version}, which "
+                    "this raftstore does not read; run the same release on all nodes",
+                )
+                return
+            if isinstance(info, ValueError):  # The checksum is right, so this is a bug.
                 self._failed(
                     "SNAPSHOT_UNREADABLE",
                     f"the snapshot of entry {snapshot.index} from the leader is complete, but this node cannot read it "

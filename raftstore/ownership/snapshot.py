@@ -17,6 +17,7 @@ from zlib import crc32
 
 import msgpack
 
+from raftstore.formats import DATA_FORMAT
 from raftstore.members import read_map
 from raftstore.ops import NUMBER_MAX, SEQ_MAX, change_table, is_id, is_number
 from raftstore.ownership import records as r
@@ -26,7 +27,7 @@ from raftstore.ownership.records import NodeRecord, Remembered, Row, SessionReco
 from raftstore.types import POLICIES, Reason, Table
 
 FORMAT_NAME = "raftstore-ownership"
-FORMAT_VERSION = 3
+FORMAT_VERSION = DATA_FORMAT
 # So many records are packed in one step of about a millisecond, and then other threads get their turn. On a busy node
 # that turn is several times as long. So smaller slices would make a snapshot slower, and the changes that wait to be
 # merged until its end would take more memory.
@@ -101,6 +102,18 @@ def state_sum(state: Machine | FrozenState) -> int:
     return (state.sessions.sum() + crc32(table, crc32(msgpack.packb(_header(state))))) % 2**64
 
 
+def data_format(first_chunk: bytes) -> int | None:
+    """Return the data format that the first piece of a snapshot names, or None if it is no such piece.
+
+    The header begins alike in all formats.
+    """
+    match unpack(first_chunk):
+        case [int(kind), str(name), int(version), *_] if (kind, name) == (HEADER, FORMAT_NAME):
+            return version
+        case _:
+            return None
+
+
 def restore(chunks: Iterable[bytes]) -> Machine:
     """Return a machine with the state that the pieces hold.
 
@@ -140,6 +153,8 @@ class _Reader:
             raise ValueError("the snapshot holds a piece that does not belong to one")
         kind = value[0]
         if not self._begun:
+            if (version := data_format(chunk)) not in (None, FORMAT_VERSION):
+                raise ValueError(f"the snapshot has data format {version}, but this raftstore reads {FORMAT_VERSION}")
             _check(kind == HEADER and len(value) == 7, "header")
             self._header(value)
         elif kind == SESSIONS and len(value) == 2 and type(value[1]) is list:

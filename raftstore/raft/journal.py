@@ -155,6 +155,10 @@ class HardenedJournal(Journal):  # type: ignore[misc]  # the library ships no ty
             end += 1
         return log[position:end]
 
+    def entries_between(self, after: int, last: int) -> list[Entry]:
+        """Return the entries behind `after`, up to and including `last`. The log must not begin after `after`."""
+        return self._log[after + 1 - self.base_index : last + 1 - self.base_index]
+
     def base_that_keeps(self, last: int, entries_max: int, bytes_max: int) -> int:
         """Return where to cut the log so that the newest entries up to `last` stay, as many as both limits allow.
 

@@ -124,7 +124,7 @@ def _check_append(message: dict[str, Any]) -> None:
     ):
         raise MalformedMessage("the message append_entries has entries that cannot follow the entry before them")
     if any(command[:1] == NEW_MAP and read_map_entry(command[1:]) is None for command, _, _ in entries):
-        raise MalformedMessage("the message append_entries has a damaged cluster map")
+        raise MalformedMessage("the message append_entries has a cluster map that this release cannot read")
     message["entries"] = [tuple(e) for e in entries]
 
 

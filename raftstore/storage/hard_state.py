@@ -23,6 +23,9 @@ bring an older vote back, because the checksum covers the whole state.
 
 When the node starts, it writes the state that it chose to both copies again and syncs them. What it has read may be in
 the kernel's memory only, if the process before was killed between a write and its sync.
+
+The last byte of the magic is the format version. A copy of another version is not damaged, so the node neither goes by
+the other copy nor overwrites it. Data format 1 has the same version as today's, and differs by one more field.
 """
 
 from __future__ import annotations
@@ -34,6 +37,7 @@ from zlib import crc32
 
 import msgpack
 
+from raftstore.formats import FIRST_DATA_FORMAT, other_data_format, other_format, unknown_format
 from raftstore.ports import Disk, File, replace_file
 from raftstore.storage.values import PARTIAL_WRITE, HardState, SecurityEvent
 from raftstore.storage.wal_reading import corrupt
@@ -41,7 +45,9 @@ from raftstore.storage.wal_reading import corrupt
 FILE_NAME = "hard_state"
 SLOT_BYTES = 4096
 VOTED_FOR_BYTES_MAX = 1024
-MAGIC = b"RSTHARD\x01"
+FORMAT_VERSION = 1
+MAGIC = b"RSTHARD" + bytes([FORMAT_VERSION])
+_VERSION_AT = len(MAGIC) - 1
 _HEAD = struct.Struct("<8sIQI")
 _COVERED = struct.Struct("<QI")
 
@@ -106,11 +112,15 @@ class HardStateFile:
 def read_copies(disk: Disk, directory: str) -> tuple[int, HardState, list[SecurityEvent]]:
     """Return the number of the state that counts, the state, and an event if one copy was damaged.
 
-    The table at the top of this file says which state counts. Nothing on the disk is changed. Raises CorruptionError.
+    The table at the top of this file says which state counts. Nothing on the disk is changed. Raises CorruptionError,
+    or FormatError if another release has written a copy.
     """
     path = f"{directory}/{FILE_NAME}"
     with closing(disk.open(path, read_only=True)) as file:
-        first, second = (_decode(file.pread(SLOT_BYTES, slot * SLOT_BYTES)) for slot in (0, 1))
+        copies = [file.pread(SLOT_BYTES, slot * SLOT_BYTES) for slot in (0, 1)]
+    _check_version(path, copies[0], copies[1])
+    _check_version(path, copies[1], copies[0])
+    first, second = (_decode(path, copy) for copy in copies)
     found = first or second
     if found is None:
         raise corrupt(path, 0, "both copies of term and vote are damaged")
@@ -132,17 +142,46 @@ def _encode(seq: int, state: HardState) -> bytes:
     return (_HEAD.pack(MAGIC, crc, seq, len(body)) + body).ljust(SLOT_BYTES, b"\0")
 
 
-def _decode(data: bytes) -> tuple[int, HardState] | None:
-    """Return the number and the state in the bytes of one copy, or None if they are damaged."""
-    if len(data) < SLOT_BYTES:
+def _check_version(path: str, copy: bytes, twin: bytes) -> None:
+    """Raise FormatError if `copy` has another format version. `twin` is the other copy.
+
+    The checksum does not cover the version. So if nothing else differs from a twin of today's version, a bit has
+    flipped, and the twin holds all that the copy does.
+    """
+    if len(copy) < len(MAGIC) or copy.startswith(MAGIC) or not copy.startswith(MAGIC[:_VERSION_AT]):
+        return
+    both_say_so = copy[: len(MAGIC)] == twin[: len(MAGIC)]
+    has_flipped = twin == MAGIC + copy[len(MAGIC) :]
+    if both_say_so or (_intact_body(copy) is not None and not has_flipped):
+        raise other_format(path, "the file", copy[_VERSION_AT], FORMAT_VERSION)
+
+
+def _intact_body(copy: bytes) -> tuple[int, bytes] | None:
+    """Return the number and the body of a copy of any version, or None if the checksum does not fit them."""
+    if len(copy) < SLOT_BYTES:
         return None
-    magic, crc, seq, length = _HEAD.unpack_from(data)
-    body = data[_HEAD.size : _HEAD.size + length]
-    if magic != MAGIC or len(body) != length or crc != crc32(body, crc32(_COVERED.pack(seq, length))):
+    _, crc, seq, length = _HEAD.unpack_from(copy)
+    body = copy[_HEAD.size : _HEAD.size + length]
+    return (seq, body) if len(body) == length and crc == crc32(body, crc32(_COVERED.pack(seq, length))) else None
+
+
+def _decode(path: str, copy: bytes) -> tuple[int, HardState] | None:
+    """Return the number and the state in one copy, or None if it is damaged. Raises FormatError for other fields."""
+    intact = _intact_body(copy)
+    if intact is None or not copy.startswith(MAGIC):
         return None
-    fields: Any = msgpack.unpackb(body, raw=False)
-    match fields:
+    seq, body = intact
+    match _unpack(body):
         case [int(term), str() | None as voted_for, dict()]:
             return seq, HardState(term, voted_for)
+        case [int(), str() | None, bool(), dict()]:
+            raise other_data_format(path, "the file", FIRST_DATA_FORMAT)
         case _:
-            return None
+            raise unknown_format(path, "the file", "a layout of format version", FORMAT_VERSION)
+
+
+def _unpack(body: bytes) -> Any:
+    try:
+        return msgpack.unpackb(body, raw=False)
+    except (ValueError, msgpack.UnpackException):
+        return None

@@ -7,15 +7,16 @@ that a crash has interrupted, and is reported as a NOTE.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
+from contextlib import closing, suppress
 from typing import NamedTuple
 
-from raftstore.errors import StorageError
+from raftstore.errors import CorruptionError, FormatError
 from raftstore.ports import Disk
 from raftstore.storage import hard_state as hard_states
-from raftstore.storage.identity import read_identity
-from raftstore.storage.snapshot_format import check_file, parse_name
-from raftstore.storage.values import HardState, Limits
+from raftstore.storage import identity as identities
+from raftstore.storage.snapshot_format import check_file, check_format, is_temporary, parse_name
+from raftstore.storage.values import Entry, HardState, Limits
 from raftstore.storage.wal_format import (
     GROUP_HEADER_BYTES,
     HEADER_BYTES,
@@ -27,11 +28,13 @@ from raftstore.storage.wal_format import (
     decode_segment_header,
     find_group,
 )
-from raftstore.storage.wal_reading import LogContents, corrupt, list_segments, read_file, read_log
+from raftstore.storage.wal_reading import LogContents, check_segment_format, corrupt, list_segments, read_file, read_log
 
 OK = "ok"
 NOTE = "note"  # the next start repairs it, and nothing that was acknowledged is lost
 BAD = "bad"  # a node may refuse to start because of this
+
+CheckEntries = Callable[[str, list[Entry]], None]  # gets the path of a log and its entries, and may raise FormatError
 
 
 class Finding(NamedTuple):
@@ -55,25 +58,32 @@ class RecordView(NamedTuple):
     payload: bytes
 
 
-def verify(disk: Disk, directory: str) -> Iterator[Finding]:
+def verify(disk: Disk, directory: str, check_entries: CheckEntries = lambda path, entries: None) -> Iterator[Finding]:
     """Check the identity, the hard state, the snapshots and the log, and whether they fit each other.
 
-    Yields at least one finding for each file.
+    Yields at least one finding for each file. A file of another release ends the check with a finding that says so,
+    because this release cannot tell whether the other files fit it.
     """
-    yield from _verify_identity(disk, directory)
-    state = yield from _verify_hard_state(disk, directory)
-    snapshot_index = yield from _verify_snapshots(disk, directory)
-    yield from _verify_log(disk, directory, state, snapshot_index)
+    try:
+        yield from _verify_identity(disk, directory)
+        state = yield from _verify_hard_state(disk, directory)
+        snapshot_index = yield from _verify_snapshots(disk, directory)
+        yield from _verify_log(disk, directory, state, snapshot_index, check_entries)
+    except FormatError as error:
+        yield Finding(BAD, error.path, 0, str(error))
 
 
 def dump(disk: Disk, directory: str, *, first: int = 0, last: int | None = None) -> Iterator[RecordView]:
     """Yield the records of the log in the order in which they were written, from index `first` to index `last`.
 
     Entries that were removed later are among them. Where the log is damaged, this goes on behind the damage if it can,
-    so that people see what is left. Raises nothing but OSError.
+    so that people see what is left. Raises OSError, and FormatError for a directory or a segment of another release.
     """
+    with suppress(CorruptionError):
+        identities.check_format(disk, directory)
     for path in list_segments(disk, f"{directory}/wal"):
         data = read_file(disk, path)
+        check_segment_format(path, data)
         header = decode_segment_header(data)
         if header is None:
             continue
@@ -107,8 +117,8 @@ def _view(path: str, group: Group, record: Record) -> RecordView:
 def _verify_identity(disk: Disk, directory: str) -> Iterator[Finding]:
     path = f"{directory}/identity"
     try:
-        identity = read_identity(disk, directory)
-    except StorageError as error:
+        identity = identities.read_identity(disk, directory)
+    except CorruptionError as error:
         yield Finding(BAD, path, 0, str(error))
         return
     if identity is None:
@@ -127,7 +137,7 @@ def _verify_hard_state(disk: Disk, directory: str) -> Generator[Finding, None, H
         return None
     try:
         _, state, events = hard_states.read_copies(disk, directory)
-    except StorageError as error:
+    except CorruptionError as error:
         yield Finding(BAD, path, 0, str(error))
         return None
     for event in events:
@@ -143,15 +153,19 @@ def _verify_snapshots(disk: Disk, directory: str) -> Generator[Finding, None, in
     for name in disk.listdir(folder) if disk.exists(folder) else []:
         path, covers = f"{folder}/{name}", parse_name(name)
         if covers is None:
+            if is_temporary(name):
+                with suppress(CorruptionError, FileNotFoundError), closing(disk.open(path, read_only=True)) as file:
+                    check_format(file, path)
             yield Finding(NOTE, path, 0, "this is no complete snapshot: it is left over, or being written")
             continue
         file = disk.open(path, read_only=True)
         try:
+            check_format(file, path)
             header, sha256 = check_file(file, path, Limits().snapshot_chunk_bytes_max)
             if (header.index, header.term) != covers:
                 problem = f"its header says that it covers entry {header.index} of term {header.term}"
                 raise corrupt(path, 0, problem)
-        except StorageError as error:
+        except CorruptionError as error:
             yield Finding(BAD, path, 0, str(error))
         else:
             newest = max(newest, header.index)
@@ -162,15 +176,18 @@ def _verify_snapshots(disk: Disk, directory: str) -> Generator[Finding, None, in
     return newest
 
 
-def _verify_log(disk: Disk, directory: str, state: HardState | None, snapshot_index: int) -> Iterator[Finding]:
+def _verify_log(
+    disk: Disk, directory: str, state: HardState | None, snapshot_index: int, check_entries: CheckEntries
+) -> Iterator[Finding]:
     folder = f"{directory}/wal"
     try:
         contents = read_log(disk, folder, None)
         if not contents.segments:
             raise corrupt(folder, 0, "the log has no segment file")
-    except (StorageError, FileNotFoundError) as error:
+    except (CorruptionError, FileNotFoundError) as error:
         yield Finding(BAD, folder, 0, str(error))
         return
+    check_entries(folder, contents.entries)
     for segment in contents.segments:
         header = segment.header
         detail = f"segment {header.seq}, after entry {header.last_index} of term {header.last_term}"

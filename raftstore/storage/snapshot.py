@@ -8,7 +8,7 @@ example, a disk that is too full for a snapshot must not stop the node. A failur
 like any other failed write.
 
 The two newest snapshots are kept. The store decides what to do when the newest one is damaged, and when the log may
-forget the entries that a snapshot covers.
+forget the entries that a snapshot covers. A file that this release cannot read is never deleted. It is left to people.
 """
 
 from __future__ import annotations
@@ -20,13 +20,17 @@ from contextlib import AbstractContextManager, ExitStack, closing, contextmanage
 from dataclasses import replace
 
 from raftstore.descriptors import SHORTAGE
-from raftstore.errors import StorageError
+from raftstore.errors import CorruptionError, FormatError, StorageError
 from raftstore.ports import Disk, File
 from raftstore.storage.snapshot_format import (
     HEADER_BYTES,
+    OWN_SUFFIX,
+    PEER_SUFFIX,
     Encoder,
     SnapshotHeader,
     check_file,
+    check_format,
+    is_temporary,
     parse_name,
     read_chunks,
     read_header,
@@ -37,7 +41,6 @@ from raftstore.storage.wal_reading import corrupt
 
 KEPT_SNAPSHOTS = 2
 BAD_SUFFIX = ".bad"
-TEMPORARY_SUFFIX = ".tmp"
 Guard = Callable[[str], AbstractContextManager[None]]
 
 
@@ -53,15 +56,13 @@ class SnapshotDirectory:
         self.latest: SnapshotInfo | None = None
 
     def tidy(self) -> None:
-        """Remove temporary files of an earlier process, and make the names of the others durable."""
-        self.disk.makedirs(self.directory)
-        self._remove_all(TEMPORARY_SUFFIX)
+        """Remove temporary files of an earlier process, and make the names of the others durable.
 
-    def _remove_all(self, suffix: str) -> None:
-        """Remove the files whose names end so, and make all changes of the directory durable."""
-        for name in self.disk.listdir(self.directory):
-            if name.endswith(suffix):
-                self.disk.unlink(f"{self.directory}/{name}")
+        The caller has made sure that none of them has another format (survey.py).
+        """
+        self.disk.makedirs(self.directory)
+        for name in filter(is_temporary, self.disk.listdir(self.directory)):
+            self.disk.unlink(f"{self.directory}/{name}")
         self.disk.sync_dir(self.directory)
 
     def names(self) -> list[tuple[int, int]]:
@@ -74,19 +75,28 @@ class SnapshotDirectory:
         return f"{self.directory}/{snapshot_name(index, term)}"
 
     def set_aside(self, index: int, term: int) -> None:
-        """Rename a damaged snapshot so that it no longer counts.
-
-        The next snapshot that is written removes it. Until then people can look at it.
-        """
+        """Rename a damaged snapshot so that it no longer counts. It stays until somebody deletes it."""
         path = self.path_of(index, term)
-        self.disk.rename(path, path + BAD_SUFFIX)
+        aside = path + BAD_SUFFIX
+        while self.disk.exists(aside):
+            aside += BAD_SUFFIX
+        self.disk.rename(path, aside)
         self.disk.sync_dir(self.directory)
 
     def prune(self) -> None:
-        """Remove all snapshots but the newest KEPT_SNAPSHOTS, and the damaged ones that were renamed."""
+        """Remove all snapshots but the newest KEPT_SNAPSHOTS. One that does not begin like ours is not removed."""
         for index, term in self.names()[KEPT_SNAPSHOTS:]:
-            self.disk.unlink(self.path_of(index, term))
-        self._remove_all(BAD_SUFFIX)
+            path = self.path_of(index, term)
+            try:
+                with closing(self.disk.open(path, read_only=True)) as file:
+                    check_format(file, path)
+            except CorruptionError:
+                self.set_aside(index, term)
+            except FormatError:
+                continue  # Somebody has put it here since the start. The next start names it.
+            else:
+                self.disk.unlink(path)
+        self.disk.sync_dir(self.directory)
 
     def publish(self, temporary: str, info: SnapshotInfo) -> SnapshotInfo:
         """Give a complete and synced temporary file its name, so that it counts as a snapshot.
@@ -105,10 +115,12 @@ class SnapshotDirectory:
     def check(self, index: int, term: int, temporary: str | None = None) -> SnapshotInfo:
         """Read the whole snapshot and return its description. A received one is still in the file `temporary`.
 
-        Raises CorruptionError if it is damaged, and StorageError if it belongs to another cluster.
+        Raises CorruptionError if it is damaged, FormatError if it has another format, and StorageError if it belongs
+        to another cluster.
         """
         path = temporary or self.path_of(index, term)
         with closing(self.disk.open(path, read_only=True)) as file:
+            check_format(file, path)
             header, sha256 = check_file(file, path, self.limits.snapshot_chunk_bytes_max)
             size_bytes = file.size()
         if (header.index, header.term) != (index, term):
@@ -122,9 +134,9 @@ class SnapshotDirectory:
 class _Unfinished:
     """The temporary file of a snapshot that is not complete yet."""
 
-    def __init__(self, directory: SnapshotDirectory, index: int, term: int, source: str) -> None:
+    def __init__(self, directory: SnapshotDirectory, index: int, term: int, suffix: str) -> None:
         self._directory = directory
-        self._path = f"{directory.path_of(index, term)}.{source}{TEMPORARY_SUFFIX}"
+        self._path = directory.path_of(index, term) + suffix
         self._file: File | None = None
 
     def _create(self) -> File:
@@ -158,7 +170,7 @@ class SnapshotWriter(_Unfinished):
     """
 
     def __init__(self, directory: SnapshotDirectory, index: int, term: int) -> None:
-        super().__init__(directory, index, term, "own")
+        super().__init__(directory, index, term, OWN_SUFFIX)
         self._index, self._term = index, term
         self._offset = self._unsynced_bytes = 0
         self._encoder = Encoder(SnapshotHeader(index, term, directory.cluster))
@@ -221,7 +233,7 @@ class SnapshotReceiver(_Unfinished):
     def __init__(self, directory: SnapshotDirectory, announced: SnapshotInfo) -> None:
         if not HEADER_BYTES < announced.size_bytes <= directory.limits.snapshot_bytes_max:
             raise ValueError(f"a snapshot cannot be {announced.size_bytes} bytes long")
-        super().__init__(directory, announced.index, announced.term, "peer")
+        super().__init__(directory, announced.index, announced.term, PEER_SUFFIX)
         self.announced = announced
         self.taken_bytes = 0
         self.stored_bytes = 0  # how much is durable
@@ -279,7 +291,7 @@ class SnapshotReceiver(_Unfinished):
 
         `load` gets the chunks before the file gets its name. If it raises an error, the file is removed and the error
         is passed on. So a snapshot that this node cannot load never replaces a good one, with which the node can still
-        start.
+        start. The same happens with the FormatError for a snapshot of another release, whose sender keeps the original.
         """
         if self.problem is not None or self.taken_bytes != self.announced.size_bytes:
             return None
@@ -300,6 +312,8 @@ class SnapshotReceiver(_Unfinished):
     def _is_as_announced(self) -> bool:
         try:
             return self._directory.check(self.announced.index, self.announced.term, self._path) == self.announced
+        except FormatError:
+            raise  # Another transfer would bring the same bytes.
         except StorageError:
             return False
 

@@ -6,6 +6,10 @@
 
 The 0 at the beginning of the trailer stands where a further chunk would have its length. Nodes compare snapshots by the
 SHA-256 of the whole file, trailer included.
+
+This frame has a format version, and so has the content of the chunks (ownership/snapshot.py). Every version of the
+frame must keep the header's size and its first three fields. Otherwise this release would take its files for damaged
+ones.
 """
 
 from __future__ import annotations
@@ -16,13 +20,17 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from zlib import crc32
 
+from raftstore.formats import DATA_FORMAT, other_data_format, other_format
+from raftstore.ownership.snapshot import data_format
 from raftstore.ports import File
+from raftstore.storage.values import Limits
 from raftstore.storage.wal_reading import corrupt
 
 FORMAT_VERSION = 1
 MAGIC = b"RSTSNAP\x01"
 TRAILER_MAGIC = b"RSTSEND\x01"
 SUFFIX = ".snap"
+OWN_SUFFIX, PEER_SUFFIX = ".own.tmp", ".peer.tmp"  # behind the name, while the file is written or received
 _HEADER = struct.Struct("<8sIIQQ16s")
 _CHUNK = struct.Struct("<II")
 _TRAILER = struct.Struct("<I8sIQQ32s")
@@ -54,6 +62,12 @@ def parse_name(name: str) -> tuple[int, int] | None:
     if not dot or not dash or not index.isdigit() or not term.isdigit() or name != snapshot_name(int(index), int(term)):
         return None
     return int(index), int(term)
+
+
+def is_temporary(name: str) -> bool:
+    """Return whether this is the file name of a snapshot that is not complete."""
+    suffixes = (OWN_SUFFIX, PEER_SUFFIX)
+    return any(name.endswith(end) and parse_name(name.removesuffix(end)) is not None for end in suffixes)
 
 
 class Encoder:
@@ -91,13 +105,27 @@ def encode_file(header: SnapshotHeader, chunks: Iterable[bytes]) -> Iterator[byt
 
 
 def read_header(file: File, path: str) -> SnapshotHeader:
-    """Read the header. Raises CorruptionError if it is damaged."""
+    """Read the header. Raises CorruptionError if it is damaged, and FormatError if the frame has another version."""
     data = file.pread(HEADER_BYTES, 0)
     if len(data) == HEADER_BYTES:
         magic, crc, version, index, term, cluster = _HEADER.unpack(data)
-        if magic == MAGIC and crc == crc32(data[_CRC_END:]) and version == FORMAT_VERSION:
+        if magic == MAGIC and crc == crc32(data[_CRC_END:]):
+            if version != FORMAT_VERSION:
+                raise other_format(path, "the snapshot", version, FORMAT_VERSION)
             return SnapshotHeader(index, term, cluster)
-    raise corrupt(path, 0, "the snapshot's header is damaged or has another format version")
+    raise corrupt(path, 0, "the snapshot's header is damaged")
+
+
+def check_format(file: File, path: str) -> None:
+    """Raise FormatError if the frame or the content has another version, and CorruptionError if that cannot be told.
+
+    This reads only the header and the first chunk.
+    """
+    read_header(file, path)
+    _, first_chunk = next(read_chunks(file, path, Limits().snapshot_chunk_bytes_max), (0, b""))
+    version = data_format(first_chunk)
+    if version is not None and version != DATA_FORMAT:
+        raise other_data_format(path, "the snapshot", version)
 
 
 def read_chunks(file: File, path: str, chunk_bytes_max: int) -> Iterator[tuple[int, bytes]]:
@@ -116,7 +144,10 @@ def read_chunks(file: File, path: str, chunk_bytes_max: int) -> Iterator[tuple[i
 
 
 def check_file(file: File, path: str, chunk_bytes_max: int) -> tuple[SnapshotHeader, bytes]:
-    """Read the whole file, and return its header and its SHA-256. Raises CorruptionError if anything is damaged."""
+    """Read the whole file, and return its header and its SHA-256. Raises CorruptionError if anything is damaged.
+
+    This is about the frame alone. The content may have any data format.
+    """
     header = read_header(file, path)
     encoder = Encoder(header)
     for _, data in read_chunks(file, path, chunk_bytes_max):

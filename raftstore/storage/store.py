@@ -15,7 +15,8 @@ each rule about that order concerns two of them:
 - The identity of a new directory is written last. So a directory with an identity must have a log.
 
 At a start the store repairs only what a crash can leave behind. It refuses everything else with a CorruptionError,
-because a node that guesses could forget a vote or an acknowledged entry.
+because a node that guesses could forget a vote or an acknowledged entry. If any file has the format of another release,
+it refuses with a FormatError before it repairs anything (survey.py).
 
 The first failed write or sync of the log, of the hard state or of a snapshot's name is final. Every later call raises
 the same StorageError, and nothing is tried again. After a failed sync the kernel may report success for the next one
@@ -35,6 +36,7 @@ from raftstore.ports import Disk
 from raftstore.storage import identity as identities
 from raftstore.storage.hard_state import HardStateFile
 from raftstore.storage.snapshot import SnapshotDirectory, SnapshotReader, SnapshotReceiver, SnapshotWriter
+from raftstore.storage.survey import check_formats
 from raftstore.storage.values import (
     REMEDY,
     SNAPSHOT_CORRUPT,
@@ -46,8 +48,16 @@ from raftstore.storage.values import (
     SnapshotInfo,
 )
 from raftstore.storage.wal import Wal
-from raftstore.storage.wal_format import HEADER_BYTES, content_end, digest16
-from raftstore.storage.wal_reading import Owner, corrupt, list_segments, list_unfinished, read_file, read_log
+from raftstore.storage.wal_format import HEADER_BYTES, content_end, decode_segment_header, digest16
+from raftstore.storage.wal_reading import (
+    Owner,
+    check_unfinished,
+    corrupt,
+    list_segments,
+    list_unfinished,
+    read_file,
+    read_log,
+)
 
 DEFAULT_LIMITS = Limits()
 
@@ -116,6 +126,7 @@ class Store:
         except BlockingIOError as error:
             raise StorageError(f"{directory}: the directory is in use ({error.strerror}); stop that process") from None
         identity = identities.read_identity(disk, directory)
+        check_formats(disk, directory)
         if identity is None:
             identity = wanted
             self._set_up(identity)
@@ -151,10 +162,12 @@ class Store:
         A directory whose setup was interrupted has neither a vote nor a snapshot nor any entry. Nobody relies on it.
         """
         paths = list_segments(self._disk, self._wal_directory)
-        used = len(paths) > 1 or any(content_end(read_file(self._disk, path)) > HEADER_BYTES for path in paths)
+        used = len(paths) > 1 or not all(_is_empty_segment(read_file(self._disk, path)) for path in paths)
         if used or self._snapshots.names() or self._disk.exists(f"{self.directory}/hard_state"):
             problem = "the file is missing, although the directory was in use"
             raise corrupt(f"{self.directory}/{identities.FILE_NAME}", 0, problem)
+        for path in list_unfinished(self._disk, self._wal_directory):
+            check_unfinished(self._disk, path)
 
     def _recover(self, events: list[SecurityEvent], store_id: int) -> Recovered:
         snapshot, damage = self._choose_snapshot()
@@ -381,3 +394,7 @@ class Store:
                 remedy = "; give the user who runs the node the right to read and write there"
             self.failure = StorageError(f"{self.directory}: {doing} failed: {error}{remedy}")
             raise self.failure from error
+
+
+def _is_empty_segment(data: bytes) -> bool:
+    return decode_segment_header(data) is not None and content_end(data) <= HEADER_BYTES

@@ -109,13 +109,24 @@ def encode_segment_header(header: SegmentHeader) -> bytes:
     return (SEGMENT_MAGIC + struct.pack("<I", crc32(body)) + body).ljust(HEADER_BYTES, b"\0")
 
 
+def segment_version(data: bytes) -> int | None:
+    """Return the format version of a segment from its first bytes, or None if its header is damaged.
+
+    Every version must keep the magic, the checksum and the version in their places, and let the checksum cover the same
+    bytes. Otherwise this release would take its segments for damaged ones.
+    """
+    if len(data) < _SEGMENT.size:
+        return None
+    magic, crc, version, *_ = _SEGMENT.unpack_from(data)
+    is_intact = magic == SEGMENT_MAGIC and crc == crc32(data[_SEGMENT_BODY_OFFSET : _SEGMENT.size])
+    return int(version) if is_intact else None
+
+
 def decode_segment_header(data: bytes) -> SegmentHeader | None:
     """Return the header of a segment from its first bytes, or None if it is damaged or has another format version."""
-    if len(data) < HEADER_BYTES:
+    if len(data) < HEADER_BYTES or segment_version(data) != FORMAT_VERSION:
         return None
-    magic, crc, version, *fields = _SEGMENT.unpack_from(data)
-    if magic != SEGMENT_MAGIC or crc != crc32(data[_SEGMENT_BODY_OFFSET : _SEGMENT.size]) or version != FORMAT_VERSION:
-        return None
+    _magic, _crc, _version, *fields = _SEGMENT.unpack_from(data)
     return SegmentHeader(*fields)
 
 

@@ -39,9 +39,11 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from raftstore.errors import CorruptionError, StorageError
+from raftstore.formats import other_format, unknown_format
 from raftstore.ports import Disk
 from raftstore.storage.values import REMEDY, Entry
 from raftstore.storage.wal_format import (
+    FORMAT_VERSION,
     GROUP_HEADER_BYTES,
     HEADER_BYTES,
     Group,
@@ -54,6 +56,7 @@ from raftstore.storage.wal_format import (
     decode_records,
     decode_segment_header,
     find_group,
+    segment_version,
 )
 
 SEGMENT_SUFFIX = ".wal"
@@ -123,19 +126,36 @@ def corrupt(path: str, offset: int, problem: str) -> CorruptionError:
     return CorruptionError(f"{path}: offset {offset}: {problem}; {REMEDY}")
 
 
+def check_segment_format(path: str, data: bytes) -> None:
+    """Raise FormatError if the segment that begins with `data` has an intact header of another format version."""
+    version = segment_version(data)
+    if version is not None and version != FORMAT_VERSION:
+        raise other_format(path, "the segment", version, FORMAT_VERSION)
+
+
+def check_unfinished(disk: Disk, path: str) -> None:
+    """Raise StorageError unless the file is what an interrupted creation of a segment leaves, so that it may go."""
+    data = read_file(disk, path)
+    check_segment_format(path, data)
+    if content_end(data) > HEADER_BYTES:
+        raise corrupt(path, HEADER_BYTES, "the name says that this segment was never used, but it is not empty")
+
+
 def read_log(disk: Disk, directory: str, owner: Owner | None, *, keep_after: int = 0) -> LogContents:
     """Read all segments in `directory`, oldest first. Nothing on the disk is changed.
 
     Entries up to index `keep_after` are checked but not returned. If `owner` is None, the log may belong to any node.
 
-    Raises CorruptionError in case 1 above, and StorageError for a segment of another node or cluster.
+    Raises CorruptionError in case 1 above, FormatError for another format version, and StorageError for a segment of
+    another node or cluster.
     """
     contents = LogContents(TermRuns(0, 0))
     for path in list_segments(disk, directory):
         data = read_file(disk, path)
+        check_segment_format(path, data)
         header = decode_segment_header(data)
         if header is None:
-            raise corrupt(path, 0, "the segment's header is damaged or has another format version")
+            raise corrupt(path, 0, "the segment's header is damaged")
         if owner is not None and owner != (header.cluster, header.node):
             raise StorageError(f"{path}: the segment belongs to another node or cluster; move it out of this directory")
         if len(data) < header.size_bytes:
@@ -143,6 +163,8 @@ def read_log(disk: Disk, directory: str, owner: Owner | None, *, keep_after: int
         _add_segment(contents, path, header)
         _read_segment(contents, data, keep_after)
     contents.unfinished = list_unfinished(disk, directory)
+    for path in contents.unfinished:
+        check_unfinished(disk, path)
     if contents.unfinished and contents.segments:
         _check_before_unfinished(contents)
     return contents
@@ -229,6 +251,7 @@ def _apply(contents: LogContents, segment: Segment, group: Group, record: Record
     elif record.type == RecordType.RESET:
         contents.runs = TermRuns(index, record.term)
         entries.clear()
+    elif record.type == RecordType.TRUNCATE:
+        raise corrupt(segment.path, group.offset, f"a record has the impossible index {index}")
     else:
-        problem = f"a record has the unknown type {record.type} or the impossible index {index}"
-        raise corrupt(segment.path, group.offset, problem)
+        raise unknown_format(segment.path, f"the group at offset {group.offset}", "record type", record.type)

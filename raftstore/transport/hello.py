@@ -26,6 +26,7 @@ import msgpack
 
 from raftstore.codec import is_u64
 from raftstore.config import CLUSTER_NAME, NODE_ID
+from raftstore.formats import DATA_FORMAT, FIRST_DATA_FORMAT, UPGRADE
 from raftstore.members import LEVEL_MAX, LEVEL_MIN, Hello, KnownMap
 from raftstore.transport.tls import PeerName
 
@@ -34,6 +35,9 @@ REFUSAL_DETAIL_MAX = 400  # how many characters a reason may have
 _MAGIC = "raftstore"
 # The fields of a hello that are texts. All others are numbers.
 _TEXTS = {"cluster": CLUSTER_NAME, "node_id": NODE_ID, "cluster_id": re.compile(r"([0-9a-f]{32})?\Z")}
+# The release of data format 1 names the same protocol version. Its hello and its refusal have these fields instead.
+_FIRST_HELLO = [str, int, str, str, int, str, bool, int]
+_FIRST_REFUSAL = [str, str]
 
 
 class RefusalReason(StrEnum):
@@ -58,6 +62,13 @@ class Refusal(NamedTuple):
     reason: RefusalReason
     detail: str
     map_version: int = 0  # with REMOVED, the version of the cluster map that does not name the other node
+
+
+_FIRST_RELEASE = Refusal(
+    RefusalReason.PROTOCOL_VERSION,
+    f"one node runs the release of data format {FIRST_DATA_FORMAT} and the other one a release of data format "
+    f"{DATA_FORMAT}, and these cannot share a cluster; {UPGRADE}",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,6 +140,8 @@ def decode_hello(payload: bytes) -> Hello | Refusal:
     if fields[1] != PROTOCOL_VERSION:
         detail = f"one node speaks protocol version {fields[1]} and the other one {PROTOCOL_VERSION}"
         return Refusal(RefusalReason.PROTOCOL_VERSION, f"{detail} (run the same release on all nodes)")
+    if [type(field) for field in fields] == _FIRST_HELLO:
+        return _FIRST_RELEASE
     if len(fields) != 2 + len(Hello._fields):
         detail = f"the hello has {len(fields)} fields instead of {2 + len(Hello._fields)}"
         return Refusal(RefusalReason.MALFORMED_HELLO, detail)
@@ -140,8 +153,9 @@ def decode_hello(payload: bytes) -> Hello | Refusal:
 
 
 def encode_refusal(refusal: Refusal) -> bytes:
-    """Return the bytes of a refusal."""
-    packed: bytes = msgpack.packb([str(refusal.reason), refusal.detail[:REFUSAL_DETAIL_MAX], refusal.map_version])
+    """Return the bytes of a refusal. A node of data format 1 gets it in the layout that it can read and log."""
+    texts = [str(refusal.reason), refusal.detail[:REFUSAL_DETAIL_MAX]]
+    packed: bytes = msgpack.packb(texts if refusal == _FIRST_RELEASE else [*texts, refusal.map_version])
     return packed
 
 
@@ -151,6 +165,8 @@ def decode_refusal(payload: bytes) -> Refusal:
     Its text goes to this node's log. So it is shortened, and characters that could disturb a terminal are replaced.
     """
     fields = _unpack(payload)
+    if fields is not None and [type(field) for field in fields] == _FIRST_REFUSAL:
+        return _FIRST_RELEASE  # Its own reason is that it cannot read the hello of this node.
     if fields is None or [type(field) for field in fields] != [str, str, int] or not is_u64(fields[2]):
         return Refusal(RefusalReason.OTHER, "the other node gave a reason that this node cannot read")
     name, detail = (

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from zlib import crc32
 
+import msgpack
 import pytest
 
 from raftstore import ops
@@ -12,6 +14,7 @@ from raftstore.audit.read import read_events
 from raftstore.audit.trail import AuditTrail
 from raftstore.audit.verify import verify_files
 from raftstore.cli import snapshot
+from raftstore.client import Client
 from raftstore.config import ClusterConfig
 from raftstore.config.tables import AuditTable
 from raftstore.errors import Unavailable
@@ -194,3 +197,66 @@ def test_a_snapshot_that_cannot_be_saved_leaves_no_file(cluster, tmp_path):
     file = tmp_path / "out.snap"
     assert cluster.run("snapshot", "save", str(file)).exit_code == 3
     assert not file.exists()
+
+
+def of_data_format(version: int) -> bytes:
+    first_chunk = msgpack.packb([0, "raftstore-ownership", version])
+    return b"".join(encode_file(SnapshotHeader(2, 1, digest16("test")), [first_chunk]))
+
+
+@pytest.mark.parametrize(("version", "advice"), [(1, "type `raftstore upgrade`"), (4, "use the newer release")])
+def test_a_backup_of_another_release_is_not_called_damaged(conf, saved, version, advice):
+    saved.write_bytes(of_data_format(version))
+    seen = cli("snapshot", "inspect", str(saved), "-o", "json")
+    assert json.loads(seen.stdout) == {"whole": None, "format_version": version}
+    for result in (seen, cli("snapshot", "restore", str(saved), "--node", "vpn-1", "-c", str(conf))):
+        assert result.exit_code == 1 and f"{saved}: the snapshot has data format {version}" in result.stderr
+        assert advice in result.stderr and "not whole" not in result.stderr
+    assert sorted(conf.parent.iterdir()) == [conf, saved]
+
+
+def test_a_backup_of_a_newer_level_is_not_restored(conf, saved, monkeypatch):
+    monkeypatch.setattr(snapshot, "LEVEL_MAX", 0)
+    refused = cli("snapshot", "restore", str(saved), "--node", "vpn-1", "-c", str(conf))
+    assert refused.exit_code == 1 and "uses protocol level 1, but this release knows only level 0" in refused.stderr
+    assert sorted(conf.parent.iterdir()) == [conf, saved]
+
+
+def test_a_backup_from_a_node_of_a_newer_release_is_kept(cluster, tmp_path, monkeypatch):
+    async def pieces(self, consistency):
+        yield of_data_format(4)
+
+    monkeypatch.setattr(Client, "snapshot", pieces)
+    result = cluster.run("snapshot", "save", str(tmp_path / "out.snap"))
+    assert result.exit_code == 1 and "has data format 4" in result.stderr
+    assert (tmp_path / "out.snap").read_bytes() == of_data_format(4)
+
+
+def test_every_command_names_the_upgrade_for_a_directory_of_data_format_1(conf, saved):
+    directory = conf.parent / "data" / "vpn-1"
+    directory.mkdir(parents=True)
+    text = b'{"cluster": "test", "created_wall_ms": 1, "format_version": 1, "node_id": "vpn-1"}\n'
+    (directory / "identity").write_bytes(b"%08x\n" % crc32(text) + text)
+    node = ("--node", "vpn-1", "-c", str(conf))
+    for command in (
+        ("wal", "verify", str(directory)),
+        ("wal", "dump", str(directory)),
+        ("recover", *node),
+        ("snapshot", "restore", str(saved), *node),
+    ):
+        result = cli(*command)
+        assert result.exit_code == 1 and "stop all nodes and type `raftstore upgrade`" in result.output, command
+    assert [path.name for path in directory.iterdir()] == ["identity"]
+
+
+def test_no_command_skips_an_entry_of_an_unknown_format(conf):
+    directory = conf.parent / "data" / "vpn-1"
+    store, _ = Store.open(OsDisk(), str(directory), cluster="test", node_id="vpn-1", limits=SMALL_LOG)
+    store.set_hard_state(HardState(1, None))
+    store.append([(b"\x02" + entries()[0], 1, 1), (b"\x00" + msgpack.packb([3, "new"]), 2, 1)])
+    store.close()
+    node = ("--node", "vpn-1", "-c", str(conf))
+    for command in (("wal", "verify", str(directory)), ("recover", *node), ("run", *node, "--log-level", "error")):
+        result = cli(*command)
+        assert result.exit_code == 1 and "entry 2 has entry format 3, which this raftstore" in result.output, command
+    assert "entry format 3, which another release has written" in cli("wal", "dump", str(directory)).stdout

@@ -13,6 +13,7 @@ from virtual_cluster import MS, Caller, VirtualNode, World, asked, requests_of
 from jepsen_like.sim.releases import NEW, OLD, as_read_by, is_new_heartbeat, two_releases
 from raftstore.core.membership import BUSY
 from raftstore.members import ClusterMap
+from raftstore.raft.journal import REGULAR
 
 
 class Gateway(VirtualNode):
@@ -169,3 +170,20 @@ def test_a_node_stops_before_it_applies_a_level_that_it_does_not_know() -> None:
     assert node.cor.replica.machine.cluster_map is None or node.cor.replica.machine.cluster_map.level == OLD
     node.install(NEW)
     world.serves()
+
+
+@pytest.mark.parametrize(
+    ("command", "named"), [(REGULAR + b"\x95\x03\x00\x00\xc0\x90", "entry format 3"), (b"\x07new", "entry kind 7")]
+)
+def test_a_node_stops_before_it_applies_an_entry_of_an_unknown_format(command: bytes, named: str) -> None:
+    """The machine would skip it as malformed, while the replicas of its release apply it."""
+    world = Cluster(8)
+    cores = [node.cor for node in world.nodes.values()]
+    leader = world.nodes[world.leader or ""].cor
+    index = leader.raft._append_own(command)
+    leader.ask_step()
+    assert world.run_until(lambda: leader.stopped is not None)
+    assert f"RELEASE_TOO_OLD: entry {index} of the log has {named}" in str(leader.stopped)
+    world.run(3_000)
+    assert all(core.raft.last_applied < index for core in cores)
+    assert all((core.stopped is not None) == (core.raft.commit_index >= index) for core in cores)

@@ -112,7 +112,7 @@ def test_the_older_snapshot_replaces_a_damaged_one_if_the_log_reaches_back_to_it
     again, found = open_store(disk)
     assert (found.snapshot, found.events) == (older, []), "the damaged one is out of the row"
     write(again, 8)
-    assert disk.listdir(FOLDER) == [snapshot_name(3, 1), snapshot_name(8, 1)]
+    assert disk.listdir(FOLDER) == [snapshot_name(3, 1), snapshot_name(6, 1) + ".bad", snapshot_name(8, 1)]
 
 
 def test_the_older_snapshot_does_not_replace_a_damaged_one_across_a_gap() -> None:
