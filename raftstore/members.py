@@ -19,6 +19,9 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any, Final, NamedTuple
 
+from raftstore.errors import Unavailable
+from raftstore.types import Reason
+
 VOTER: Final = "voter"  # has a vote and owns sessions
 LEARNER: Final = "learner"  # owns sessions, but has no vote
 WITNESS: Final = "witness"  # has a vote, but owns no sessions
@@ -106,6 +109,22 @@ class ClusterMap(NamedTuple):
         """Return the next map, with some settings changed."""
         settings = tuple(sorted({**dict(self.settings), **changed}.items()))
         return self._replace(version=self.version + 1, settings=settings)
+
+
+def why_level_too_low(applied: ClusterMap | None, level: int, feature: str) -> Unavailable | None:
+    """Return the refusal of a feature that needs a protocol level which the cluster does not use yet, or None.
+
+    `applied` is the map that this node has applied. The level never goes back, so a feature that is allowed once stays
+    so. `Core.submit` asks this for every operation. Any other feature of a later level asks before it does anything.
+    """
+    now = LEVEL_MIN if applied is None else applied.level
+    if level <= now:
+        return None
+    detail = (
+        f"{feature} needs protocol level {level}, but the cluster uses level {now}; when all nodes run a release that "
+        f"speaks level {level}, type `raftstore config set level {level}`"
+    )
+    return Unavailable(Reason.CHANGE_REFUSED, detail)
 
 
 def map_as_dict(cluster_map: ClusterMap) -> dict[str, Any]:

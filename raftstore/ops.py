@@ -200,8 +200,8 @@ class Operation:
     up goes on with `expected_version`. With a `binding`, `owns()` becomes true when the operation is committed.
     `ttl_ms` gets its default and its limit from the settings, and `to` must name a node of the cluster.
 
-    `level` is the first protocol level that has the operation. Before that, every release treats it as malformed, as
-    the older ones do that do not know it.
+    `level` is the first protocol level that has the operation. Before that, a node refuses to propose it
+    (`Core.submit`). If it is in the log all the same, every release treats it as malformed, as the older ones do.
     """
 
     def __init__(self, number: int, name: str, *fields: Field, gives_up: bool = False, level: int = 1) -> None:

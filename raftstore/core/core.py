@@ -37,7 +37,7 @@ from raftstore.core.peer_exchange import Links, PeerExchange, ReadRequests, Wait
 from raftstore.core.proposals import Answer, Proposals, Ticket, why_refused, why_unread
 from raftstore.core.replica import Observer, Replica
 from raftstore.errors import StorageError, Unavailable
-from raftstore.members import LEVEL_MAX, LEVEL_MIN, ClusterMap, Hello, KnownMap
+from raftstore.members import LEVEL_MAX, LEVEL_MIN, ClusterMap, Hello, KnownMap, why_level_too_low
 from raftstore.ownership import Machine, SessionRecord
 from raftstore.ownership.sessions import ReplicaDiverged
 from raftstore.ports import Clock
@@ -406,8 +406,15 @@ class Core:
 
         Ask `why_not_taken` before you submit an operation of a caller. The node's own operations, such as the renewal
         of its lease, need no such question.
+
+        An operation of a protocol level that the cluster does not use yet is refused here, and gets the number 0.
         """
         request = ticket.request
+        if request.op.level > LEVEL_MIN:
+            refusal = why_level_too_low(self.replica.machine.cluster_map, request.op.level, request.op.name)
+            if refusal is not None:
+                ticket.answered(Answer(True, refusal.reason, detail=refusal.detail))
+                return 0
         timeout = self.config.timing.op_timeout_ms if request.timeout_ms is None else request.timeout_ms
         now = self.clock.now_ns()
         request.gives_up = request.gives_up and not self.replica.will_refuse(request)

@@ -11,9 +11,13 @@ import pytest
 from virtual_cluster import MS, Caller, VirtualNode, World, asked, requests_of
 
 from jepsen_like.sim.releases import NEW, OLD, as_read_by, is_new_heartbeat, two_releases
+from raftstore import ops
 from raftstore.core.membership import BUSY
+from raftstore.core.proposals import error_of
+from raftstore.errors import Unavailable
 from raftstore.members import ClusterMap
 from raftstore.raft.journal import REGULAR
+from raftstore.types import OpId
 
 
 class Gateway(VirtualNode):
@@ -42,11 +46,11 @@ class Cluster(World):
 
     nodes: dict[str, Gateway]  # type: ignore[assignment]
 
-    def __init__(self, seed: int, release: int = OLD, size: int = 3) -> None:
+    def __init__(self, seed: int, release: int = OLD, size: int = 3, old: str = "") -> None:
         super().__init__(seed, size=size)
         self.callers: list[Caller] = []
         for node in self.nodes.values():
-            node.release = release
+            node.release = OLD if node.node_id == old else release
         self.start_all()
         self.wait_ready()
         self._load()
@@ -187,3 +191,35 @@ def test_a_node_stops_before_it_applies_an_entry_of_an_unknown_format(command: b
     world.run(3_000)
     assert all(core.raft.last_applied < index for core in cores)
     assert all((core.stopped is not None) == (core.raft.commit_index >= index) for core in cores)
+
+
+@pytest.mark.parametrize(("old", "level"), [("", NEW), ("vpn-1", OLD), ("vpn-3", OLD)])
+def test_a_new_cluster_begins_at_the_highest_level_that_all_its_nodes_know(old: str, level: int) -> None:
+    world = Cluster(9, NEW, old=old)
+    world.serves()
+    assert world.levels() == {level}
+
+
+def test_an_operation_of_a_higher_level_is_refused_until_the_operator_raises_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """It never reaches the log, where it would count as malformed. The refusal says what to type."""
+    world = Cluster(10)
+    node = world.nodes["vpn-1"]
+    for each in world.nodes.values():
+        each.install(NEW)
+        world.wait_ready()
+    monkeypatch.setattr(ops.change_table, "level", NEW)
+    request = requests_of(world).make(ops.change_table, (0, [("name", b"value")]))
+    next_seq = node.cor.proposals.next_seq
+    answer = node.submit(request).answer
+    assert answer is not None and node.cor.proposals.next_seq == next_seq
+    refusal = error_of(answer, request, OpId("vpn-1", 1, 0))
+    assert isinstance(refusal, Unavailable)
+    assert refusal.detail.startswith("change_table needs protocol level 2, but the cluster uses level 1")
+    assert refusal.detail.endswith("type `raftstore config set level 2`")
+    assert world.set_level(NEW) is None
+    world.serves()
+    caller = node.submit(request)
+    assert world.run_until(lambda: caller.answer is not None)
+    assert node.cor.replica.machine.table.entries == {"name": b"value"}
