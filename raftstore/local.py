@@ -101,7 +101,7 @@ class LocalNode(Node):
 
     async def wait_ready(self, wait_ms: int) -> None:
         """Begin the cluster if that is left to this node, and then do what `Node.wait_ready` does."""
-        if self.node_id == self.config.founder:
+        if self.node_id == self.config.founder and self.status()["role"] == "new":
             with contextlib.suppress(Unavailable, ChangeUnknown):  # `Node.wait_ready` says what is missing.
                 await self.bootstrap()
         await super().wait_ready(wait_ms)

@@ -15,6 +15,8 @@ from raftstore.cli.node_files import node_table
 from raftstore.cli.target import OPERATOR, strategy_option
 from raftstore.config import GATEWAY_LEASE_MS, Address, ClusterConfig
 from raftstore.members import WITNESS
+from raftstore.ports import OsDisk
+from raftstore.storage.start_mark import StartMark, is_unused, write_mark
 from raftstore.transport.certs import create_ca
 from raftstore.wireguard.clients import new_key
 
@@ -73,6 +75,9 @@ def init(
     These are cluster.conf, a private certificate authority, a certificate for each node and one for operators. The
     command never overwrites a file.
 
+    If all nodes are on one machine, it also leaves a mark in each data directory. Then the cluster begins by itself
+    when all nodes run. On several machines you begin it with `raftstore bootstrap`.
+
     If you give a host for each node, each serves its API on a TCP port, so that commands work from every machine that
     has the certificate for operators. Otherwise each has a Unix socket.
 
@@ -97,7 +102,8 @@ def init(
     for existing in (path for ending in (CONFIG_NAME, "*.pem", "*.key") for path in directory.glob(ending)):
         raise Failure(f"{existing}: exists already. Choose another directory, or move the file away.")
     _write(directory, config)
-    _say_what_next(directory, config)
+    is_marked = _is_on_one_machine(config) and not config.is_sticky and _leave_marks(config)
+    _say_what_next(directory, config, is_marked)
 
 
 def _nodes(serving: int, hosts: tuple[str, ...], witness: str | None, base_port: int) -> list[dict[str, Any]]:
@@ -135,6 +141,30 @@ def _write(directory: Path, config: ClusterConfig) -> None:
     click.echo(f"{path}: {len(config.nodes)} nodes, cluster {config.cluster}, strategy {config.strategy}")
 
 
+def _is_on_one_machine(config: ClusterConfig) -> bool:
+    return _is_on_loopback(config) or len({node.peer.host for node in config.nodes}) == 1
+
+
+def _is_on_loopback(config: ClusterConfig) -> bool:
+    return all(node.peer.is_loopback() for node in config.nodes)
+
+
+def _leave_marks(config: ClusterConfig) -> bool:
+    """Mark all data directories, so that the cluster begins by itself. Returns False if that is not possible."""
+    disk, nodes = OsDisk(), tuple(sorted(config.node_ids))
+    try:
+        used = [node.data_dir for node in config.nodes if not is_unused(disk, str(node.data_dir))]
+        if used:
+            click.echo(f"{used[0]} is not empty. A new cluster needs empty data directories.", err=True)
+            return False
+        for node in config.nodes:
+            write_mark(disk, str(node.data_dir), StartMark(node.id, nodes))
+    except OSError as problem:
+        click.echo(f"The cluster will not begin by itself, because a data directory is unusable: {problem}", err=True)
+        return False
+    return True
+
+
 def _text_of(config: ClusterConfig) -> str:
     lines = [
         "# This file says how the cluster begins. Later `raftstore member` and `raftstore config set` change it.",
@@ -168,11 +198,11 @@ def _text_of(config: ClusterConfig) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _say_what_next(directory: Path, config: ClusterConfig) -> None:
+def _say_what_next(directory: Path, config: ClusterConfig, is_marked: bool) -> None:
     path = directory / CONFIG_NAME
     if config.wireguard is not None:
         click.echo(f"\nFirst, make sure that outer, inner and networks in {path} fit your machines.")
-    if all(node.peer.is_loopback() for node in config.nodes):
+    if _is_on_loopback(config):
         option = f" --config {path}"
         click.echo("\nNext, start each node in a terminal of its own:")
     else:
@@ -185,7 +215,14 @@ def _say_what_next(directory: Path, config: ClusterConfig) -> None:
         )
     for node in config.nodes:
         click.echo(f"  raftstore run{option} --node {node.id}")
-    if not config.is_sticky:
+    if is_marked and _is_on_loopback(config):
+        click.echo("The cluster begins by itself when all of them run.")
+    elif is_marked:
+        click.echo(
+            f"If they run in {directory} on this machine, the cluster begins by itself. Otherwise begin it, once in "
+            "its life:\n  raftstore bootstrap"
+        )
+    elif not config.is_sticky:
         click.echo(f"When all of them run, begin the cluster, once in its life:\n  raftstore bootstrap{option}")
     click.echo(f"Then see whether they work together:\n  raftstore status{option}")
     if config.wireguard is not None:

@@ -84,14 +84,23 @@ def bootstrap(target: Target) -> None:
 
     Start all nodes of cluster.conf first. Their data directories must be empty. The nodes then agree on who belongs to
     the cluster. Later changes need `raftstore member` and `raftstore config set`.
+
+    If the cluster has begun already, this says so and changes nothing. Sticky nodes begin by themselves, and so does a
+    cluster that `raftstore init` has made for one machine.
     """
 
-    async def begin(client: Client) -> ClusterMap:
+    async def begin(client: Client) -> tuple[ClusterMap, bool]:
+        before = await client.cluster_map()
+        if before is not None:
+            return before, True
+        had_begun = (await client.status())["role"] != "new"
         async with telling(lambda: _why_waiting(client)):
-            return await client.bootstrap()
+            return await client.bootstrap(), had_begun
 
-    now = _run(target, begin)
-    _show(target, now, f"Cluster {target.config.cluster} has begun with {', '.join(now.node_ids)}.")
+    now, had_begun = target.ask(begin)
+    begun = f"Cluster {target.config.cluster} has begun"
+    news = f"{begun} already, so nothing was changed." if had_begun else f"{begun} with {', '.join(now.node_ids)}."
+    _show(target, now, news)
 
 
 @click.group()

@@ -46,6 +46,7 @@ from raftstore.raft.entries import check_entries
 from raftstore.raft.journal import NEW_MAP, NO_OP
 from raftstore.storage import identity as identities
 from raftstore.storage.snapshot_format import check_file, check_format, read_chunks
+from raftstore.storage.start_mark import is_unused, remove_mark
 from raftstore.storage.store import Store
 from raftstore.storage.values import REMEDY, HardState, Limits
 from raftstore.storage.wal_format import digest16
@@ -155,7 +156,7 @@ def restore_file(target: Target, file: Path, above: int, end_sessions: bool) -> 
     with suppress(CorruptionError):
         identities.check_format(DISK, str(node.data_dir))
     for directory in (node.data_dir, node.audit_dir):
-        if directory.exists() and any(directory.iterdir()):
+        if not is_unused(DISK, str(directory)):
             raise Failure(f"{directory} is not empty. Move its content away if nobody needs this node's data.")
     saved = read_saved(file)
     if not config.is_sticky:
@@ -313,7 +314,9 @@ def _begin(
     who, wall_ms = f"{getpass.getuser()} on {socket.gethostname()}", time.time_ns() // 1_000_000
     try:
         make_directory(DISK, made, config, node.id, found, aside is not None, who, wall_ms, above, end_sessions)
-        if aside is not None:
+        if aside is None:
+            remove_mark(DISK, place)
+        else:
             DISK.rename(place, aside)
         DISK.rename(made, place)  # This fails if the directory is not empty.
     except BaseException:

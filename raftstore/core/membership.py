@@ -85,6 +85,18 @@ class Membership:
             return str(problem)
         return None
 
+    def has_begun(self) -> bool:
+        """Return whether this node belongs to a cluster, or a connected node of cluster.conf does."""
+        raft = self._core.raft
+        connected = filter(raft.is_connected, self._core.founders)
+        return bool(raft.cluster_id) or any(raft.peers[node_id].cluster_id for node_id in connected)
+
+    def founder_stores(self) -> dict[str, int]:
+        """Return the store id of each node that would begin a cluster. The caller has asked `why_no_bootstrap`."""
+        core = self._core
+        stores = {peer_id: peer.store_id for peer_id, peer in core.raft.peers.items() if peer_id in core.founders}
+        return {**stores, core.node_id: core.store_id}
+
     def bootstrap(self, asked_by: str) -> None:
         """Begin a new cluster. The caller has asked `why_no_bootstrap`.
 
@@ -95,10 +107,9 @@ class Membership:
         if not config.is_sticky and config.founder != core.node_id:
             self._send(config.founder, {"type": "bootstrap", "asked_by": asked_by.encode()})
             return
-        stores = {peer_id: peer.store_id for peer_id, peer in core.raft.peers.items() if peer_id in core.founders}
         level = min(core.levels[node_id][1] for node_id in core.founders)  # the highest one that all of them speak
         cluster_id = f"{core.rng.getrandbits(128):032x}"
-        cluster_map = config.first_map(cluster_id, level, {**stores, core.node_id: core.store_id})
+        cluster_map = config.first_map(cluster_id, level, self.founder_stores())
         core.raft.found_cluster(pack_map_entry(MapEntry(0, core.clock.wall_ms(), asked_by, cluster_map)))
         core.ask_step()
 

@@ -103,6 +103,7 @@ class Persistence:
         self._worker.start()
         self.keeper = SnapshotKeeper(store, self._worker, self._installed, self._node.report, self._node.fail_soon)
         self.store_id = recovered.store_id
+        self.has_start_mark = recovered.has_start_mark
         self.journal = HardenedJournal(
             self,
             base=recovered.snapshot,
@@ -189,6 +190,9 @@ class Persistence:
         while self._appended and self._appended[0][0] <= job:
             self.sync_latency.observe_ns(now - self._appended.popleft()[1])
         self._node.core.on_durable(job)
+        if self.has_start_mark and self.journal.durable_index > 0:  # The node belongs to a cluster now.
+            self.has_start_mark = False
+            self._worker.submit(Store.remove_start_mark)
 
     def _on_failure(self, error: Exception) -> None:
         self._node.fail_soon("STATE_DIVERGENCE" if isinstance(error, ReplicaDiverged) else "STORAGE_FAILED", str(error))

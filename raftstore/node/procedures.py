@@ -330,20 +330,24 @@ def _end_of(record: SessionRecord) -> Request:
 
 
 async def bootstrap(core: Core, asked_by: str) -> ClusterMap:
-    """Begin the cluster, once in its life. Returns the first cluster map when this node serves under it.
+    """Begin the cluster, unless it has begun already. Returns the cluster map when this node has applied one.
 
-    The other nodes may just be starting, so this waits for them for a while.
+    The other nodes may just be starting, so this waits for them for a while. It also waits if another node knows the
+    cluster already, because this one may be about to hear of it.
     """
     membership, deadline_ns = core.membership, core.clock.now_ns() + CHANGE_MAX_MS * 1_000_000
     is_ordered = False
-    while not is_ordered or core.replica.machine.cluster_map is None:
+    while core.replica.machine.cluster_map is None:
         is_late = core.clock.now_ns() >= deadline_ns or core.stopped is not None
         problem = membership.why_no_bootstrap()
         if problem is None:
             # If another node is the founder, it may still be connecting. Then it ignores the order, so this repeats it.
             membership.bootstrap(asked_by)
             is_ordered = True
-        elif not is_ordered and (is_late or membership.why_never_bootstrap()):
+        elif core.journal.map is not None:
+            if is_late and not core.raft.is_beginning:
+                return core.journal.map  # The cluster began earlier, and has had no majority since this node started.
+        elif not is_ordered and (is_late or (membership.why_never_bootstrap() and not membership.has_begun())):
             raise Unavailable(Reason.CHANGE_REFUSED, f"no cluster can begin here, because {problem}")
         if is_late:
             raise ChangeUnknown(

@@ -35,6 +35,7 @@ from raftstore.node.arrivals import Takeovers, hand_over
 from raftstore.node.callers import Callers
 from raftstore.node.dispatch import Dispatcher, Releases
 from raftstore.node.environment import Environment
+from raftstore.node.first_start import begin_if_marked
 from raftstore.node.listing import EventStream, Listings
 from raftstore.node.persistence import LOOKS_PER_S, Persistence
 from raftstore.ownership import Machine, SessionRecord, to_session
@@ -74,6 +75,7 @@ class Runtime(Callers):
         self.drain = procedures.Emptying(self) if config.is_sticky else procedures.Drain(self)
         self._opening = asyncio.Lock()
         self._stop_task: asyncio.Task[None] | None = None
+        self._first_start: asyncio.Task[None] | None = None
         self.is_forked = False  # whether this is the copy in a forked child
         _RUNTIMES.add(self)
 
@@ -146,6 +148,8 @@ class Runtime(Callers):
         self.core.start()
         self._watchdog.start()
         self._housekeeping = loop.create_task(self._keep_house())
+        if persistence.has_start_mark and self.node_id == self.config.founder:
+            self._first_start = loop.create_task(begin_if_marked(self.core, self.environment.disk()))
 
     def _make_links(self, core: Core) -> PeerLinks:
         self.links: PeerLinks = self.environment.links(self.config, self.node_id, core, insecure=self._insecure)
@@ -194,6 +198,8 @@ class Runtime(Callers):
         if not self.is_open:
             return
         core = self.core
+        if self._first_start is not None:
+            self._first_start.cancel()
         if isinstance(self.drain, procedures.Emptying):
             self.drain.cancel()
         if core.stopped is None:

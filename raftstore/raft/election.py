@@ -19,9 +19,10 @@ Three more rules keep a healthy leader in office (dissertation, sections 4.2.3 a
   snapshot, or while it is not connected to a majority.
 
 **The founding.** A cluster begins with a single entry, the first cluster map. One member, the founder, writes it when
-an operator asks for that, and sends it to all others. Each stores it and then connects anew, so that its hello names
-the new cluster. A node whose log ends with this first entry does not campaign. Only the founder does, and only when all
-others have connected like this. So nothing can be committed before every member knows to which cluster it belongs.
+an operator asks for that, with `bootstrap` or with `init`, and sends it to all others. Each stores it and then connects
+anew, so that its hello names the new cluster. A node whose log ends with this first entry does not campaign. Only the
+founder does, and only when all others have connected like this. So nothing can be committed before every member knows
+to which cluster it belongs.
 
 A cluster that is restored from a snapshot begins in the same way. There the first map follows the snapshot, and only
 the founder has a seat in it. The others get theirs when they have caught up.

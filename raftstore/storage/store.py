@@ -2,6 +2,7 @@
 
     DATA/lock            held by the process that uses the directory
     DATA/identity        to which node the directory belongs (identity.py)
+    DATA/first_start     the mark of `raftstore init`, until the node belongs to a cluster (start_mark.py)
     DATA/hard_state      term and vote (hard_state.py)
     DATA/wal/*.wal       the log (wal.py)
     DATA/snapshots/*     the newest snapshots (snapshot.py)
@@ -36,6 +37,7 @@ from raftstore.ports import Disk
 from raftstore.storage import identity as identities
 from raftstore.storage.hard_state import HardStateFile
 from raftstore.storage.snapshot import SnapshotDirectory, SnapshotReader, SnapshotReceiver, SnapshotWriter
+from raftstore.storage.start_mark import read_mark, remove_mark
 from raftstore.storage.survey import check_formats
 from raftstore.storage.values import (
     REMEDY,
@@ -182,7 +184,8 @@ class Store:
         self._snapshots.latest = snapshot
         state = self._check_hard_state(snapshot)
         entries = self._reconcile(snapshot, contents.entries)
-        return Recovered(state, snapshot, entries, events, store_id)
+        is_marked = read_mark(self._disk, self.directory) is not None
+        return Recovered(state, snapshot, entries, events, store_id, is_marked)
 
     def _choose_snapshot(self) -> tuple[SnapshotInfo | None, CorruptionError | None]:
         """Return the newest snapshot. If it is damaged, return the one before it and the damage."""
@@ -339,6 +342,11 @@ class Store:
         return SnapshotReader(self._snapshots)
 
     # --- the rest --------------------------------------------------------------------------------------
+    def remove_start_mark(self) -> None:
+        """Remove the mark of `raftstore init`, because this node belongs to a cluster now."""
+        with self._guard("removing the mark of raftstore init"):
+            remove_mark(self._disk, self.directory)
+
     def free_bytes(self) -> int:
         """Return how many bytes are free on the disk of the data directory."""
         with self._guard("asking for free space"):

@@ -63,6 +63,7 @@ class Recovered:
 
     `hard_state` is None if the node has never promised anything to anybody from this directory. `entries` have no gaps.
     They begin right after the snapshot, or with index 1 if there is none. `store_id` is explained at `Identity`.
+    `has_start_mark` says whether the mark of `raftstore init` is in the directory.
     """
 
     hard_state: HardState | None
@@ -70,6 +71,7 @@ class Recovered:
     entries: list[Entry]
     events: list[SecurityEvent]
     store_id: int
+    has_start_mark: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -159,9 +159,8 @@ class FakeNode(SessionOps):
 
     async def bootstrap(self) -> ClusterMap:
         await self._op("bootstrap", "", {})
-        if self.maps:
-            raise Unavailable(Reason.CHANGE_REFUSED, f"{self.node_id} belongs to a cluster already")
-        self.maps.append(first_map())
+        if not self.maps:
+            self.maps.append(first_map())
         return self.maps[-1]
 
     def cluster_map(self) -> ClusterMap | None:

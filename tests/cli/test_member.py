@@ -56,13 +56,17 @@ def said(cluster: FakeCluster, *arguments: str, status: int = 1) -> str:
 
 
 def test_a_cluster_begins_once(cluster: FakeCluster) -> None:
-    """Until then every command says what to do, and a second beginning is refused with the reason."""
-    cluster.nodes["vpn-1"].extra_status = {"not_ready": "NO_QUORUM: vpn-1 waits for 'raftstore bootstrap'"}
+    """Until then every command says what to do, and a second beginning says that it has no effect."""
+    cluster.nodes["vpn-1"].extra_status = {
+        "role": "new",
+        "not_ready": "NO_QUORUM: vpn-1 waits for 'raftstore bootstrap'",
+    }
     for command in (("member", "list"), ("member", "add", "vpn-4", NEW), ("config", "show")):
         assert said(cluster, *command) == "raftstore: vpn-1 waits for 'raftstore bootstrap'"
     result = cluster.run("bootstrap")
     assert result.stdout == "Cluster test has begun with vpn-1, vpn-2, vpn-3.\n"
-    assert "vpn-1 belongs to a cluster already. Nothing was changed" in said(cluster, "bootstrap")
+    again = cluster.run("bootstrap")
+    assert (again.exit_code, again.stdout) == (0, "Cluster test has begun already, so nothing was changed.\n")
 
 
 def test_status_says_that_the_nodes_wait(cluster: FakeCluster) -> None:

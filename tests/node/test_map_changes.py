@@ -136,9 +136,36 @@ def test_a_founder_that_was_not_ready_is_told_again_to_begin() -> None:
     assert asyncio.run(procedures.bootstrap(node.core, "somebody")) == FIRST
 
 
-def test_a_cluster_begins_only_once() -> None:
+def without_applied_map(problem: str, *, has_begun: bool, in_log: ClusterMap | None = None) -> Asking:
     node = Asking(LOST)
-    problem = "it belongs to a cluster already"
-    node.core.membership = SimpleNamespace(why_no_bootstrap=lambda: problem, why_never_bootstrap=lambda: problem)
+    node.machine.cluster_map = None
+    node.core.journal = SimpleNamespace(map=in_log)
+    node.core.raft = SimpleNamespace(is_beginning=False)
+    node.core.membership = SimpleNamespace(
+        why_no_bootstrap=lambda: problem, why_never_bootstrap=lambda: problem, has_begun=lambda: has_begun
+    )
+    return node
+
+
+def test_a_cluster_begins_only_once() -> None:
+    """A second order succeeds and orders nothing, even at a node that has no majority since its start."""
+    assert asyncio.run(procedures.bootstrap(Asking(LOST).core, "somebody")) == FIRST
+    node = without_applied_map("it belongs to a cluster already", has_begun=True, in_log=FIRST)
+    assert asyncio.run(procedures.bootstrap(node.core, "somebody")) == FIRST
+
+
+def test_a_node_that_is_about_to_hear_of_the_cluster_waits_for_it() -> None:
+    """The founder may have begun a moment ago."""
+    node = without_applied_map("a belongs to a cluster already", has_begun=True)
+
+    async def main() -> ClusterMap:
+        asyncio.get_running_loop().call_soon(setattr, node.machine, "cluster_map", FIRST)
+        return await procedures.bootstrap(node.core, "somebody")
+
+    assert asyncio.run(main()) == FIRST
+
+
+@pytest.mark.parametrize(("problem", "has_begun"), [("a belongs to a cluster already", True), ("4 votes", False)])
+def test_a_node_outside_of_any_cluster_says_why_none_can_begin(problem: str, has_begun: bool) -> None:
     with pytest.raises(Unavailable, match=problem):
-        asyncio.run(procedures.bootstrap(node.core, "somebody"))
+        asyncio.run(procedures.bootstrap(without_applied_map(problem, has_begun=has_begun).core, "somebody"))
