@@ -466,6 +466,14 @@ class Core:
         """Stop for good, because this node was removed, and the cluster has forgotten what this process has asked."""
         self.fail("NODE_REMOVED", f"{self.node_id} was removed from the cluster; if it is a member again, restart it")
 
+    def upgrade_needed(self, detail: str) -> None:
+        """Stop for good if this node belongs to no cluster, because the one that it has met cannot take it.
+
+        A node that belongs to a cluster goes on. One forgotten node of an old release must not stop that cluster.
+        """
+        if not self.raft.cluster_id:
+            self.fail("UPGRADE_NEEDED", detail)
+
     def fail(self, reason: str, detail: str) -> None:
         """Stop serving for good. From now on this node owns nothing, promises nothing and answers nobody."""
         if self.stopped is not None:

@@ -64,7 +64,7 @@ class Refusal(NamedTuple):
     map_version: int = 0  # with REMOVED, the version of the cluster map that does not name the other node
 
 
-_FIRST_RELEASE = Refusal(
+NEEDS_UPGRADE = Refusal(
     RefusalReason.PROTOCOL_VERSION,
     f"one node runs the release of data format {FIRST_DATA_FORMAT} and the other one a release of data format "
     f"{DATA_FORMAT}, and these cannot share a cluster; {UPGRADE}",
@@ -141,7 +141,7 @@ def decode_hello(payload: bytes) -> Hello | Refusal:
         detail = f"one node speaks protocol version {fields[1]} and the other one {PROTOCOL_VERSION}"
         return Refusal(RefusalReason.PROTOCOL_VERSION, f"{detail} (run the same release on all nodes)")
     if [type(field) for field in fields] == _FIRST_HELLO:
-        return _FIRST_RELEASE
+        return NEEDS_UPGRADE
     if len(fields) != 2 + len(Hello._fields):
         detail = f"the hello has {len(fields)} fields instead of {2 + len(Hello._fields)}"
         return Refusal(RefusalReason.MALFORMED_HELLO, detail)
@@ -155,7 +155,7 @@ def decode_hello(payload: bytes) -> Hello | Refusal:
 def encode_refusal(refusal: Refusal) -> bytes:
     """Return the bytes of a refusal. A node of data format 1 gets it in the layout that it can read and log."""
     texts = [str(refusal.reason), refusal.detail[:REFUSAL_DETAIL_MAX]]
-    packed: bytes = msgpack.packb(texts if refusal == _FIRST_RELEASE else [*texts, refusal.map_version])
+    packed: bytes = msgpack.packb(texts if refusal == NEEDS_UPGRADE else [*texts, refusal.map_version])
     return packed
 
 
@@ -166,7 +166,7 @@ def decode_refusal(payload: bytes) -> Refusal:
     """
     fields = _unpack(payload)
     if fields is not None and [type(field) for field in fields] == _FIRST_REFUSAL:
-        return _FIRST_RELEASE  # Its own reason is that it cannot read the hello of this node.
+        return NEEDS_UPGRADE  # Its own reason is that it cannot read the hello of this node.
     if fields is None or [type(field) for field in fields] != [str, str, int] or not is_u64(fields[2]):
         return Refusal(RefusalReason.OTHER, "the other node gave a reason that this node cannot read")
     name, detail = (

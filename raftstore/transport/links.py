@@ -29,7 +29,7 @@ from raftstore.ports import Clock
 from raftstore.transport.connection import FAREWELL_S, Connection
 from raftstore.transport.counters import LinkEvent, Notices
 from raftstore.transport.dialer import INSECURE, Dialer
-from raftstore.transport.hello import LocalIdentity, Origin, Refusal, RefusalReason, judge, replaces
+from raftstore.transport.hello import NEEDS_UPGRADE, LocalIdentity, Origin, Refusal, RefusalReason, judge, replaces
 from raftstore.transport.listener import Listener
 from raftstore.transport.ports import Endpoint, LinkHandler, LinkLimits, PeerInfo
 from raftstore.transport.sockets import Resolver, in_words
@@ -265,6 +265,8 @@ class PeerLinks:
         """Open, refuse or close a connection whose hello has come. `hello` is a Refusal if it could not be read."""
         if isinstance(hello, Refusal):
             self._refuse(connection, hello)
+            if hello == NEEDS_UPGRADE:
+                self.handler.upgrade_needed(hello.detail)
             return
         refusal = judge(hello, self.local, self._founders, certified=connection.certified, dialed=connection.dialed)
         if refusal is not None:
@@ -283,6 +285,8 @@ class PeerLinks:
         self.notices.say(_answer(peer_id), text, level=logging.ERROR)
         if refusal.reason is RefusalReason.REMOVED:
             self.handler.removed_by(peer_id, refusal.map_version)
+        elif refusal == NEEDS_UPGRADE:
+            self.handler.upgrade_needed(refusal.detail)
 
     def closed(self, connection: Connection, reason: LinkEvent) -> None:
         """Count the end of a connection. If it was the current one of its peer, tell the handler."""

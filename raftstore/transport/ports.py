@@ -89,6 +89,9 @@ class LinkHandler(Protocol):
     def receive(self, peer_id: str, payload: bytes) -> None:
         """Called for each message. TLS has proved who the sender is, but nobody has checked the bytes yet."""
 
+    def upgrade_needed(self, detail: str) -> None:
+        """Called each time this node meets one that runs the release of data format 1. `detail` says what to do."""
+
     def removed_by(self, peer_id: str, map_version: int) -> None:
         """Called when a peer refuses this node, because version `map_version` of the cluster map does not name it.
 
