@@ -26,6 +26,8 @@ os.environ["SSL_CERT_FILE"] = os.environ["SSL_CERT_DIR"] = os.devnull
 calm_collector()  # This makes the imports of all tests faster.
 
 TESTS = Path(__file__).parent
+# The tests of what was released take minutes and need the git history. They run only if they are named.
+collect_ignore = ["released"]
 PROCESSES_MAX = 12  # More would not help, because the slowest file then decides how long all tests take.
 # These files and folders take long, so they come first. Files that mostly wait for real nodes take turns with files
 # that only compute. If all processes waited at the same time, the processors would have nothing to do.
@@ -64,7 +66,7 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     """
     name, count = os.environ.get("PYTEST_XDIST_WORKER"), os.environ.get("PYTEST_XDIST_WORKER_COUNT")
     if name and count and session.config.args == session.config.getini("testpaths"):
-        files = sorted(map(str, TESTS.rglob("test_*.py")))
+        files = sorted(str(file) for file in TESTS.rglob("test_*.py") if file.parent.name not in collect_ignore)
         first = len(files) * int(name.removeprefix("gw")) // int(count)
         session.config.args = files[first:] + files[:first]
 

@@ -1,0 +1,35 @@
+"""The audit files of a cluster, as bytes and as `raftstore audit verify` sees them."""
+
+import gzip
+import json
+import re
+
+HEADS = "heads"  # the file with the signed chain heads
+END_OF_BATCH = re.compile(rb'"[0-9a-f]{64}"\]\n')  # The last line of each batch ends with the chain head.
+
+
+def read_all(cluster):
+    """Return the whole batches of each audit file, archived or not. A node may cut what a kill left behind them."""
+    contents = {}
+    for path in [*cluster.directory.glob("data/*/audit/audit-*"), *cluster.directory.glob("archive/*/audit-*")]:
+        content = gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
+        end = max((match.end() for match in END_OF_BATCH.finditer(content)), default=0)
+        contents[str(path.relative_to(cluster.directory))] = content[:end]
+    return contents
+
+
+def check_kept(cluster, before):
+    """Check that each of these files is still there. It may have grown."""
+    now = read_all(cluster)
+    for name, content in before.items():
+        assert name in now, f"{name} is gone"
+        assert now[name].startswith(content), f"{name} was cut or rewritten"
+
+
+def verify(cluster, tree):
+    """Let the tree verify all trails, against the signed heads if there are any. Return the first event of each."""
+    against = ["--against", HEADS] if (cluster.directory / HEADS).exists() else []
+    report = json.loads(cluster.run(tree, "audit", "verify", *against, "-o", "json"))
+    first_events = {trail["node"]: trail["first"] for trail in report["trails"]}
+    assert set(first_events) == set(cluster.ids)
+    return first_events

@@ -1,0 +1,208 @@
+"""A cluster of real processes, in which each node and each command can come from another source tree."""
+
+import contextlib
+import json
+import random
+import shutil
+import socket
+import subprocess
+import tomllib
+from typing import NamedTuple
+
+from raftstore.local import dies_with_parent, temporary_directory
+from raftstore.wireguard.clients import new_key
+from tests.released.api import PATIENCE_S, Api, until
+from tests.released.trees import environment
+
+PORT_BLOCKS = range(24_000, 30_000, 10)  # below the ports that the kernel gives to outgoing connections
+LOG_SHOWN_CHARS = 2_000
+# Long times keep a busy machine from disturbing the cluster. Small files give several of each kind soon.
+SETTINGS = """
+[timing]
+election_timeout_min_ms = 1500
+election_timeout_max_ms = 2500
+lease_ttl_ms = 6000
+loop_stall_max_ms = 30000
+op_timeout_ms = 20000
+
+[sessions]
+reattach_window_ms = 3600000
+freeze_timeout_ms = 3600000
+
+[storage]
+wal_segment_bytes = 2097152
+snapshot_every_entries = 600
+disk_free_min_bytes = 0
+
+[audit]
+file_bytes_max = 65536
+files_max = 1000
+"""
+WIREGUARD = """
+[wireguard]
+address = "198.51.100.10"
+clients = ["192.0.2.128/25", "2001:db8::100/120"]
+"""
+
+
+class Ending(NamedTuple):
+    """How a command has ended."""
+
+    status: int
+    stdout: str
+    stderr: str
+
+    def values(self):
+        """Return the JSON values with which stdout begins."""
+        found, rest = [], self.stdout.strip()
+        while rest.startswith(("{", "[")):
+            value, end = json.JSONDecoder().raw_decode(rest)
+            found.append(value)
+            rest = rest[end:].strip()
+        return found
+
+
+class Cluster:
+    """What `raftstore init` of a tree makes with these arguments. Leaving the `with` block removes everything."""
+
+    def __init__(self, tree, *init_arguments):
+        self.processes = {}
+        self.enter = {}  # for each node, what to put before its command so that it runs on another host
+        with contextlib.ExitStack() as cleanup:
+            self.directory = temporary_directory()
+            cleanup.callback(shutil.rmtree, self.directory)
+            self.base_port = cleanup.enter_context(_port_block())
+            self.run(tree, "init", ".", "--base-port", self.base_port, *init_arguments)
+            self._cleanup = cleanup.pop_all()
+        self.config = self.directory / "cluster.conf"
+        written = tomllib.loads(self.config.read_text())
+        if "timing" not in written:
+            self.config.write_text(self.config.read_text() + SETTINGS)
+        self.is_sticky = written["strategy"] == "sticky"
+        self.ids = [node["id"] for node in written["node"]]
+        self.api = {node_id: Api(node_id, f"{self.directory}/run/{node_id}.sock") for node_id in self.ids}
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, _kind, problem, _traceback):
+        with self._cleanup:
+            self.kill(*self.processes)
+            if problem is not None:
+                for node_id in self.processes:  # pytest shows this if the test fails
+                    print(f"The log of {node_id} ends with:\n{self.log(node_id)[-LOG_SHOWN_CHARS:]}")
+
+    # --- commands ----------------------------------------------------------------------------------------------------
+    def run(self, tree, *arguments):
+        """Run a command that has to succeed, and return its stdout."""
+        ended = tree.raftstore(*arguments, cwd=self.directory)
+        line = " ".join(map(str, arguments))
+        assert ended.returncode == 0, f"`raftstore {line}` of {tree.name} fails:\n{ended.stdout}{ended.stderr}"
+        return ended.stdout
+
+    def type(self, tree, lines):
+        """Run these command lines, and return how each has ended."""
+        return [Ending(*ending) for ending in tree.ask("typed_commands.py", lines, cwd=self.directory)]
+
+    def write_gateways_conf(self):
+        """Write gateways.conf, with which `raftstore wireguard` keeps its clients in nodes that are no gateways."""
+        (self.directory / "server.key").write_text(new_key())
+        (self.directory / "gateways.conf").write_text(self.config.read_text() + WIREGUARD)
+
+    # --- processes ---------------------------------------------------------------------------------------------------
+    def start(self, tree, *node_ids):
+        """Start these nodes, and return before they are ready."""
+        for node_id in node_ids:
+            self.spawn(node_id, tree.command("raftstore", "run", "--node", node_id))
+
+    def spawn(self, node_id, command):
+        """Start a process that is this node."""
+        in_directory = ["env", "--chdir", self.directory]  # Entering a host changes the working directory.
+        with open(self.directory / f"{node_id}.log", "ab") as log:
+            self.processes[node_id] = subprocess.Popen(
+                [*dies_with_parent(), *self.enter.get(node_id, ()), *in_directory, *command],
+                env=environment(),
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+            )
+
+    def begin(self, tree, *, bootstrap=True):
+        """Start all nodes of a new cluster, and wait until they are ready."""
+        self.start(tree, *self.ids)
+        self.wait_for("/livez", *self.ids)
+        if bootstrap and not self.is_sticky:
+            answer = self.api[self.ids[0]].decided("POST", "/v1/bootstrap", {})
+            assert answer.status in (200, 404), f"the bootstrap fails: {answer.text}"  # A release may need none.
+        self.wait_ready(*self.ids)
+
+    def stop(self, *node_ids):
+        """Shut these nodes down gracefully."""
+        for node_id in node_ids:
+            self.processes[node_id].terminate()
+        for node_id in node_ids:
+            assert self.processes[node_id].wait(PATIENCE_S) == 0, f"{node_id} fails: {self.last_words(node_id)}"
+
+    def kill(self, *node_ids):
+        """Kill these nodes at the same moment, with signal 9."""
+        for node_id in node_ids:
+            self.processes[node_id].kill()
+        for node_id in node_ids:
+            self.processes[node_id].wait()
+
+    # --- looking and waiting -----------------------------------------------------------------------------------------
+    def log(self, node_id):
+        return (self.directory / f"{node_id}.log").read_text(errors="replace")
+
+    def last_words(self, node_id):
+        return self.log(node_id).strip().rpartition("\n")[2]
+
+    def check_running(self, *node_ids):
+        for node_id in node_ids:
+            assert self.processes[node_id].poll() is None, f"{node_id} has ended: {self.last_words(node_id)}"
+
+    def wait_for(self, path, *node_ids):
+        """Wait until these nodes answer a health check with 200. Fail at once if one of them ends."""
+
+        def all_answer():
+            self.check_running(*node_ids)
+            return all(self.api[node_id].call("GET", path).status == 200 for node_id in node_ids)
+
+        until(all_answer, f"{path} of {', '.join(node_ids)} answers 200")
+
+    def wait_ready(self, *node_ids):
+        self.wait_for("/readyz", *node_ids)
+
+    def make_leader(self, node_id):
+        """Transfer the leadership to this node."""
+
+        def leads():
+            self.check_running(node_id)
+            leader = self.api[node_id].status().get("leader")
+            if leader not in (None, node_id):
+                self.api[leader].call("POST", "/v1/leader/transfer", {"to": node_id})
+            return leader == node_id
+
+        until(leads, f"{node_id} leads")
+        self.wait_ready(*self.ids)
+
+
+@contextlib.contextmanager
+def _port_block():
+    """Yield the first of some free ports in a row, as `init` wants them. The last of the block marks it as taken."""
+    for first in random.sample(PORT_BLOCKS, len(PORT_BLOCKS)):
+        *ports, mark = range(first, first + PORT_BLOCKS.step)
+        try:
+            held = socket.create_server(("127.0.0.1", mark))
+        except OSError:
+            continue
+        with held:
+            if all(map(_is_free, ports)):
+                yield first
+                return
+    raise OSError(f"no ports are free in {PORT_BLOCKS}")
+
+
+def _is_free(port):
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) != 0

@@ -1,0 +1,8 @@
+"""Imports what a node runs, and prints from which files the modules of raftstore came."""
+
+import json
+import sys
+
+import raftstore.cli.run  # noqa: F401
+
+print(json.dumps([module.__file__ for name, module in sys.modules.items() if name.split(".")[0] == "raftstore"]))

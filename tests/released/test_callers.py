@@ -1,0 +1,32 @@
+"""The command line and the `Client` of a release get from new nodes what they get from the release's own."""
+
+import pytest
+
+from tests.released.answers import COMMANDS, command_lines
+from tests.released.cluster import Cluster
+from tests.released.releases import RELEASES
+from tests.released.trees import PRESENT
+
+READ_FILES = ("audit verify", "audit owner", "wal verify", "wal dump", "snapshot inspect")  # They ask no node.
+
+
+def endings(released, nodes):
+    """Return how each call and each command of the release ends against nodes of the tree `nodes`."""
+    lines = command_lines(released, [each for each in COMMANDS if each[0] not in READ_FILES])
+    with Cluster(released) as cluster:
+        cluster.write_gateways_conf()
+        cluster.begin(nodes)
+        cluster.make_leader("vpn-1")
+        found = released.ask("client_calls.py", cwd=cluster.directory)
+        for line, ending in zip(lines, cluster.type(released, lines), strict=True):
+            print(f"with nodes of {nodes.name}, `raftstore {line}` ends with {ending.status} {ending.stderr}")
+            found[f"raftstore {line}"] = ending.status
+    return found
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_released_callers_work_with_new_nodes(release, tree_of):
+    released = tree_of(release)
+    before = endings(released, nodes=released)
+    assert before["raftstore status"] == before["raftstore drain --node vpn-3"] == 0
+    assert endings(released, nodes=PRESENT) == before

@@ -1,0 +1,69 @@
+"""The CA, the certificates and the revocations of a release count as they did."""
+
+import ssl
+
+import pytest
+
+from tests.released.api import Api
+from tests.released.cluster import Cluster
+from tests.released.names import has_command
+from tests.released.opening import start_on_old_data
+from tests.released.releases import RELEASES
+from tests.released.trees import PRESENT
+
+NODE = "vpn-1"
+ALL, NOTHING = {"read", "steer", "operate"}, set()
+
+
+def api_for(cluster, holder):
+    """Return the API of the node on its TCP port, as the holder of this certificate reaches it."""
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    tls.load_verify_locations(cluster.directory / "ca.pem")
+    tls.load_cert_chain(cluster.directory / f"{holder}.pem", cluster.directory / f"{holder}.key")
+    return Api(NODE, ("127.0.0.1", cluster.base_port + 1), tls)
+
+
+def rights(cluster, holder):
+    """Return what the holder may do. The requests have an unknown field, so one that is allowed ends with 400."""
+    api = api_for(cluster, holder)
+    answers = {
+        "read": api.decided("GET", "/v1/sessions?zzz=1"),
+        "steer": api.decided("POST", "/v1/sessions/alice/create", {"zzz": 1}),
+        "operate": api.decided("POST", "/v1/leader/transfer", {"zzz": 1}),
+    }
+    return {right for right, answer in answers.items() if answer.status == 400}
+
+
+def issue(cluster, released):
+    """Let the release issue each kind of certificate that it has. Return the rights of each holder."""
+    cluster.run(released, "cert", "client", "plain", ".")
+    if not has_command(released, "cert client --role"):
+        return {"operator": ALL, "plain": ALL}
+    cluster.run(released, "cert", "client", "gateway", "--role", "gateway", "--node", NODE)
+    cluster.run(released, "cert", "client", "former", "--role", "operator")
+    cluster.run(released, "cert", "revoke", "former")
+    return {"operator": ALL, "plain": {"read"}, "gateway": {"read", "steer"}, "former": NOTHING}
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_each_holder_keeps_its_rights(release, tree_of):
+    released = tree_of(release)
+    with Cluster(released, "--nodes", 1) as cluster:
+        line = f'id = "{NODE}"\n'
+        api = f'api = "tcp:127.0.0.1:{cluster.base_port + 1}"\n'
+        cluster.config.write_text(cluster.config.read_text().replace(line, line + api))
+        cluster.api[NODE] = api_for(cluster, "operator")
+        expected = issue(cluster, released)
+        cluster.begin(released)
+        assert {holder: rights(cluster, holder) for holder in expected} == expected
+        cluster.stop(NODE)
+
+        start_on_old_data(cluster, release, PRESENT)
+        assert {holder: rights(cluster, holder) for holder in expected} == expected
+        cluster.run(released, "session", "create", "alice")
+        cluster.run(PRESENT, "session", "terminate", "alice", "--expected-version", 1, "--operator")
+
+        # The old CA still issues certificates.
+        cluster.run(PRESENT, "cert", "client", "newcomer", "--role", "operator")
+        cluster.run(PRESENT, "cert", "renew", NODE)
+        assert rights(cluster, "newcomer") == ALL

@@ -1,0 +1,22 @@
+"""What sticky nodes of a release have stored opens whole."""
+
+import pytest
+
+from tests.released.opening import write_and_open
+from tests.released.releases import RELEASES, ROLLING
+from tests.released.trees import LONGER_RENEWAL, plant
+
+STICKY = ("--strategy", "sticky", "--nodes", 2)
+
+
+@pytest.mark.parametrize("kill", [False, True], ids=["stopped", "killed"])
+@pytest.mark.parametrize("release", RELEASES)
+def test_all_is_there(release, kill, tree_of):
+    write_and_open(release, tree_of(release), *STICKY, kill=kill)
+
+
+def test_a_planted_break_is_noticed(tree_of, tmp_path):
+    """The old log replays without an error, but to another state."""
+    release, broken = ROLLING[0], plant(LONGER_RENEWAL, tmp_path)
+    with pytest.raises(AssertionError, match=r"session \S+ at vpn-1 had expires_at_ms"):
+        write_and_open(release, tree_of(release), *STICKY, kill=False, tree=broken)
