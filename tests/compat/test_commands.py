@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import json
+import pkgutil
 import re
+import tomllib
+from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
 from raftstore import BlockingNode
 from raftstore.compat.routing import Mapping, map_text
@@ -109,3 +113,11 @@ def test_bench_fails_if_the_benchmark_does():
     result = cli("bench", "--callers", "5000")
     assert (result.exit_code, result.stdout) == (1, "")
     assert "`jepsen_like bench` has ended with the status 254" in result.stderr
+
+
+def test_the_wheel_has_the_program_jepsen_like_and_its_extra():
+    declared = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())
+    assert "jepsen_like" in declared["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"]
+    assert "jepsen" in declared["project"]["optional-dependencies"]
+    program = pkgutil.resolve_name(declared["project"]["scripts"]["jepsen_like"])
+    assert "mutants" in CliRunner().invoke(program, ["--help"]).stdout
