@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Any
 
 from jepsen_like.sim.defects import Mutant, attribute, patched, several
-from raftstore.audit import files
+from raftstore.audit import ending
 from raftstore.audit.files import AuditFiles
 from raftstore.errors import CorruptionError
 from raftstore.node.persistence import Persistence
@@ -121,8 +121,8 @@ def _never_synced(original: Any) -> Any:
 def _torn_end_kept(original: Any) -> Any:
     """If an audit file ends with half a line, new lines are written behind that half."""
 
-    def last_batch(file: Any, offset: int) -> tuple[int, Any]:
-        end, position = original(file, offset)
+    def last_batch(file: Any, offset: int, layout: Any) -> tuple[int, Any]:
+        end, position = original(file, offset, layout)
         return end if position is None else file.seek(0, os.SEEK_END), position
 
     return last_batch
@@ -130,7 +130,7 @@ def _torn_end_kept(original: Any) -> Any:
 
 STORAGE_MUTANTS: dict[str, Mutant] = {
     "audit-never-synced": attribute(AuditFiles, "_append", _never_synced),
-    "audit-goes-on-behind-torn-line": attribute(files, "_last_batch", _torn_end_kept),
+    "audit-goes-on-behind-torn-line": attribute(ending, "_last_batch", _torn_end_kept),
     "log-never-synced": attribute(wal.Wal, "sync", lambda _: _no_sync),
     "failed-sync-ignored": attribute(wal.Wal, "sync", lambda _: _deaf_sync),
     "torn-tail-accepted": lambda: patched(wal_reading, "decode_records", _torn_records),

@@ -2,7 +2,8 @@
 
 A file holds a header and whole batches, and is named after its first event: `audit-<number>.jsonl`. Only the newest
 file is ever written, and it is durable before the next one begins. So after a crash only the newest file can end in a
-torn line or an unfinished batch. Nobody was told that this end is durable, so `open` cuts it off.
+torn line or an unfinished batch. Nobody was told that this end is durable, so `open` cuts it off. It never
+destroys bytes that it does not understand: a file of another format is refused, and damaged lines are kept beside.
 
 After a failed write, the file is cut back to its durable length. After a failed sync it is cut back too, and the same
 lines go into a new file, because nobody knows which bytes the system has given up. No event is ever durable twice, so
@@ -17,34 +18,29 @@ from __future__ import annotations
 import contextlib
 import errno
 import gzip
-import os
+import itertools
 from collections.abc import Sequence
 from enum import Enum
 from pathlib import Path
-from typing import BinaryIO
 
-from raftstore.audit.lines import (
-    FORMAT,
-    LINE_BYTES_MAX,
-    TIME_ENDS,
-    Line,
-    Position,
-    Stretch,
-    file_name,
-    header_line,
-    is_sealed,
-    parse_line,
-    position_of,
-)
-from raftstore.audit.read import OS_DISK, lines_of, list_files, open_lines
+from raftstore.audit.ending import Ending, Rest, read_ending
+from raftstore.audit.layouts import DATA_FORMAT_1, PRESENT, Layout
+from raftstore.audit.lines import LINE_BYTES_MAX, Position, Stretch, file_name, header_line, layout_of, parse_line
+from raftstore.audit.read import OS_DISK, list_files, open_lines
 from raftstore.config.tables import AuditTable
-from raftstore.errors import StorageError
+from raftstore.errors import FormatError, StorageError
 from raftstore.ownership.events import GENESIS_HEAD
 from raftstore.ports import Disk, File, replace_file
 
 BLOCK_BYTES = 1 << 20  # When a file is opened, it is written again in blocks of this size.
 
+NOT_CONVERTED = (
+    "this audit file is of data format 1, but the data directory of the node was not converted from that format; put "
+    "the former data directory back and type `raftstore upgrade`, or move the audit files to another directory"
+)
+
 Trouble = tuple[str, str]
+_TROUBLES = {Rest.UNFINISHED: "AUDIT_TORN_LINE", Rest.HOLED: "AUDIT_TORN_LINE", Rest.DAMAGED: "AUDIT_DAMAGED"}
 
 
 class _Mend(Enum):
@@ -58,8 +54,11 @@ class _Mend(Enum):
 class AuditFiles:
     """The files of one node. What `store` was given is durable when it returns. If it raises, nothing of it counts."""
 
-    def __init__(self, directory: Path, *, cluster: str, node_id: str, bounds: AuditTable, disk: Disk) -> None:
+    def __init__(
+        self, directory: Path, *, cluster: str, node_id: str, bounds: AuditTable, disk: Disk, layout: Layout = PRESENT
+    ) -> None:
         self.directory = directory
+        self._layout = layout  # of the lines that `store` gets
         self._cluster = cluster
         self._node_id = node_id
         self._bounds = bounds
@@ -69,16 +68,20 @@ class AuditFiles:
         self._durable_bytes = 0
         self._mend = _Mend.NOTHING
 
-    def open(self) -> tuple[Position, list[Trouble]]:
+    def open(self, *, may_follow_format_1: bool = False) -> tuple[Position, list[Trouble]]:
         """Find where the trail goes on, and cut off what a crash left unfinished.
 
-        Raises StorageError if the directory cannot be used, or belongs to another cluster or node.
+        Raises StorageError if the directory cannot be used, or belongs to another cluster or node. Raises FormatError,
+        and changes nothing, if a file has an unknown format.
+
+        Only a converted node goes on behind events of data format 1, because only its log knows them. Any other node
+        would count from 1 again, and the trail would take its events for some that it has already.
         """
         try:
             self._disk.makedirs(str(self.directory))
             for path in self._paths():
-                self._refuse_foreign(path)
-            return self._find_end()
+                self._check_header(path)
+            return self._find_end(may_follow_format_1)
         except OSError as error:
             raise StorageError(f"{self.directory}: the audit directory cannot be used: {error}") from error
 
@@ -91,7 +94,7 @@ class AuditFiles:
         if self._path is not None and self._durable_bytes + len(stretches[0].data) > self._bounds.file_bytes_max:
             self.close()
         if self._file is None:
-            header = header_line(self._cluster, self._node_id, stretches[0].first, prev_head)
+            header = header_line(self._cluster, self._node_id, stretches[0].first, prev_head, self._layout)
             count = self._fitting(stretches, len(header))
             self._begin(stretches[0].first)
             self._append(header + b"".join(stretch.data for stretch in stretches[:count]), is_new=True)
@@ -169,41 +172,68 @@ class AuditFiles:
     def _paths(self) -> list[Path]:
         return list_files(self.directory, self._disk)
 
-    def _refuse_foreign(self, path: Path) -> None:
+    def _check_header(self, path: Path) -> None:
+        """Raise StorageError if a file belongs to somebody else, or has a format that this release does not know."""
         with open_lines(path, self._disk) as file:
-            fields = _sealed_header(file.readline(LINE_BYTES_MAX))
-        if fields is not None and (fields.get("cluster"), fields.get("node")) != (self._cluster, self._node_id):
+            header = file.readline(LINE_BYTES_MAX)
+        fields = parse_line(header)
+        if layout_of(path, header) is None or fields is None:
+            return
+        if (fields.get("cluster"), fields.get("node")) != (self._cluster, self._node_id):
             raise StorageError(
                 f"{path}: audit of node {fields.get('node')!r} in cluster {fields.get('cluster')!r}, not of "
                 f"{self._node_id!r} in {self._cluster!r}; give this node a directory of its own"
             )
 
-    def _find_end(self) -> tuple[Position, list[Trouble]]:
+    def _find_end(self, may_follow_format_1: bool) -> tuple[Position, list[Trouble]]:
         troubles: list[Trouble] = []
         for path in reversed(self._paths()):
-            with open_lines(path, self._disk) as file:
-                size = file.seek(0, os.SEEK_END)
-                file.seek(0)
-                header = file.readline(LINE_BYTES_MAX)
-                end, position = 0, None
-                if header.endswith(b"\n") and b"\0" not in header:
-                    if _sealed_header(header) is None:
-                        troubles.append(self._put_aside(path))
-                        continue
-                    end, position = _last_batch(file, len(header))
-            if end < size:
-                troubles.append(("AUDIT_TORN_LINE", f"{path}: {size - end} bytes after offset {end} were cut"))
-            if position is not None:
-                self._resume(path, end)
-                return position, troubles
-            self._disk.unlink(str(path))
+            ending = read_ending(path, self._disk)
+            if ending.layout is DATA_FORMAT_1 and not may_follow_format_1:
+                raise FormatError(str(path), 1, NOT_CONVERTED)
+            if ending.position is None:
+                troubles += self._take_away(path, ending)
+                continue
+            troubles += self._keep_rest(path, ending)
+            self._resume(path, ending.offset)
+            if ending.layout is not self._layout:
+                self.close()  # All lines of a file have the columns that its header names.
+            return ending.position, troubles
         self._disk.sync_dir(str(self.directory))
         return Position(0, 0, GENESIS_HEAD), troubles
 
-    def _put_aside(self, path: Path) -> Trouble:
-        aside = path.with_name(path.name + ".damaged")
+    def _take_away(self, path: Path, ending: Ending) -> list[Trouble]:
+        """Make room for a file without a whole batch. It is deleted only if all of it is understood."""
+        if ending.rest in (Rest.NOTHING, Rest.UNFINISHED):
+            self._disk.unlink(str(path))
+            return self._keep_rest(path, ending)
+        aside = self._free_name(path)
         self._disk.rename(str(path), str(aside))
-        return ("AUDIT_DAMAGED", f"{path}: the header line is damaged; kept as {aside.name}")
+        return [(_TROUBLES[ending.rest], f"{path}: no batch in this file can be read; kept as {aside.name}")]
+
+    def _keep_rest(self, path: Path, ending: Ending) -> list[Trouble]:
+        """Say what is about to be cut off. What is not understood goes into a file of its own first."""
+        if ending.rest is Rest.NOTHING:
+            return []
+        detail = f"{path}: {ending.size - ending.offset} bytes after offset {ending.offset} were cut"
+        if ending.rest is not Rest.UNFINISHED:
+            aside = self._free_name(path)
+            with (
+                contextlib.closing(self._disk.open(str(path), read_only=True)) as source,
+                contextlib.closing(self._disk.open(str(aside), create=True)) as copy,
+            ):
+                for offset in range(ending.offset, ending.size, BLOCK_BYTES):
+                    copy.pwrite(source.pread(BLOCK_BYTES, offset), offset - ending.offset)
+                copy.datasync()
+            self._disk.sync_dir(str(self.directory))
+            detail += f", and kept as {aside.name}"
+        return [(_TROUBLES[ending.rest], detail)]
+
+    def _free_name(self, path: Path) -> Path:
+        """Return a name for what is kept of a damaged file, which does not replace what was kept earlier."""
+        endings = (".damaged" if count == 1 else f".damaged-{count}" for count in itertools.count(1))
+        names = (path.with_name(path.name + ending) for ending in endings)
+        return next(name for name in names if not self._disk.exists(str(name)))
 
     def _resume(self, path: Path, size: int) -> None:
         """Go on in `path`, once everything in it is durable.
@@ -217,29 +247,6 @@ class AuditFiles:
             self._file.pwrite(self._file.pread(min(BLOCK_BYTES, size - offset), offset), offset)
         self._file.datasync()
         self._disk.sync_dir(str(self.directory))
-
-
-def _sealed_header(line: bytes) -> Line | None:
-    fields = parse_line(line)
-    return fields if fields is not None and fields.get("audit") == FORMAT and is_sealed(line, fields) else None
-
-
-def _last_batch(file: BinaryIO, offset: int) -> tuple[int, Position | None]:
-    """The offset after the last whole batch, and where it leaves the trail. The latter is None if there is no batch.
-
-    `offset` is where the lines after the header begin. Blocks that never reached the disk read as zeros. No line holds
-    a zero byte, so everything from the first one on is left out.
-    """
-    end, position = offset, None
-    for line in lines_of(file):
-        if b"\0" in line:
-            break
-        offset += len(line)
-        if not line.endswith(TIME_ENDS):  # Other lines of a batch end with their time, and this check is fast.
-            fields = parse_line(line)
-            if found := fields and position_of(fields):
-                end, position = offset, found
-    return end, position
 
 
 def archive_files(source: Path, archive: Path) -> int:

@@ -3,7 +3,7 @@
 Each line is compact JSON, of one of three kinds:
 
 - A **header** is the first line of every file. It is an object, and names the columns of the events.
-- An **event** is an array with one value for each column.
+- An **event** is an array with one value for each column. `layouts.py` knows the columns of each release.
 - A **gap** is an object. It stands for events that have happened, but that this node never saw one by one.
 
 The events of one log entry are a *batch*, and the last line of a batch also holds the chain head. No chain head covers
@@ -22,7 +22,9 @@ from typing import Any, NamedTuple
 
 import orjson
 
-from raftstore.ownership.events import FIELDS, GENESIS_HEAD, Event, rows_of
+from raftstore.audit.layouts import LAYOUTS, PRESENT, Layout
+from raftstore.errors import FormatError
+from raftstore.ownership.events import GENESIS_HEAD, Event, rows_of
 
 Line = dict[str, Any]
 
@@ -32,7 +34,6 @@ RENDER_SLICE_EVENTS = 256  # After so many events the writer pauses, so that oth
 GAP_EVENT = "AuditGap"
 
 _FILE_NAME = re.compile(r"audit-(\d{16,19})\.jsonl(\.gz)?")
-COLUMNS = (*FIELDS, "time", "head")  # of an event. Only the last line of a batch has a head.
 TIME_ENDS = (b'Z"]\n', b'""]\n')  # the end of a line whose last column is the time
 _encode = json.JSONEncoder(separators=(",", ":"), ensure_ascii=True, check_circular=False).encode
 
@@ -66,10 +67,36 @@ def first_of(path: Path) -> int:
     return int(match.group(1)) if match else -1
 
 
-def header_line(cluster: str, node: str, first: int, prev_head: bytes) -> bytes:
+def header_line(cluster: str, node: str, first: int, prev_head: bytes, layout: Layout = PRESENT) -> bytes:
     """The first line of a file: `prev_head` is the chain head before event `first`."""
     whose = {"audit": FORMAT, "cluster": cluster, "node": node}
-    return _seal({**whose, "first": first, "prev_head": prev_head.hex(), "columns": COLUMNS})
+    return _seal({**whose, "first": first, "prev_head": prev_head.hex(), "columns": layout.columns})
+
+
+def layout_of(path: Path, header: bytes) -> Layout | None:
+    """The layout that the first line of a file names, or None if that line is damaged or not complete.
+
+    Raises FormatError if the file has a version or columns that this release does not know.
+    """
+    fields = parse_line(header)
+    version = None if fields is None else fields.get("audit")
+    if fields is None or type(version) is not int:
+        return None
+    advice = "it was left as it is; use the release of raftstore that wrote it, or move the file to another directory"
+    if version != FORMAT:
+        # Another version may have another checksum. If ours fits but for the version, then just that is damaged.
+        as_written = {**fields, "audit": FORMAT}
+        if is_sealed(_encode(as_written).encode("ascii") + b"\n", as_written):
+            return None
+        problem = f"this audit file has format version {version}, but this raftstore reads version {FORMAT}"
+        raise FormatError(str(path), version, f"{problem}; {advice}")
+    if not is_sealed(header, fields):
+        return None
+    for layout in LAYOUTS:
+        if fields.get("columns") == list(layout.columns):
+            return layout
+    problem = f"this audit file has format version {version} with columns that this raftstore does not know"
+    raise FormatError(str(path), version, f"{problem}; {advice}")
 
 
 def gap_line(first: int, last: int, index: int, head: bytes) -> bytes:
@@ -82,9 +109,9 @@ def is_sealed(line: bytes, fields: Line) -> bool:
     return _seal({key: value for key, value in fields.items() if key != "crc"}) == line
 
 
-def event_line(event: Event, head: bytes | None) -> bytes:
+def event_line(event: Event, head: bytes | None, layout: Layout = PRESENT) -> bytes:
     """The line of an event. The last event of a batch also has the chain head."""
-    row = rows_of((event,))[0]
+    row = layout.row_of(event)
     return orjson.dumps(row if head is None else (*row, head.hex())) + b"\n"
 
 
@@ -107,7 +134,7 @@ def batch_lines(events: Sequence[Event], head: bytes, pause: Callable[[], None] 
     return bytes(lines)
 
 
-def parse_line(line: bytes) -> Line | None:
+def parse_line(line: bytes, layout: Layout = PRESENT) -> Line | None:
     """The fields of a line by name, or None if it is not complete or no line of an audit file."""
     if not line.endswith(b"\n"):
         return None
@@ -115,8 +142,10 @@ def parse_line(line: bytes) -> Line | None:
         fields = orjson.loads(line)
     except ValueError:
         return None
-    if isinstance(fields, list) and len(COLUMNS) - 1 <= len(fields) <= len(COLUMNS):
-        return dict(zip(COLUMNS, fields, strict=False))
+    if isinstance(fields, list):
+        # A line of a shorter layout has as many values with its head as a longer one has without. Their ends differ.
+        columns = layout.columns[:-1] if line.endswith(TIME_ENDS) else layout.columns
+        return dict(zip(columns, fields, strict=True)) if len(fields) == len(columns) else None
     return fields if isinstance(fields, dict) else None
 
 

@@ -16,7 +16,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, BinaryIO, cast
 
-from raftstore.audit.lines import GAP_EVENT, LINE_BYTES_MAX, Line, first_of, parse_line
+from raftstore.audit.layouts import PRESENT, Layout
+from raftstore.audit.lines import GAP_EVENT, LINE_BYTES_MAX, Line, first_of, layout_of, parse_line
 from raftstore.ports import Disk, File, OsDisk
 
 BISECT_BYTES_MIN = 1 << 14  # a stretch this short is read line by line
@@ -81,10 +82,18 @@ def lines_of(file: BinaryIO) -> Iterator[bytes]:
         yield line
 
 
+def read_layout(path: Path, file: BinaryIO) -> Layout:
+    """Read the header of a file that was just opened, and return the layout of its events.
+
+    If the header is damaged, the lines count that fit the present layout. Raises FormatError for an unknown format.
+    """
+    return layout_of(path, file.readline(LINE_BYTES_MAX)) or PRESENT
+
+
 def read_events(directory: Path, after: int, up_to: int, disk: Disk = OS_DISK) -> Iterator[Line]:
     """The events and gaps with numbers above `after`, but not above `up_to`, in order.
 
-    Events whose files were removed for their age show as one gap. Raises OSError if the disk fails.
+    Events whose files were removed for their age show as one gap. Raises OSError if the disk fails, and FormatError.
     """
     files = list_files(directory, disk) if after < up_to else []
     starts = [at for at, path in enumerate(files) if first_of(path) <= after + 1]
@@ -97,7 +106,7 @@ def read_events(directory: Path, after: int, up_to: int, disk: Disk = OS_DISK) -
         except FileNotFoundError:  # removed for its age since the listing; the next file says what is missing
             continue
         with file:
-            for fields in _events_after(file, after):
+            for fields in _events_after(file, after, read_layout(path, file)):
                 number = fields["number"]
                 if number > up_to:
                     return
@@ -110,31 +119,33 @@ def _removed(first: int, last: int) -> Line:
     return {"event": GAP_EVENT, "from": first, "to": last, "reason": "FILE_REMOVED", "number": last}
 
 
-def _events_after(file: BinaryIO, after: int) -> Iterator[Line]:
+def _events_after(file: BinaryIO, after: int, layout: Layout) -> Iterator[Line]:
     low, high = 0, file.seek(0, os.SEEK_END)
     while high - low > BISECT_BYTES_MIN:
         middle = (low + high) // 2
         file.seek(middle)
         file.readline(LINE_BYTES_MAX)  # the rest of a line that begins before the middle
         begins = file.tell()
-        fields = event_in(file.readline(LINE_BYTES_MAX))
+        fields = event_in(file.readline(LINE_BYTES_MAX), layout)
         if fields is not None and fields["number"] <= after:
             low = begins
         else:
             high = middle
     file.seek(low)
     for line in lines_of(file):
-        fields = event_in(line)
+        fields = event_in(line, layout)
         if fields is not None:
             yield fields
 
 
-def event_in(line: bytes) -> Line | None:
+def event_in(line: bytes, layout: Layout) -> Line | None:
     """An event or gap with its `number`; None for a header, and for a line that is not whole."""
-    fields = parse_line(line)
+    fields = parse_line(line, layout)
     if fields is None or "event" not in fields:
         return None
     if fields["event"] == GAP_EVENT:
         fields.pop("crc", None)
         fields["number"] = fields.get("to")
+    else:
+        fields.setdefault("asked_by", None)  # Data format 1 did not record who asked.
     return fields if type(fields.get("number")) is int else None

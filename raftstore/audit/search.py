@@ -14,10 +14,11 @@ from typing import NamedTuple
 import orjson
 
 from raftstore.audit.lines import GAP_EVENT, LINE_BYTES_MAX, TIME_ENDS, Line, first_of
-from raftstore.audit.read import event_in, lines_of, open_lines
+from raftstore.audit.read import event_in, lines_of, open_lines, read_layout
 
 BLOCK_BYTES = 1 << 16
-OWNER_EVENTS = ("SessionCreated", "Revived", "OwnerChanged")  # No other event sets the owner of a session.
+# No other event sets the owner of a session. The last one exists only in data format 1, where sticky sessions moved.
+OWNER_EVENTS = ("SessionCreated", "Revived", "OwnerChanged", "SessionAdmitted")
 
 
 def search(paths: Sequence[Path], session_id: str | None) -> Iterator[Line]:
@@ -31,6 +32,7 @@ def search(paths: Sequence[Path], session_id: str | None) -> Iterator[Line]:
     for path in reversed(paths):
         found, before, lacks_head = [], b"", False
         with open_lines(path) as file:
+            layout = read_layout(path, file)
             while block := file.read(BLOCK_BYTES) + file.readline(LINE_BYTES_MAX):
                 if not (lacks_head or needle in block or block.startswith(b"{") or b"\n{" in block):
                     block = block[block.rfind(b"\n", 0, block.rfind(b"\n")) + 1 :]  # Only the last whole line counts.
@@ -40,14 +42,14 @@ def search(paths: Sequence[Path], session_id: str | None) -> Iterator[Line]:
                         lacks_head = line.endswith(TIME_ENDS)
                     if line.endswith(b"\n"):  # A crash or a running writer can leave half a line at the end.
                         before = line
-        last, head = event_in(before) or {"number": first_of(path) - 1}, None
+        last, head = event_in(before, layout) or {"number": first_of(path) - 1}, None
         if following is None or last["number"] + 1 < following:
             yield _gap(last["number"] + 1, following and following - 1, last)
         following = first_of(path)
         for line, before in reversed(found):
-            fields = event_in(line) or {"event": None}
+            fields = event_in(line, layout) or {"event": None}
             if fields["event"] == GAP_EVENT:
-                yield _gap(fields.get("from", 0), fields["to"], event_in(before) or {})
+                yield _gap(fields.get("from", 0), fields["to"], event_in(before, layout) or {})
             elif fields["event"]:
                 head = fields.setdefault("head", head)
                 if session_id in (None, fields.get("session_id")):
@@ -69,7 +71,7 @@ class OwnerFound(NamedTuple):
 
 
 def owner_at(paths: Sequence[Path], session_id: str, at_ms: int) -> OwnerFound:
-    """Search the files of one node for the owner of a session. Raises OSError if a file cannot be read."""
+    """Search the files of one node for the owner of a session. Raises OSError or FormatError if one cannot be read."""
     end = len(paths)
     while end > 1 and _begins_ms(paths[end - 1]) > at_ms:
         end -= 1
@@ -92,4 +94,6 @@ def owner_at(paths: Sequence[Path], session_id: str, at_ms: int) -> OwnerFound:
 def _begins_ms(path: Path) -> int:
     """The time of the first event in a file."""
     with open_lines(path) as file:
-        return next((event["wall_ms"] for event in map(event_in, lines_of(file)) if event and "wall_ms" in event), 0)
+        layout = read_layout(path, file)
+        events = (event_in(line, layout) for line in lines_of(file))
+        return next((event["wall_ms"] for event in events if event and "wall_ms" in event), 0)

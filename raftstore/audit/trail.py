@@ -92,13 +92,14 @@ class AuditTrail:
 
     # -- what the node calls
 
-    def open(self, *, start_writer: bool = True) -> None:
+    def open(self, *, start_writer: bool = True, is_converted: bool = False) -> None:
         """Find where the files end, cut off what a crash left unfinished, and start the writer. Waits for the disk.
 
         Raises StorageError if the directory cannot be used, or belongs to another node. Without `start_writer` nothing
-        is written until somebody calls `turn`. Tests and the simulator do that.
+        is written until somebody calls `turn`. Tests and the simulator do that. `is_converted` says that
+        `raftstore upgrade` has made the node's data directory, so that the trail may end with events of data format 1.
         """
-        position, troubles = self._files.open()
+        position, troubles = self._files.open(may_follow_format_1=is_converted)
         self.last_number = self.durable_number = position.number
         self._last_index = self.durable_index = position.log_index
         self._last_head = self._durable_head = position.head

@@ -19,8 +19,8 @@ from itertools import combinations
 from pathlib import Path
 from typing import NamedTuple
 
+from raftstore.audit.layouts import PRESENT, Layout
 from raftstore.audit.lines import (
-    FORMAT,
     GAP_EVENT,
     LINE_BYTES_MAX,
     TIME_ENDS,
@@ -29,11 +29,12 @@ from raftstore.audit.lines import (
     first_of,
     head_of,
     is_sealed,
+    layout_of,
     parse_line,
     position_of,
 )
-from raftstore.audit.read import OS_DISK, lines_of, open_lines
-from raftstore.ownership.events import Event, chain_next, event_from_dict, pack_events
+from raftstore.audit.read import OS_DISK, lines_of, open_lines, read_layout
+from raftstore.ownership.events import Event, chain_next, pack_events
 from raftstore.ports import Disk
 
 PROBLEMS_MAX = 200  # Further problems are not listed, because they would tell nothing new.
@@ -58,7 +59,10 @@ class VerifyReport:
 
 
 def verify_files(paths: Sequence[Path], disk: Disk = OS_DISK) -> VerifyReport:
-    """Check the files of one node. The oldest ones may be missing. Raises OSError if a file cannot be read."""
+    """Check the files of one node. The oldest ones may be missing.
+
+    Raises OSError if a file cannot be read, and FormatError if one has a format that this release does not know.
+    """
     walk = _Walk(sorted(paths, key=lambda path: (first_of(path), path.name)), disk=disk)
     for path in walk.paths:
         walk.file(path, is_newest=path == walk.paths[-1])
@@ -70,6 +74,7 @@ class _Walk(VerifyReport):
     """Reads the lines of one node in their order, and fills the report."""
 
     disk: Disk = OS_DISK
+    layout: Layout = PRESENT  # of the file that is being read
     place: str = ""  # the file and the line that are being read
     batch: list[Event] = field(default_factory=list)  # the events since the last chain head
     batch_is_whole: bool = True  # If a line of it is damaged, its chain head cannot be checked.
@@ -91,9 +96,11 @@ class _Walk(VerifyReport):
         if is_newest and not line.endswith(b"\n") and len(line) < LINE_BYTES_MAX:
             self.unfinished = f"{self.place}: torn header of {len(line)} bytes"
             return
+        layout = layout_of(path, line)
+        self.layout = layout or self.layout  # Most likely a file is like the one before it.
         fields = parse_line(line)
         prev_head = None if fields is None else head_of(fields, "prev_head")
-        if fields is None or prev_head is None or fields.get("audit") != FORMAT or not is_sealed(line, fields):
+        if fields is None or prev_head is None or layout is None:
             self.problem("the header is damaged")
             return
         first, node, cluster = fields.get("first"), str(fields.get("node")), str(fields.get("cluster"))
@@ -113,7 +120,7 @@ class _Walk(VerifyReport):
         self.head, self.last, self.next_number = prev_head, first - 1, first
 
     def line(self, line: bytes) -> None:
-        fields = parse_line(line)
+        fields = parse_line(line, self.layout)
         if fields is None or "event" not in fields:
             self.damaged("not an event")
         elif fields["event"] == GAP_EVENT:
@@ -128,8 +135,8 @@ class _Walk(VerifyReport):
             self.damaged("number, index or head is not one")
             return
         self.in_order(number, index)
-        event = event_from_dict(fields)
-        if event is None or event_line(event, stated_head) != line:
+        event = self.layout.event_of(fields)
+        if event is None or event_line(event, stated_head, self.layout) != line:
             self.damaged("the line is not what was written")
         elif len(self.batch) < BATCH_EVENTS_MAX:
             self.batch.append(event)
@@ -268,11 +275,12 @@ def stops(paths: Sequence[Path]) -> Iterator[Stop]:
     for path in paths:
         first = first_of(path)
         with open_lines(path) as file:
+            layout = read_layout(path, file)
             for line in lines_of(file):
                 # An event without a chain head ends with its time, and this check is fast.
                 if line.endswith(TIME_ENDS):
                     continue
-                fields = parse_line(line)
+                fields = parse_line(line, layout)
                 position = None if fields is None else position_of(fields)
                 if fields is not None and position is not None:
                     yield Stop(first, *position, fields.get("event") == GAP_EVENT)

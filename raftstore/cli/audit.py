@@ -34,6 +34,8 @@ _WHY = {
     "SessionCreated": "it was created there",
     "Revived": "it was created there again",
     "TRANSFER": "{detail} handed it over",
+    "SessionAdmitted": "{detail} handed it over",  # This and the next are of sticky nodes with data format 1.
+    "RECLAIMED": "{detail} never received it",
     "FAILOVER": "its former owner had stopped",
     "AUTOMATIC_FAILOVER": "its former owner had stopped",
 }
@@ -78,15 +80,17 @@ def owner(target: Target, session_id: str, files: tuple[Path, ...], at_ms: int) 
       raftstore audit owner alice --at "2026-12-17 03:12" collected/vpn-1 collected/vpn-2
     """
     trails = _given(files) if files else _of_nodes(target)[0]
-    found = max(
-        (owner_at(paths, session_id, at_ms) for paths in trails),
-        key=lambda found: (found.last["number"] if found.last else 0, not found.gaps, found.since is not None),
-    )
+    found = max((owner_at(paths, session_id, at_ms) for paths in trails), key=_knowledge)
     answer = _answer(session_id, _local(at_ms), found)
     body = {"answer": answer, **found._asdict()}
     if found.last is None:
         raise Failure(answer, body=body)
     show(target.output, body, answer)
+
+
+def _knowledge(found: OwnerFound) -> tuple[int, bool, bool]:
+    """How much one trail knows. Versions of a session can be compared even between nodes that number events apart."""
+    return (found.last["state_version"] if found.last else 0, not found.gaps, found.since is not None)
 
 
 def _answer(session_id: str, at: str, found: OwnerFound) -> str:

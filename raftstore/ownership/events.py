@@ -4,9 +4,9 @@ An event is a tuple of the fields in FIELDS. The events of one log entry are pac
 hashes covers them (`chain_next`). So two nodes with the same chain head have the same history. Entries without events
 do not change the chain.
 
-Audit files and the HTTP API show events as JSON. `event_as_dict` and `event_from_dict` convert them without loss. So an
-auditor can compute the chain again from the JSON alone, by packing all events with the same index as one list, in their
-order.
+Audit files and the HTTP API show events as JSON. Nothing is lost by that, and `raftstore/audit/layouts.py` reads them
+back. So an auditor can compute the chain again from the JSON alone, by packing all events with the same index as one
+list, in their order.
 
 A successful renewal of a lease has no event. It changes no session, and several of them a second would fill the trail.
 """
@@ -15,9 +15,8 @@ from __future__ import annotations
 
 import hashlib
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from datetime import UTC, datetime
-from types import NoneType
 from typing import Any, Final, Literal, get_args
 
 import msgpack
@@ -79,9 +78,6 @@ GENESIS_HEAD = bytes(32)
 
 RECENT_EVENTS_MAX = 4_096  # So many stay in memory. Readers get older ones from the audit files.
 
-_OP_CODES: dict[str | None, int] = {None: 0, **{name: code for code, name in OP_NAMES.items()}}
-_STATE_CODES = {name: code for code, name in enumerate(STATE_NAMES)}
-
 
 def pack_events(events: Sequence[Event]) -> bytes:
     """Return the bytes of an entry's events that the chain covers."""
@@ -141,25 +137,6 @@ def time_of(wall_ms: object) -> str:
 def event_as_dict(event: Event) -> dict[str, Any]:
     """Return an event for JSON, with the values of `rows_of`."""
     return dict(zip(FIELDS, rows_of((event,))[0], strict=False))
-
-
-def event_from_dict(shown: Mapping[str, Any]) -> Event | None:
-    """Return the event that a JSON object shows, or None if it shows none. Keys that are not in FIELDS do not count.
-
-    A wrong number or text still makes an event. Whoever asks must compare the event with what was read, and check the
-    hash chain.
-    """
-    try:
-        values = {name: shown[name] for name in FIELDS}
-        values["event"] = EVENT_CODES[values["event"]]
-        values["op"] = _OP_CODES[values["op"]]
-        values["from_state"] = _STATE_CODES[values["from_state"]]
-        values["to_state"] = _STATE_CODES[values["to_state"]]
-        values["incarnation"] = int(values["incarnation"][:16], 16)
-    except (KeyError, TypeError, ValueError):
-        return None
-    event = tuple(values.values())
-    return event if all(type(value) in (int, str, NoneType) for value in event) else None
 
 
 class RecentEvents:

@@ -11,6 +11,7 @@ import pytest
 from jepsen_like.checkers import acknowledged, audit_chain, trail, versions
 from jepsen_like.history import HistoryError
 from raftstore import ops
+from raftstore.audit.layouts import PRESENT
 from raftstore.ownership import events, records
 from tests.jepsen_like import reference
 from tests.jepsen_like.damage import answers, copied, everywhere, gapped, is_change, place_of
@@ -44,7 +45,7 @@ def test_the_second_copy_of_the_format_agrees_with_the_first() -> None:
 def test_the_second_spelling_of_an_event_agrees_with_the_first(made: Run) -> None:
     """Both give the same bytes, so the heads of the chains are equal."""
     for event in made.finals["n1"]["events"]:
-        assert trail.fields(event) == events.event_from_dict(event)
+        assert trail.fields(event) == PRESENT.event_of(event)
 
 
 # -- the chain ---------------------------------------------------------------------------------------------------------

@@ -9,6 +9,7 @@ import msgpack
 import pytest
 
 from raftstore import ops
+from raftstore.audit.layouts import PRESENT
 from raftstore.ownership.batches import pack_op
 from raftstore.ownership.events import (
     EVENT_NAMES,
@@ -16,7 +17,6 @@ from raftstore.ownership.events import (
     GENESIS_HEAD,
     chain_next,
     event_as_dict,
-    event_from_dict,
     pack_events,
 )
 from raftstore.ownership.machine import STAMP_LEAP_MAX_MS
@@ -80,7 +80,7 @@ def test_events_survive_json_exactly(driver):
     """An event read back from its JSON line equals the original. Other keys in the line are ignored."""
     for event in story(driver):
         line = json.loads(json.dumps({**event_as_dict(event), "head": "00", "time": "2030-01-01"}))
-        assert event_from_dict(line) == event
+        assert PRESENT.event_of(line) == event
 
 
 def test_an_auditor_recomputes_the_chain_from_json_lines_alone(new_driver):
@@ -93,7 +93,7 @@ def test_an_auditor_recomputes_the_chain_from_json_lines_alone(new_driver):
     events.extend(story(driver))
     lines = [json.dumps(event_as_dict(event)) for event in events]
     head = GENESIS_HEAD
-    for index, batch in groupby((event_from_dict(json.loads(line)) for line in lines), key=lambda event: event[1]):
+    for index, batch in groupby((PRESENT.event_of(json.loads(line)) for line in lines), key=lambda event: event[1]):
         head = chain_next(head, index, pack_events(list(batch)))
     assert head == driver.machine.head
 
@@ -220,13 +220,13 @@ def test_a_malformed_op_is_refused_alone(driver):
 
 @pytest.mark.parametrize("field", FIELDS)
 def test_nonsense_is_no_event(driver, field):
-    """`event_from_dict` refuses a line in which a field is missing or has another type."""
+    """`PRESENT.event_of` refuses a line in which a field is missing or has another type."""
     driver.session("attached")
     shown = event_as_dict(driver.applied.events[0])
     for bad in (2.5, [], {}, True):
-        assert event_from_dict({**shown, field: bad}) is None
+        assert PRESENT.event_of({**shown, field: bad}) is None
     del shown[field]
-    assert event_from_dict(shown) is None
+    assert PRESENT.event_of(shown) is None
 
 
 def test_a_record_says_since_which_entry_its_owner_owns_it(driver):
