@@ -25,7 +25,7 @@ from raftstore.errors import (
 )
 from raftstore.types import Binding, OpId, Reason, Session, SessionState, Table
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 __all__ = [
     "Binding",

@@ -44,8 +44,8 @@ class SimAudit(AuditTrail):
         self._is_busy = False
         self._through_ns = 0  # when the writer has finished what it has begun
 
-    def open(self, *, start_writer: bool = False) -> None:
-        super().open(start_writer=False)
+    def open(self, *, start_writer: bool = False, is_converted: bool = False) -> None:
+        super().open(start_writer=False, is_converted=is_converted)
         self._on_open(self.last_number)
 
     def wait_durable(self, number: int, timeout_s: float) -> bool:

@@ -40,13 +40,13 @@ class Forbidden(Exception):  # noqa: N818 - an outcome, not a failure
     """The caller's role does not allow the request. Its text says which role is needed."""
 
 
-def identify(info: Any, tls: TlsContexts | None) -> ApiUser | None:
+def identify(info: Any, tls: TlsContexts | None, node: Node) -> ApiUser | None:
     """Return who has opened a connection, or None if the certificate is revoked.
 
     `info` is the `get_extra_info` of its transport.
     """
     if tls is not None:
-        return tls.user(info("ssl_object"))
+        return tls.user(info("ssl_object"), is_converted=node.is_converted)
     credentials = info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
     _, uid, _ = struct.unpack("3i", credentials)
     return ApiUser(f"local:{_LOCAL_USERS.get(uid, uid)}", OPERATOR)

@@ -102,11 +102,12 @@ class AdminServer:
             limits, places_of_one_max = TLS_LIMITS, -(-places_max // ONE_IN)
         else:
             self._tls, limits, places_of_one_max = None, LOCAL_LIMITS, places_max
-        self._revocations = 0  # see `TlsContexts.look_again`
+        self._node = node
+        self._rights = (0, False)  # what the rights of callers depend on: `TlsContexts.look_again`, `Node.is_converted`
         self._timer: asyncio.TimerHandle | None = None
         self._metrics = ApiMetrics(node.status)
         self._stranger_notices = Notices(log)
-        user_of = compat.plain_user if endpoint.kind == PLAIN_TCP else partial(identify, tls=self._tls)
+        user_of = compat.plain_user if endpoint.kind == PLAIN_TCP else partial(identify, tls=self._tls, node=node)
         self._places = Places(places_max, places_of_one_max, user_of, self._serve, self._metrics.refused.inc)
         self._listener = Listener(
             "the API",
@@ -176,8 +177,8 @@ class AdminServer:
 
     def _look_for_revoked(self) -> None:
         if self._tls is not None:
-            if self._revocations != (seen := self._tls.look_again()):
-                self._revocations = seen
+            if self._rights != (seen := (self._tls.look_again(), self._node.is_converted)):
+                self._rights = seen
                 self._places.identify_again()
             self._timer = asyncio.get_running_loop().call_later(REVOKED_LOOK_S, self._look_for_revoked)
 

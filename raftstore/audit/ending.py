@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from enum import Enum, auto
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
@@ -13,6 +14,7 @@ from raftstore.audit.read import lines_of, open_lines
 from raftstore.ports import Disk
 
 _HEADER_BEGINS = b'{"audit":%d,' % FORMAT
+_TORN = re.compile(rb"([\[{][^\0-\x1f]*)?\0*")  # the beginning of a line, and blocks that never reached the disk
 
 
 class Rest(Enum):
@@ -55,7 +57,7 @@ def _without_header(first_line: bytes, size: int) -> Rest:
     if b"\0" in written or (written != first_line and len(first_line) < size):
         return Rest.HOLED
     begins_right = _HEADER_BEGINS.startswith(written[: len(_HEADER_BEGINS)])
-    is_torn = begins_right and not written.endswith(b"\n") and len(first_line) == size
+    is_torn = begins_right and _TORN.fullmatch(first_line) and len(first_line) == size
     return Rest.UNFINISHED if is_torn else Rest.DAMAGED
 
 
@@ -83,9 +85,8 @@ def _rest(file: BinaryIO, layout: Layout) -> Rest:
     for line in lines_of(file):
         if b"\0" in line.rstrip(b"\0"):
             return Rest.HOLED
-        is_last_and_torn = line.startswith((b"[", b"{", b"\0")) and not line.endswith(b"\n")
         is_event_without_head = line.endswith(TIME_ENDS) and parse_line(line, layout) is not None
-        if not (is_last_and_torn or is_event_without_head):
+        if not (is_event_without_head or _TORN.fullmatch(line)):
             return Rest.HOLED if b"\0" in line else Rest.DAMAGED
         rest = Rest.UNFINISHED
     return rest

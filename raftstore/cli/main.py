@@ -57,6 +57,7 @@ COMMANDS = (
     LazyCommand("session", "raftstore.cli.session", "Look at sessions, and create, move or end them."),
     LazyCommand("snapshot", "raftstore.cli.snapshot", "Save the state of a cluster to a file, and restore it."),
     LazyCommand("status", "raftstore.cli.status", "Show the state of every node, and what needs attention."),
+    LazyCommand("upgrade", "raftstore.cli.upgrade", "Convert the data of the first release."),
     LazyCommand("wal", "raftstore.cli.wal", "Look into the data directory of a node, even while it runs."),
     LazyCommand("wireguard", "raftstore.cli.wireguard", "Add, show, move and remove clients of WireGuard gateways."),
     LazyCommand("bench", "raftstore.compat.cli_bench", "Deprecated.", hidden=True),
@@ -77,8 +78,8 @@ def main() -> None:
 
     Three or five nodes form a cluster, and the cluster gives each session exactly one owner. Most commands ask a
     running node through its API. These need no running node, because they work with files on this machine: init,
-    config check, cert, route, wal, audit, snapshot inspect, snapshot restore and recover. Of these groups, only cert
-    rotate-ca and audit tail ask nodes.
+    config check, cert, route, wal, audit, snapshot inspect, snapshot restore, recover and upgrade. Of these groups,
+    only cert rotate-ca and audit tail ask nodes.
 
     \b
     See it work, in less than a minute:

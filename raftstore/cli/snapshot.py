@@ -33,22 +33,24 @@ from raftstore.cli.exits import Failure
 from raftstore.cli.output import show, table_of_one
 from raftstore.cli.target import Target, api_command, common_options, node_option, output_option
 from raftstore.config import Address, ClusterConfig, NodeConfig
+from raftstore.converted import as_converted, is_converted, read_conversion
 from raftstore.errors import CorruptionError, FormatError
 from raftstore.formats import check_level
-from raftstore.members import LEARNER, LEVEL_MAX, VOTER, ClusterMap, MapEntry, Member, pack_map_entry
+from raftstore.founding import write_founder
+from raftstore.members import LEVEL_MAX, ClusterMap, Member
 from raftstore.ops import NUMBER_MAX
 from raftstore.ownership import Machine
 from raftstore.ownership.records import STATE_NAMES
 from raftstore.ownership.recovery import begin_again
-from raftstore.ownership.snapshot import FrozenState, restore
+from raftstore.ownership.snapshot import restore
 from raftstore.ports import Disk, OsDisk
 from raftstore.raft.entries import check_entries
-from raftstore.raft.journal import NEW_MAP, NO_OP
+from raftstore.raft.journal import NO_OP
 from raftstore.storage import identity as identities
 from raftstore.storage.snapshot_format import check_file, check_format, read_chunks
 from raftstore.storage.start_mark import is_unused, remove_mark
 from raftstore.storage.store import Store
-from raftstore.storage.values import REMEDY, HardState, Limits
+from raftstore.storage.values import REMEDY, Limits
 from raftstore.storage.wal_format import digest16
 
 GONE = "the others are gone"  # what a person has to type before `recover` does anything
@@ -252,7 +254,7 @@ def stopped_node(directory: Path, disk: Disk = DISK, trail: AuditTrail | None = 
         machine = Machine() if info is None else restore(store.snapshot_reader().chunks(info))
         index, term = (0, 0) if info is None else (info.index, info.term)
         if trail is not None:
-            trail.open(start_writer=False)
+            trail.open(start_writer=False, is_converted=read_conversion(disk, str(directory)) is not None)
         for command, index, term in found.entries:
             if command[:1] != NO_OP:
                 first, done = machine.event_seq + 1, machine.apply(index, term, command[1:])
@@ -343,12 +345,13 @@ def make_directory(
 ) -> Machine:
     """Make the data directory `place` of a new cluster with the state `found`. Returns the state with which it begins.
 
-    The snapshot in the directory has a cluster map without any seat. The entry behind it gives this directory its seat,
-    and makes the machine write the audit event `Restored`. If that entry holds the first version of the map, the node
-    has to found the cluster before it may lead. With `leads_at_once` it holds the second version.
+    With `leads_at_once` the node does not wait for the others.
     """
     members = (node_id,) if config.is_sticky else config.node_ids
-    seatless = config.first_map(entropy(16).hex(), found.cluster_map.level, dict.fromkeys(members, 0))
+    cluster_id = entropy(16).hex()
+    if is_converted(found.cluster_map.cluster_id):
+        cluster_id = as_converted(cluster_id)
+    seatless = config.first_map(cluster_id, found.cluster_map.level, dict.fromkeys(members, 0))
     machine = begin_again(found.machine, seatless, wall_ms=wall_ms, above=above, end_sessions=end_sessions)
     source = f"entry {machine.index} with chain head {machine.head.hex()} of cluster {found.cluster_map.cluster_id}"
     index, term = found.end
@@ -359,25 +362,19 @@ def make_directory(
         if event.get("head") != machine.head.hex():
             machine.event_seq = event["number"] + 1
             machine.index = index = max(index, event.get("index", 0))
-    names = {"cluster": config.cluster, "node_id": node_id, "strategy": config.strategy}
-    limits = Limits(segment_bytes=config.storage.wal_segment_bytes)
-    store, new = Store.open(disk, place, **names, limits=limits, entropy=entropy, wall_ms=wall_ms)
-    try:
-        store.set_hard_state(HardState(term, None))
-        writer = store.begin_snapshot(index, term)
-        for chunk in FrozenState(machine).chunks():
-            writer.write(chunk)
-        store.install_snapshot(writer.commit())
-        member = seatless.member(node_id)
-        assert member is not None
-        role = VOTER if member.role == LEARNER else member.role
-        seated = seatless.with_member(member._replace(role=role, store_id=new.store_id))
-        first = seated if leads_at_once else seated._replace(version=1)
-        entry = MapEntry(machine.clock_ms, wall_ms, f"{who}, from {source}", first)
-        store.append([(NEW_MAP + pack_map_entry(entry), index + 1, term)])
-        store.close()
-    finally:
-        store.abandon()
+    asked_by = f"{who}, from {source}"
+    write_founder(
+        disk,
+        place,
+        config,
+        node_id,
+        machine,
+        (index, term),
+        asked_by,
+        wall_ms,
+        leads_at_once=leads_at_once,
+        entropy=entropy,
+    )
     return machine
 
 

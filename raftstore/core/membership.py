@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from raftstore.config import Address
+from raftstore.converted import as_converted
 from raftstore.errors import ConfigError
 from raftstore.members import (
     ClusterMap,
@@ -42,6 +43,7 @@ class Membership:
     def __init__(self, core: Core) -> None:
         self._core = core
         self.asked: dict[int, Refused] = {}  # by number, the changes that the leader has not answered yet
+        self.begins_as_converted = False  # whether a cluster that this node founds has certificates without roles
         self._number = 0
         self._removals: dict[str, int] = {}  # which nodes refuse this one, and the version of their map, which lacks it
         self._removal_due_ns = 0  # when this node believes them
@@ -109,6 +111,8 @@ class Membership:
             return
         level = min(core.levels[node_id][1] for node_id in core.founders)  # the highest one that all of them speak
         cluster_id = f"{core.rng.getrandbits(128):032x}"
+        if self.begins_as_converted:
+            cluster_id = as_converted(cluster_id)
         cluster_map = config.first_map(cluster_id, level, self.founder_stores())
         core.raft.found_cluster(pack_map_entry(MapEntry(0, core.clock.wall_ms(), asked_by, cluster_map)))
         core.ask_step()

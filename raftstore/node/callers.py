@@ -15,6 +15,9 @@ In the sticky strategy a node serves only the sessions whose id names it. Such a
 
 An id names a node by a tag of 32 bits. `ClusterConfig` refuses two nodes with the same tag, because a caller could then
 be sent to the wrong one.
+
+A node whose data was converted from data format 1 also serves ids that callers choose. `raftstore/converted.py` has the
+argument for those.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ from functools import partial
 
 from raftstore import ops
 from raftstore.config import ClusterConfig
+from raftstore.converted import FormerMapping
 from raftstore.core.core import Core
 from raftstore.core.proposals import BEFORE_PROPOSAL, Answer, Request, Ticket, error_of
 from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
@@ -37,19 +41,6 @@ from raftstore.routing import Placement, mint
 from raftstore.types import OpId, Reason
 
 ASK_AGAIN_S = 0.02  # how long a read waits before it asks again, if the leader could not confirm it
-
-
-def id_of_new_session(chosen: str | None, config: ClusterConfig, node_id: str, entropy: Callable[[int], bytes]) -> str:
-    """Return the id that the caller chose, or else a new one that names this node.
-
-    In the sticky strategy a caller may not choose, and this raises InvalidArgument.
-    """
-    if chosen is None:
-        return mint(node_id, entropy)
-    if config.is_sticky:
-        problem = "must be left out in the sticky strategy, because there the node makes the id"
-        raise InvalidArgument("session_id", problem)
-    return chosen
 
 
 class Callers:
@@ -69,6 +60,7 @@ class Callers:
         self.is_open = False
         self.is_draining = False  # whether this sticky node renews no session any more, because it is being emptied
         self._placement = Placement(config.weights)
+        self.former_mapping: FormerMapping | None = None  # of a converted sticky node, from its start on
         self._counting = threading.Lock()  # Callers' threads refuse and count some operations by themselves.
 
     @property
@@ -82,6 +74,37 @@ class Callers:
         Any thread may call this.
         """
         return self.machine.cluster_map if self.is_open else None
+
+    def id_of_new_session(self, chosen: str | None, entropy: Callable[[int], bytes]) -> str:
+        """Return the id that the caller chose, or else a new one that names this node. Any thread may call this.
+
+        Raises InvalidArgument if the caller of a sticky node may not choose this id.
+        """
+        if chosen is None:
+            return mint(self.node_id, entropy)
+        if not self.config.is_sticky:
+            return chosen
+        ops.SESSION_ID.validate(chosen)
+        problem = "must be left out in the sticky strategy, because there the node makes the id"
+        mapping = self.former_mapping
+        if mapping is None or mapping.node_of(chosen) is None:
+            raise InvalidArgument("session_id", problem)
+        if mapping.node_ids != set(self.config.node_ids):
+            former = ", ".join(sorted(mapping.node_ids))
+            raise InvalidArgument("session_id", f"{problem}; callers could choose while the nodes were {former}")
+        return chosen
+
+    def sticky_node(self, session_id: str) -> str | None:
+        """Return the sticky node that has this session if any has it, or None. Any thread may call this."""
+        by_mapping = None if self.former_mapping is None else self.former_mapping.node_of(session_id)
+        named = by_mapping or self._placement.named_node(session_id)
+        if named == self.node_id:
+            return named
+        # A session of data format 1 stays in the log that has it, also if that log is restored from a backup.
+        record = self.machine.sessions.get(session_id) if self.is_open else None
+        if record is not None and record.owner == self.node_id:
+            return self.node_id
+        return named if named in self._placement.weights else None
 
     def op_id(self, seq: int) -> OpId:
         """Return the id by which a caller can ask later what became of its operation."""
@@ -127,7 +150,7 @@ class Callers:
 
         Any thread may call this.
         """
-        named = self._placement.named_node(session_id) if self.config.is_sticky else self.node_id
+        named = self.sticky_node(session_id) if self.config.is_sticky else self.node_id
         if named == self.node_id:
             return None
         if named is None:

@@ -19,13 +19,13 @@ from uvloop import new_event_loop
 from raftstore import ops
 from raftstore.compat import node as compat
 from raftstore.config import ClusterConfig
+from raftstore.converted import is_converted
 from raftstore.core.proposals import Answer, Request, Requests, Ticket, error_of
 from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.members import ClusterMap
 from raftstore.node import procedures, status
 from raftstore.node.arrivals import Attachment
 from raftstore.node.bridge import INBOX_MAX, Bridge
-from raftstore.node.callers import id_of_new_session
 from raftstore.node.dispatch import (
     AssignedCallback,
     FencedCallback,
@@ -197,10 +197,15 @@ class Node(SessionOps):
             links.certificates = TlsContexts(files, self.config.cluster, me.id)
         return links.certificates
 
+    @property
+    def is_converted(self) -> bool:
+        """Whether the cluster descends from data format 1. Then a certificate without a role is an operator's."""
+        return self._runtime.is_open and is_converted(self._runtime.core.raft.cluster_id)
+
     # --- operations: SessionOps has their methods ----------------------------------------------------------------
     def _do(self, op: ops.Operation, fields: tuple[Any, ...], timeout_ms: int | None) -> Awaitable[Session]:
         if op is ops.create:
-            session_id = id_of_new_session(fields[0], self.config, self.node_id, self._runtime.environment.entropy)
+            session_id = self._runtime.id_of_new_session(fields[0], self._runtime.environment.entropy)
             fields = (session_id, *fields[1:])
         request = self._requests.make(op, fields, timeout_ms)
         runtime = self._opened()
@@ -272,6 +277,8 @@ class Node(SessionOps):
         With strategy "shared" this is only advice, and `get` says who owns the session now. Any thread may ask.
         """
         ops.SESSION_ID.validate(session_id)
+        if self.config.is_sticky and (named := self._runtime.sticky_node(session_id)):
+            return named
         now = None if self.config.is_sticky else self._runtime.present_map()
         weights = self.config.weights if now is None else now.weights
         return procedures.placement_of(tuple(weights.items())).preferred_node(session_id)

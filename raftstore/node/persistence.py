@@ -23,6 +23,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
+from raftstore.converted import Conversion, read_conversion
 from raftstore.core.replica import Histogram
 from raftstore.descriptors import ADVICE, RESERVE
 from raftstore.errors import StorageError
@@ -64,6 +65,7 @@ class Persistence:
         self._directory = str(node.config.node(node.node_id).data_dir)
         self._loop = asyncio.get_running_loop()
         self._store: Store | None = None
+        self.conversion: Conversion | None = None  # set if `raftstore upgrade` has made this data directory
         self._writing_snapshot = False
         self._snapshot_again_ns = 0  # no snapshot before that time, because the last one has failed
         # (number of a job, when it was submitted) for all that is not on disk yet. The worker's backlog is the bound.
@@ -129,6 +131,9 @@ class Persistence:
         check_entry_formats(f"{self._directory}/wal", recovered.entries)
         if recovered.hard_state is None:
             store.set_hard_state(HardState(0, None))
+        conversion = read_conversion(self._node.environment.disk(), self._directory)
+        if conversion is not None and conversion.store_id == recovered.store_id:
+            self.conversion = conversion
         return store, recovered
 
     def _restore(self, snapshot: SnapshotInfo | None) -> Machine:

@@ -24,6 +24,7 @@ from weakref import WeakSet
 from raftstore import ops
 from raftstore.audit.trail import AuditTrail
 from raftstore.config import ClusterConfig
+from raftstore.converted import FormerMapping, is_converted
 from raftstore.core.core import INCARNATION_BITS, Core
 from raftstore.core.lease import Owned
 from raftstore.core.peer_exchange import HAND_OVERS_MAX, HandOverAnswer
@@ -42,6 +43,7 @@ from raftstore.ownership import Machine, SessionRecord, to_session
 from raftstore.ports import Clock
 from raftstore.storage.worker import CLOSE_MAX_S
 from raftstore.transport.links import PeerLinks
+from raftstore.transport.tls import is_authority_of_format_1
 from raftstore.types import Reason
 
 log = logging.getLogger("raftstore.node")
@@ -105,7 +107,11 @@ class Runtime(Callers):
             on_trouble=lambda kind, detail: self.post(lambda: self.report(kind, detail)),
             disk=self.environment.disk(),
         )
-        opening = loop.run_in_executor(None, self.audit.open)
+        conversion, cluster_map = self.persistence.conversion, machine.cluster_map
+        if conversion is not None and conversion.weights:
+            self.former_mapping = FormerMapping(conversion.weights)
+        knows_format_1 = conversion is not None or (cluster_map is not None and is_converted(cluster_map.cluster_id))
+        opening = loop.run_in_executor(None, lambda: self.audit.open(is_converted=knows_format_1))
         try:
             await asyncio.shield(opening)
             self.audit.skip_to(machine.event_seq, machine.index, machine.head)
@@ -132,6 +138,8 @@ class Runtime(Callers):
             observer=self,
             store_id=persistence.store_id,
         )
+        if not self.core.raft.cluster_id:
+            self.core.membership.begins_as_converted = is_authority_of_format_1(self.config.ca_path)
         self.core.exchange.on_hand_over = self._hand_over
         self.core.exchange.on_take_over = lambda gone, by: self.takeovers.begin(gone, automatic=False, asked_by=by)
         self.owned: Owned = self.core.owned

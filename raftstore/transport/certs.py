@@ -5,7 +5,7 @@ it is for:
 
 - `raftstore://CLUSTER/NODE` is for a node.
 - `raftstore-client://CLUSTER/NAME/ROLE` is for a person or a program that uses the HTTP API. The role says what it may
-  do there, see ROLES. Without a role it may only read.
+  do there, see ROLES. Without a role it may only read, unless the cluster is converted (`raftstore/converted.py`).
 - `raftstore-client://CLUSTER/NAME/gateway/NODE` is for a program that steers the sessions of one node.
 
 The forms differ, so nobody can pretend to be a node with a certificate for the API. A name has no "/", so nobody gets a

@@ -31,6 +31,7 @@ from raftstore.transport.certs import (
     CLIENT_URI,
     GATEWAY,
     NODE_URI,
+    OPERATOR,
     READ,
     node_uri,
     read_file,
@@ -145,22 +146,25 @@ class TlsContexts:
         self._refresh()
         return self._readings
 
-    def user(self, ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> ApiUser | None:
-        """Return who has shown the certificate of this connection, or None if the certificate is revoked."""
-        user = self._named_user(ssl_object)
+    def user(self, ssl_object: ssl.SSLObject | ssl.SSLSocket | None, *, is_converted: bool = False) -> ApiUser | None:
+        """Return who has shown the certificate of this connection, or None if the certificate is revoked.
+
+        Data format 1 had no roles. So in a cluster that `is_converted`, a certificate without one keeps all rights.
+        """
+        user = self._named_user(ssl_object, OPERATOR if is_converted else READ)
         return None if is_revoked(ssl_object, user.name.removeprefix("node:"), self._revoked) else user
 
-    def _named_user(self, ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> ApiUser:
+    def _named_user(self, ssl_object: ssl.SSLObject | ssl.SSLSocket | None, without_role: str) -> ApiUser:
         """Return the user whom the certificate names, and what this user may do at the HTTP API.
 
-        A node may do what a gateway program beside it may do. Somebody without a role in this cluster may only read.
+        A node may do what a gateway program beside it may do. Somebody who is no user of this cluster may only read.
         """
         node, client = _named(ssl_object, NODE_URI), _named(ssl_object, CLIENT_URI)
         if node is not None and node[1] == self._cluster:
             return ApiUser(f"node:{node[2]}", GATEWAY, node[2])
         if client is None or client[1] != self._cluster:
             return ApiUser("somebody", READ)
-        return ApiUser(client[2], client[3] or (GATEWAY if client[4] else READ), client[4])
+        return ApiUser(client[2], client[3] or (GATEWAY if client[4] else without_role), client[4])
 
     def _refresh(self) -> None:
         stamps = self._stamps()
@@ -219,6 +223,22 @@ def _check_contents(files: TlsFiles, cluster: str, node_id: str, now: datetime) 
             f"{files.cert}: this certificate names {names}, not {wanted} (use the certificate of {node_id})"
         )
     return Checked(min(ca.not_valid_after_utc, cert.not_valid_after_utc), short(ca), tuple(map(short, authorities)))
+
+
+def is_authority_of_format_1(ca_path: str | Path) -> bool:
+    """Return whether the release with data format 1 has made this CA. Its `init` wrote certificates without roles.
+
+    Its CAs have the name that ours have today, but lack the identifier of their own key as the authority's.
+    """
+    try:
+        authorities = certificates_in(ca_path)
+    except TransportError:
+        return False
+    return all(
+        ca.subject.rfc4514_string().endswith(" raftstore CA")
+        and not any(isinstance(extension.value, x509.AuthorityKeyIdentifier) for extension in ca.extensions)
+        for ca in authorities
+    )
 
 
 def check_dates(path: str | Path, cert: x509.Certificate, command: str, now: datetime) -> None:

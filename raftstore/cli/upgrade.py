@@ -1,0 +1,83 @@
+"""`raftstore upgrade` converts the data directories of data format 1."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import click
+
+from raftstore import upgrade as upgrading
+from raftstore.cli.exits import Failure
+from raftstore.cli.output import show
+from raftstore.cli.target import Target, common_options, node_option, output_option
+from raftstore.config import ClusterConfig
+from raftstore.upgrade import LogEnd, LogEndsMissing, Outcome
+from raftstore.upgrade.exchange import KEPT
+
+
+@click.command()
+@click.option(
+    "--log-end",
+    "log_ends",
+    multiple=True,
+    metavar="NODE:TERM:INDEX",
+    help="Where the log of a node ends, as this command has printed it on its machine. NODE:none if its data is lost.",
+)
+@common_options(node_option("Convert only this node. [default: all that have their data here]"), output_option)
+def upgrade(target: Target, log_ends: tuple[str, ...]) -> None:
+    """Convert data of format 1, which the first release wrote. Stop all nodes first.
+
+    Sessions keep their ids, versions and epochs, and the audit chain goes on. The former files stay in the data
+    directory, below format-1. If the command is interrupted, type it again.
+
+    With strategy "shared" the newest log of all nodes counts. If the nodes have machines of their own, type the command
+    twice on each. The first time it changes nothing, and prints where the log ends. The second time, give it all that
+    was printed.
+
+    \b
+      raftstore upgrade
+      raftstore upgrade --log-end vpn-1:3:574 --log-end vpn-2:3:574 --log-end vpn-3:3:571
+    """
+    config = target.config
+    node_ids = () if target.node_id is None else (target.node_id,)
+    try:
+        outcomes = upgrading.upgrade(config, node_ids, [LogEnd.parse(text) for text in log_ends])
+    except LogEndsMissing as problem:
+        body = {"outcome": "incomplete", "log_ends": list(map(str, problem.known)), "missing": problem.missing}
+        raise Failure(str(problem), body=body) from None
+    lines = [line for outcome in outcomes for line in _about(config, outcome)]
+    if any(outcome.has_changed for outcome in outcomes):
+        lines.append(_what_next(config))
+    show(target.output, {"nodes": [_as_dict(outcome) for outcome in outcomes]}, *lines)
+
+
+def _as_dict(outcome: Outcome) -> dict[str, Any]:
+    conversion = outcome.conversion
+    return {
+        "node": outcome.node_id,
+        "changed": outcome.has_changed,
+        "log_end": conversion and conversion.log_end,
+        "founder": conversion and conversion.founder,
+    }
+
+
+def _about(config: ClusterConfig, outcome: Outcome) -> Iterator[str]:
+    node, conversion = config.node(outcome.node_id), outcome.conversion
+    if conversion is None:
+        yield f"{node.id} has the present data format, and needs no conversion."
+    elif outcome.has_changed:
+        source = "" if conversion.founder == node.id else f" It gets the sessions from {conversion.founder}."
+        yield f"{node.id} is converted.{source} Its former files are in {node.data_dir / KEPT}."
+    else:
+        log_end = "" if config.is_sticky else f" For the other machines: --log-end {conversion.log_end}"
+        yield f"{node.id} was converted before.{log_end}"
+    if conversion is not None and conversion.weights and conversion.weights != config.weights:
+        weights = ", ".join(f"{node_id} with weight {weight}" for node_id, weight in conversion.weights.items())
+        yield f"Ids that callers choose go by the last mapping of {node.id}. Let {config.source} name {weights}."
+
+
+def _what_next(config: ClusterConfig) -> str:
+    if config.is_sticky:
+        return "Start each converted node."
+    return f"Start the nodes. The cluster serves when all of them run: {', '.join(config.node_ids)}."

@@ -1,0 +1,79 @@
+"""Puts the new files of a data directory in the place of the former ones, so that it may be interrupted at any point.
+
+    DATA/upgrading/     The new files are made here.
+    DATA/format-1/      The former files are kept here.
+
+All this happens inside the data directory, because that may be a mount point. The file `identity` is replaced last. So
+until everything else is in place, this release refuses to start and names `raftstore upgrade`. The former log is moved
+first. From then on the former release refuses to start too, so the new files cannot become outdated.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+
+from raftstore import converted
+from raftstore.errors import StorageError
+from raftstore.ports import Disk, replace_file
+from raftstore.storage.wal_reading import read_file
+
+STAGE = "upgrading"
+KEPT = "format-1"
+_REPLACED = ("wal", "snapshots", "hard_state", converted.FILE_NAME)  # in this order
+
+
+def has_begun(disk: Disk, directory: Path) -> bool:
+    """Return whether the new files were complete and the former log has been moved, so that `exchange` must go on."""
+    return disk.exists(f"{directory}/{KEPT}/wal") and disk.exists(f"{directory}/{STAGE}/identity")
+
+
+def where_converted(disk: Disk, directory: Path) -> str:
+    """Return the directory that has the file `converted`, once the exchange has begun."""
+    stage = f"{directory}/{STAGE}"
+    return stage if disk.exists(f"{stage}/{converted.FILE_NAME}") else str(directory)
+
+
+def check_room(disk: Disk, directory: Path) -> None:
+    """Raise StorageError if the files that an earlier conversion has kept are in the way."""
+    kept = f"{directory}/{KEPT}"
+    if any(disk.exists(f"{kept}/{name}") for name in _REPLACED):
+        raise StorageError(f"{kept}: the former files would go here, but there are some already; move them away")
+
+
+def empty_stage(directory: Path) -> str:
+    """Remove what an interrupted attempt has made, and return where to make the new files."""
+    stage = directory / STAGE
+    if stage.exists():
+        shutil.rmtree(stage)
+    return str(stage)
+
+
+def exchange(disk: Disk, directory: Path) -> None:
+    """Make the complete and durable files of the stage those of the node. After an interruption, call this again."""
+    stage, kept = f"{directory}/{STAGE}", f"{directory}/{KEPT}"
+    disk.makedirs(kept)
+    replace_file(disk, f"{kept}/identity", read_file(disk, f"{directory}/identity"))
+    give_to_owner(directory, Path(kept), Path(kept, "identity"), *Path(stage).rglob("*"))
+    for name in _REPLACED:
+        if disk.exists(f"{stage}/{name}"):
+            if disk.exists(f"{directory}/{name}"):
+                _move(disk, name, str(directory), kept)
+            _move(disk, name, stage, str(directory))
+    _move(disk, "identity", stage, str(directory))
+    empty_stage(directory)
+
+
+def _move(disk: Disk, name: str, source: str, target: str) -> None:
+    disk.rename(f"{source}/{name}", f"{target}/{name}")
+    disk.sync_dir(target)
+    disk.sync_dir(source)
+
+
+def give_to_owner(directory: Path, *paths: Path) -> None:
+    """If root converts the data of a node that runs as another user, let the new files belong to that user."""
+    owner = (directory / "identity").stat()
+    if os.geteuid() == 0 and owner.st_uid != 0:
+        for path in paths:
+            os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)

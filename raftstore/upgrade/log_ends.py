@@ -1,0 +1,66 @@
+"""Chooses the node whose log becomes the state of a converted cluster, from where the logs of all nodes end.
+
+A committed entry is on the disks of a majority. So among any majority of the nodes, the newest log has every committed
+entry (Raft paper, section 5.4.1). This is an election, and the operator carries its messages between the machines.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+from raftstore.errors import InvalidArgument, StorageError
+
+_TEXT = re.compile(r"(?P<node>[^\s:]+):(?:none|(?P<term>[0-9]{1,19}):(?P<index>[0-9]{1,19}))")
+
+
+class LogEnd(NamedTuple):
+    """Where the log of a node ends. `last` is the term and the index of its last entry.
+
+    `last` is None if the node does not count for a majority, because it has lost its data or has not caught up since.
+    """
+
+    node_id: str
+    last: tuple[int, int] | None
+
+    @classmethod
+    def parse(cls, text: str) -> LogEnd:
+        """Read the form that `str` gives. Raises InvalidArgument."""
+        found = _TEXT.fullmatch(text.strip())
+        if found is None:
+            forms = "NODE:TERM:INDEX as `raftstore upgrade` has printed it, or NODE:none for a node without data"
+            raise InvalidArgument("log_end", f"must be {forms}, but is {text!r}")
+        return cls(found["node"], None if found["term"] is None else (int(found["term"]), int(found["index"])))
+
+    def __str__(self) -> str:
+        return f"{self.node_id}:none" if self.last is None else f"{self.node_id}:{self.last[0]}:{self.last[1]}"
+
+
+class LogEndsMissing(StorageError):  # noqa: N818 - says what is the case
+    """Nothing was converted, because the logs of the nodes in `missing` are on other machines."""
+
+    def __init__(self, known: Collection[LogEnd], missing: Collection[str]) -> None:
+        self.known = tuple(known)
+        self.missing = tuple(missing)
+        options = " ".join(f"--log-end {end}" for end in known)
+        super().__init__(
+            f"nothing was changed yet, because only the newest log of all nodes may count, and there is none of "
+            f"{' and '.join(missing)} here. Known so far: {options} "
+            f"Stop all nodes, and type `raftstore upgrade` on each machine to learn the rest. For a node whose data is "
+            f"lost, take --log-end {self.missing[0]}:none. Then type the command on each machine again, with the "
+            "options of all nodes."
+        )
+
+
+def choose_founder(ends: Mapping[str, LogEnd], members: Collection[str]) -> LogEnd:
+    """Return the newest of the logs. Raises StorageError unless they belong to a majority of the former members."""
+    counting = sorted((end for end in ends.values() if end.last is not None), key=lambda end: end.node_id)
+    everybody = {*members, *ends}
+    if 2 * len(counting) <= len(everybody):
+        raise StorageError(
+            f"only {len(counting)} of the nodes {', '.join(sorted(everybody))} have a log that counts. That is no "
+            "majority, so acknowledged changes could be missing, and nothing was changed. Name the other logs with "
+            "--log-end, or let the former release run until the nodes have caught up."
+        )
+    return max(counting, key=lambda end: end.last or (0, 0))  # Of equal logs, every machine takes the first.

@@ -1,0 +1,100 @@
+"""Makes the files with which a converted node begins, and completes its audit trail."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+
+from raftstore.audit.files import AuditFiles
+from raftstore.audit.layouts import DATA_FORMAT_1
+from raftstore.audit.lines import Stretch, event_line, gap_line
+from raftstore.audit.read import list_files
+from raftstore.config import ClusterConfig, NodeConfig
+from raftstore.converted import as_converted
+from raftstore.founding import open_new_store, write_founder
+from raftstore.members import LEVEL_MIN
+from raftstore.ops import NUMBER_MAX
+from raftstore.ownership import Machine
+from raftstore.ownership.nodes import rearm
+from raftstore.ownership.records import TERMINATED, Remembered, acts_until_ms, lease_length_ms, params_of
+from raftstore.ownership.sweep import MOVE_REFUSED
+from raftstore.ports import Disk
+from raftstore.storage.values import HardState
+from raftstore.upgrade.exchange import give_to_owner
+from raftstore.upgrade.former_directory import FormerDirectory
+
+
+def make_follower(disk: Disk, place: str, config: ClusterConfig, node: NodeConfig, wall_ms: int) -> int:
+    """Make an empty data directory, whose node gets the state from the founder. Returns its store id."""
+    with open_new_store(disk, place, config, node.id, wall_ms) as (store, store_id):
+        store.set_hard_state(HardState(0, None))
+    return store_id
+
+
+def make_founder(
+    disk: Disk, place: str, config: ClusterConfig, former: FormerDirectory, state: Machine, who: str, wall_ms: int
+) -> int:
+    """Make the data directory of the node that begins the converted cluster with `state`. Returns its store id."""
+    members = (former.node.id,) if config.is_sticky else config.node_ids
+    machine = Machine()
+    machine.cluster_map = config.first_map(as_converted(os.urandom(16).hex()), LEVEL_MIN, dict.fromkeys(members, 0))
+    machine.params = params_of(machine.cluster_map)
+    machine.index = state.index
+    machine.head = state.head
+    machine.event_seq = state.event_seq
+    machine.floor = state.floor
+    _carry_time_and_nodes(state, machine, wall_ms)
+    _carry_sessions(state, machine)
+    term, index = former.last
+    asked_by = f"{who}, from entry {index} with chain head {machine.head.hex()} of data format 1"
+    return write_founder(disk, place, config, former.node.id, machine, (index, term), asked_by, wall_ms)
+
+
+def _carry_time_and_nodes(state: Machine, machine: Machine, wall_ms: int) -> None:
+    """Let cluster time go on as after any stop of all nodes, and let every lease that had not ended run in full."""
+    stopped_ms = max(0, wall_ms - state.last_wall_ms) if state.last_wall_ms else 0
+    machine.clock_ms = state.clock_ms + min(stopped_ms, int(state.params["clock_resume_max_ms"]))
+    machine.nodes.update(state.nodes)
+    machine.remembered.update((node_id, Remembered()) for node_id in state.nodes)
+    lease_ms = max(lease_length_ms(state.params), lease_length_ms(machine.params))
+    rearm(machine.nodes, state.clock_ms, machine.clock_ms, lease_ms)
+
+
+def _carry_sessions(state: Machine, machine: Machine) -> None:
+    forget_at_ms = machine.clock_ms + int(machine.params["tombstone_keep_ms"])
+    for record in state.sessions.values():
+        if record.state == TERMINATED:  # Data format 1 kept it for ever. Now its time as a tombstone begins.
+            fence_until_ms = acts_until_ms(machine.nodes.get(record.owner))
+            record = record._replace(expires_at_ms=forget_at_ms, fence_until_ms=fence_until_ms)
+        elif record.reason == MOVE_REFUSED:  # Only today's machine gives a thawed session a reason.
+            record = record._replace(reason=None)
+        machine.sessions.add((record,))
+        machine.tally.add(record, 1)
+
+
+def complete_audit(disk: Disk, config: ClusterConfig, node: NodeConfig, unaudited: list[Stretch]) -> None:
+    """Append the events that a crash has kept from the audit files, as the former release would have at its start."""
+    bounds = replace(config.audit, files_max=NUMBER_MAX)  # The conversion deletes no file.
+    names = {"cluster": config.cluster, "node_id": node.id}
+    files = AuditFiles(node.audit_dir, bounds=bounds, disk=disk, layout=DATA_FORMAT_1, **names)
+    try:
+        (number, _, head), _ = files.open(may_follow_format_1=True)
+        stretches = [_with_lines(stretch) for stretch in unaudited if stretch.first > number]
+        if stretches and stretches[0].first > number + 1:  # Then the first batch becomes the end of a gap.
+            _, last, index, head_after, _, _ = stretches[0]
+            line = gap_line(number + 1, last, index, head_after)
+            stretches[0] = Stretch(number + 1, last, index, head_after, None, line)
+        while stretches:
+            count = files.store(stretches, head)
+            head = stretches[count - 1].head
+            del stretches[:count]
+    finally:
+        files.close()
+    give_to_owner(node.data_dir, node.audit_dir, *list_files(node.audit_dir, disk))
+
+
+def _with_lines(stretch: Stretch) -> Stretch:
+    assert stretch.events is not None
+    *others, last = stretch.events
+    lines = [event_line(event, None, DATA_FORMAT_1) for event in others]
+    return stretch._replace(data=b"".join((*lines, event_line(last, stretch.head, DATA_FORMAT_1))))

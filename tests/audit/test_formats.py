@@ -1,0 +1,129 @@
+"""Audit files of other formats are read by their columns or refused, and no bytes that may count are destroyed."""
+
+import json
+import zlib
+
+import pytest
+from audit_rig import Rig, history
+
+from raftstore.audit.layouts import DATA_FORMAT_1, PRESENT
+from raftstore.audit.lines import event_line, header_line
+from raftstore.audit.read import read_events
+from raftstore.audit.trail import AuditTrail
+from raftstore.config.tables import AuditTable
+from raftstore.errors import FormatError
+from raftstore.ownership.events import GENESIS_HEAD, chain_next, pack_events
+
+
+def everything(rig):
+    return {name: rig.content(rig.directory / name) for name in rig.disk.listdir(str(rig.directory))}
+
+
+def with_header(content, *, seal=True, **changes):
+    header, rest = content.split(b"\n", 1)
+    fields = json.loads(header) | changes
+    if seal:
+        del fields["crc"]
+        fields["crc"] = f"{zlib.crc32(json.dumps(fields, separators=(',', ':')).encode()):08x}"
+    return json.dumps(fields, separators=(",", ":")).encode() + b"\n" + rest
+
+
+def write_format_1(rig, log):
+    """Write the batches without `asked_by`, and return the chain head after them."""
+    content, head = header_line("office", "vpn-1", 1, GENESIS_HEAD, DATA_FORMAT_1), GENESIS_HEAD
+    for index, _, events, _ in log:
+        former = [event[:-1] for event in events]
+        head = chain_next(head, index, pack_events(former))
+        content += b"".join(event_line(event, head if event is former[-1] else None, DATA_FORMAT_1) for event in former)
+    rig.disk.makedirs(str(rig.directory))
+    rig.disk.open(str(rig.directory / "audit-0000000000000001.jsonl"), create=True).pwrite(content, 0)
+    return head
+
+
+@pytest.mark.parametrize(
+    ("changes", "said"),
+    [
+        ({"audit": 3}, "format version 3"),
+        ({"audit": 1}, "format version 1"),
+        ({"audit": 3, "seal": False, "crc": "another kind"}, "format version 3"),
+        ({"columns": ["remote", *PRESENT.columns]}, "columns that this raftstore does not know"),
+    ],
+)
+@pytest.mark.parametrize("which", [0, -1], ids=["oldest", "newest"])
+def test_an_unknown_format_is_refused_by_name_and_stays(changes, said, which):
+    rig = Rig(file_bytes_max=3000)
+    rig.write(history(30))
+    path = rig.files()[which]
+    rig.put(path, with_header(rig.content(path), **changes))
+    before = everything(rig)
+    for read in (rig.trail, rig.verify, lambda: list(read_events(rig.directory, 0, 10**6, rig.disk))):
+        with pytest.raises(FormatError, match=f"{path.name}: .*{said}") as refusal:
+            read()
+        assert "damaged" not in str(refusal.value)
+    assert everything(rig) == before
+
+
+def test_a_flipped_version_is_damage():
+    rig = Rig()
+    rig.write(history(3))
+    (path,) = rig.files()
+    rig.put(path, with_header(rig.content(path), seal=False, audit=3))
+    assert rig.verify().problems[0].endswith("the header is damaged")
+
+
+def test_a_node_that_was_not_converted_refuses_files_of_format_1():
+    rig = Rig()
+    write_format_1(rig, history(5))
+    before = everything(rig)
+    with pytest.raises(FormatError, match=r"data format 1.*`raftstore upgrade`"):
+        rig.trail()
+    assert everything(rig) == before
+
+
+def test_one_chain_leads_from_format_1_into_a_new_file():
+    log, rig = history(6), Rig()
+    head = write_format_1(rig, log[:5])
+    before = everything(rig)
+    names = {"cluster": "office", "node_id": "vpn-1"}
+    trail = AuditTrail(rig.directory, bounds=AuditTable(), on_trouble=rig.note, disk=rig.disk, **names)
+    trail.open(start_writer=False, is_converted=True)
+    index, first, events, _ = log[5]
+    head = chain_next(head, index, pack_events(events))
+    trail.append(index, first, events, head)
+    trail.close(1.0)
+
+    assert before.items() < everything(rig).items()
+    report = rig.verify()
+    assert (report.problems, report.gaps, report.first, report.head, rig.troubles) == ([], [], 1, head, [])
+    lines = list(rig.trail().read(0))  # From now on the newest file has the present layout.
+    assert [line["number"] for line in lines] == list(range(1, events[-1][0] + 1))
+    assert {line["asked_by"] for line in lines} == {None}
+    assert all(line["time"].endswith("Z") for line in lines)
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        pytest.param(lambda content: bytes(600) + content[600:], id="zeroed header"),
+        pytest.param(lambda content: content[:900] + bytes(500) + content[1400:], id="zeroed block"),
+        pytest.param(lambda content: content.replace(b"]\n", b",1]\n"), id="a further column"),
+        pytest.param(lambda content: content + b"somebody's note\n", id="a foreign line"),
+        pytest.param(lambda content: content + b"somebody's note", id="a foreign end"),
+        pytest.param(lambda content: content.replace(b"\n", b"\r"), id="no line ends"),
+        pytest.param(lambda content: zlib.compress(content).replace(b"\n", b""), id="compressed"),
+    ],
+)
+def test_what_cannot_be_read_is_kept(damage):
+    """The same damage comes twice, so that what is kept the second time must not replace the first."""
+    log, rig = history(9), Rig()
+    rig.write(log)
+    (path,) = rig.files()
+    damaged = damage(rig.content(path))
+    for count in (1, 2):
+        rig.put(path, damaged)
+        rig.trail().close(1.0)
+        files = everything(rig)
+        left = files.pop(path.name, b"")
+        assert [left + kept for kept in files.values()] == [damaged] * count
+        rig.write(log)
+        rig.assert_holds(log)
