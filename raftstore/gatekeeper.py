@@ -18,8 +18,8 @@ import orjson
 from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
 from raftstore.gate import FOR_GOOD, Gate, GateError
 from raftstore.node.dispatch import RELEASE_MAX_S
+from raftstore.node.gateway_reports import GATEWAYS, GatewayReport
 from raftstore.node.node import Node
-from raftstore.node.procedures import GATEWAYS, GatewayReport
 from raftstore.ops import BINDING_TEXT_CHARS_MAX, is_id
 from raftstore.routing import Placement
 from raftstore.types import Binding, Session

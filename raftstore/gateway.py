@@ -53,8 +53,8 @@ from raftstore.errors import RaftstoreError
 from raftstore.gate import FOR_GOOD, Gate
 from raftstore.gatekeeper import COMPARE_S, GUARD_S, NOWHERE, GateKeeper, Step, take_up
 from raftstore.node.dispatch import RELEASE_MAX_S
+from raftstore.node.gateway_reports import GatewayReport
 from raftstore.node.node import Node
-from raftstore.node.procedures import GatewayReport
 from raftstore.ports import SystemClock
 from raftstore.routing import Placement
 from raftstore.types import Binding, Session, SessionState, Table

@@ -16,7 +16,7 @@ from raftstore import Binding, Node, Reason, Rejected, SessionState, Unavailable
 from raftstore.gate import Gate
 from raftstore.hook import GatedPlace, Hook, HookError
 from raftstore.node import dispatch
-from raftstore.node.procedures import GATEWAYS, GatewayReport
+from raftstore.node.gateway_reports import GATEWAYS, GatewayReport
 from tests.gateway.data_path import TIMING, FakeGate, end, now, remove_member, until
 
 PHONE = Binding("t1", "udp", "198.51.100.7:1194")

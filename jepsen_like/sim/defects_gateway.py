@@ -9,7 +9,7 @@ from unittest.mock import ANY
 from jepsen_like.sim.defects import Mutant, attribute, patched
 from raftstore.gate import Gate
 from raftstore.gateway import Gateway
-from raftstore.node.arrivals import Takeovers
+from raftstore.node.takeover import Takeovers
 
 
 def _opens_always(original: Any) -> Any:

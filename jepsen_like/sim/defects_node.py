@@ -12,7 +12,7 @@ from raftstore.core.core import Core
 from raftstore.core.lease import ClusterClock
 from raftstore.errors import StorageError
 from raftstore.node import dispatch, runtime
-from raftstore.node.arrivals import Attachment
+from raftstore.node.attach import Attachment
 from raftstore.node.dispatch import Releases
 from raftstore.node.persistence import DiskWatch, Persistence
 from raftstore.node.runtime import Runtime

@@ -24,7 +24,7 @@ from raftstore.demo.network import PEER_PORT, PORT, SHARED, SIDES, Site, Wiregua
 from raftstore.errors import RaftstoreError
 from raftstore.gatekeeper import NOWHERE, WELL_FOR_MS
 from raftstore.local import EXIT_WAIT_S
-from raftstore.node.procedures import GATEWAYS
+from raftstore.node.gateway_reports import GATEWAYS
 from raftstore.types import Session, SessionState
 from raftstore.wireguard import clients
 

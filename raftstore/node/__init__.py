@@ -11,6 +11,9 @@ operation such as `reattach` gets there in this order:
 
 `runtime.py` starts and stops the parts, and carries news between them. `environment.py` makes those parts that the
 simulator replaces. `dispatch.py` calls the application's callbacks, and lets the application release a session before
-the node gives it up. `procedures.py` does what takes several operations, such as emptying a node. `arrivals.py` brings
-sessions to this node, because their clients are here or their former node is gone.
+the node gives it up.
+
+What takes several operations has a file each: `migration.py`, `drain.py`, `attach.py` for a client that has arrived
+here, `takeover.py` for a node that is gone, and `cluster_changes.py`. `successors.py` chooses who gets sessions, by
+what gateways say about themselves (`gateway_reports.py`).
 """

@@ -26,7 +26,7 @@ from weakref import WeakValueDictionary
 
 from raftstore.core.proposals import Answer, Request
 from raftstore.errors import Unavailable
-from raftstore.node.procedures import for_each, living_sessions
+from raftstore.node.session_lists import for_each, living_sessions
 from raftstore.ownership import ATTACHED, to_session
 from raftstore.types import OpId, Reason, Session, SessionState, Table
 

@@ -23,8 +23,8 @@ from raftstore.converted import is_converted
 from raftstore.core.proposals import Answer, Request, Requests, Ticket, error_of
 from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.members import ClusterMap
-from raftstore.node import procedures, status
-from raftstore.node.arrivals import Attachment
+from raftstore.node import cluster_changes, status
+from raftstore.node.attach import Attachment
 from raftstore.node.bridge import INBOX_MAX, Bridge
 from raftstore.node.dispatch import (
     AssignedCallback,
@@ -35,7 +35,9 @@ from raftstore.node.dispatch import (
     TableCallback,
 )
 from raftstore.node.environment import PRODUCTION, Environment
+from raftstore.node.migration import migrate
 from raftstore.node.runtime import Runtime
+from raftstore.node.successors import placement_of, successors
 from raftstore.ownership import to_session
 from raftstore.ports import Clock, SystemClock
 from raftstore.routing import Placement
@@ -211,7 +213,7 @@ class Node(SessionOps):
         runtime = self._opened()
         if op is ops.migrate:  # It takes several operations.
             session_id, version, to = fields[:3]
-            steps = procedures.migrate(runtime, self._requests, session_id, version, to, "MIGRATION", timeout_ms)
+            steps = migrate(runtime, self._requests, session_id, version, to, "MIGRATION", timeout_ms)
             return self._bridge.run(steps)
         if op is ops.attach:
             session_id, binding, nonce = fields[:3]
@@ -281,7 +283,7 @@ class Node(SessionOps):
             return named
         now = None if self.config.is_sticky else self._runtime.present_map()
         weights = self.config.weights if now is None else now.weights
-        return procedures.placement_of(tuple(weights.items())).preferred_node(session_id)
+        return placement_of(tuple(weights.items())).preferred_node(session_id)
 
     async def get(
         self, session_id: str, *, consistency: str = "linearizable", timeout_ms: int | None = None
@@ -425,7 +427,7 @@ class Node(SessionOps):
 
         Any node can be asked. Returns the first cluster map.
         """
-        return await self._bridge.run(procedures.bootstrap(self._opened().core, self._asked_by()))
+        return await self._bridge.run(cluster_changes.bootstrap(self._opened().core, self._asked_by()))
 
     def _asked_by(self) -> str:
         return self._requests.asked_by or f"node:{self.node_id}"
@@ -447,7 +449,7 @@ class Node(SessionOps):
         if self.config.is_sticky and now is not None and wanted._replace(version=now.version, level=now.level) != now:
             problem = "cannot change in the sticky strategy, except its level; edit cluster.conf and restart the node"
             raise InvalidArgument("map", problem)
-        return await self._bridge.run(procedures.change_map(runtime.core, wanted, self._asked_by()))
+        return await self._bridge.run(cluster_changes.change_map(runtime.core, wanted, self._asked_by()))
 
     async def transfer_leadership(self, to: str | None = None) -> str:
         """Hand leadership of the cluster to node `to`, or to the best candidate. Returns the id of the new leader."""
@@ -455,7 +457,7 @@ class Node(SessionOps):
             raise InvalidArgument("strategy", "is sticky, and there each node decides alone, so it leads itself")
         if to is not None:
             self._requests.check_node(to)
-        return await self._bridge.run(procedures.transfer_leadership(self._opened().core, to))
+        return await self._bridge.run(cluster_changes.transfer_leadership(self._opened().core, to))
 
     def successors(self, *, well_for_ms: int | None = None) -> Placement:
         """Which nodes would get the sessions of a lost one now. All nodes find the same, unless one lags behind.
@@ -463,7 +465,7 @@ class Node(SessionOps):
         With `well_for_ms` these are the other gateways that have been well for so long, and there may be none.
         """
         without = "" if well_for_ms is None else self.node_id
-        return self._call(lambda runtime: procedures.successors(runtime, without, well_for_ms))
+        return self._call(lambda runtime: successors(runtime, without, well_for_ms))
 
     def isolate(self, peers: set[str]) -> None:
         """Cut this node off from these peers, until you call the method again without them. For tests."""

@@ -31,14 +31,16 @@ from raftstore.core.peer_exchange import HAND_OVERS_MAX, HandOverAnswer
 from raftstore.core.proposals import Requests, Ticket
 from raftstore.core.replica import LATE_COMMIT
 from raftstore.errors import RaftstoreError, StorageError, Unavailable
-from raftstore.node import procedures
-from raftstore.node.arrivals import Takeovers, hand_over
+from raftstore.node import cluster_changes, waiting
+from raftstore.node.attach import hand_over
 from raftstore.node.callers import Callers
 from raftstore.node.dispatch import Dispatcher, Releases
+from raftstore.node.drain import Drain, Emptying
 from raftstore.node.environment import Environment
 from raftstore.node.first_start import begin_if_marked
 from raftstore.node.listing import EventStream, Listings
 from raftstore.node.persistence import LOOKS_PER_S, Persistence
+from raftstore.node.takeover import Takeovers
 from raftstore.ownership import Machine, SessionRecord, to_session
 from raftstore.ports import Clock
 from raftstore.storage.worker import CLOSE_MAX_S
@@ -74,7 +76,7 @@ class Runtime(Callers):
         self.releases = Releases(self)
         self.give_up = self.releases.give_up
         self.takeovers = Takeovers(self)
-        self.drain = procedures.Emptying(self) if config.is_sticky else procedures.Drain(self)
+        self.drain = Emptying(self) if config.is_sticky else Drain(self)
         self._opening = asyncio.Lock()
         self._stop_task: asyncio.Task[None] | None = None
         self._first_start: asyncio.Task[None] | None = None
@@ -181,7 +183,7 @@ class Runtime(Callers):
         After `wait_ms` milliseconds it raises Unavailable, which says why not. Raises StorageError if the node has
         failed.
         """
-        await procedures.becomes_true(self.core, lambda: self.core.why_refused() is None, wait_ms)
+        await waiting.becomes_true(self.core, lambda: self.core.why_refused() is None, wait_ms)
         if self.failed is not None:
             raise StorageError(f"{self.node_id} has stopped serving. {self.failed[0]}: {self.failed[1]}")
         refusal = self.core.why_refused()
@@ -208,14 +210,14 @@ class Runtime(Callers):
         core = self.core
         if self._first_start is not None:
             self._first_start.cancel()
-        if isinstance(self.drain, procedures.Emptying):
+        if isinstance(self.drain, Emptying):
             self.drain.cancel()
         if core.stopped is None:
             if drain and not self.config.is_sticky:  # a sticky node keeps its sessions while it is stopped
                 await self._drain_before_stop()
             # Nobody serves the sessions from their release to the goodbye, and an election would add to that time.
-            await procedures.give_up_leadership(core, STOP_STEP_MS)
-            await procedures.regains_quorum(core, STOP_STEP_MS)
+            await cluster_changes.give_up_leadership(core, STOP_STEP_MS)
+            await waiting.regains_quorum(core, STOP_STEP_MS)
             core.stop_taking()
             self.takeovers.cancel()
             has_released = await self.releases.release_all() and may_say_goodbye
@@ -223,9 +225,9 @@ class Runtime(Callers):
             # soon as the cluster has heard it. If any step fails, the node leaves silently, and the others wait until
             # its lease has ended.
             self.fenced(core.owned.give_up_all(), "NODE_STOPPING")
-            can_leave = has_released and core.replica.is_joined and await procedures.regains_quorum(core, STOP_STEP_MS)
+            can_leave = has_released and core.replica.is_joined and await waiting.regains_quorum(core, STOP_STEP_MS)
             # A binding may still be on its way. The application must hear of it, and that it is over already.
-            if can_leave and await procedures.has_answered_all(core, STOP_STEP_MS) and await self._embedder_has_heard():
+            if can_leave and await waiting.has_answered_all(core, STOP_STEP_MS) and await self._embedder_has_heard():
                 with suppress(RaftstoreError):  # Then the others take the sessions over when the lease has ended.
                     await self.execute(self.requests.make(ops.leave, (), STOP_STEP_MS))
             core.close("stopped")

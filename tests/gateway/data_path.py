@@ -17,7 +17,7 @@ from typing import Any, cast
 from raftstore import Node, Rejected, Session, SessionState, Unavailable, gatekeeper, local_cluster
 from raftstore.gate import Gate
 from raftstore.gateway import Gateway
-from raftstore.node.procedures import GATEWAYS, GatewayReport
+from raftstore.node.gateway_reports import GATEWAYS, GatewayReport
 from raftstore.ports import SystemClock
 from raftstore.routing import Placement
 

@@ -11,7 +11,7 @@ import pytest
 from raftstore import InvalidArgument, Node, Unavailable, gatekeeper, local_cluster
 from raftstore.gate import FOR_GOOD, Gate, GateError
 from raftstore.node import dispatch
-from raftstore.node.procedures import GatewayReport
+from raftstore.node.gateway_reports import GatewayReport
 from tests.gateway.data_path import (
     TIMING,
     DataPath,

@@ -8,7 +8,7 @@ import pytest
 from raftstore import Binding, Node, OutcomeUnknown, Reason, Rejected, Session, SessionState, local_cluster
 from raftstore.client.reading import raise_outcome
 from raftstore.core import core
-from raftstore.node.arrivals import hand_over
+from raftstore.node.attach import hand_over
 
 HOME, AWAY = Binding("t1", "udp", "198.51.100.7:51820"), Binding("t2", "udp", "203.0.113.9:4500")
 PATIENCE_MS = 20_000

@@ -12,7 +12,7 @@ import pytest
 from raftstore.core.membership import BUSY
 from raftstore.errors import ChangeUnknown, Unavailable
 from raftstore.members import ClusterMap, Member
-from raftstore.node import procedures
+from raftstore.node import cluster_changes
 from raftstore.types import Reason
 
 FIRST = ClusterMap(1, "c", 1, (Member("a", "a:1", store_id=1), Member("b", "b:1", store_id=2)), ())
@@ -54,13 +54,13 @@ class Asking:
         return step
 
     def change(self) -> ClusterMap:
-        return asyncio.run(procedures.change_map(self.core, WANTED, "somebody"))
+        return asyncio.run(cluster_changes.change_map(self.core, WANTED, "somebody"))
 
 
 @pytest.fixture(autouse=True)
 def no_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
     """The clock of these tests does not depend on the time that really passes."""
-    monkeypatch.setattr(procedures, "LOOK_AGAIN_S", 0)
+    monkeypatch.setattr(cluster_changes, "LOOK_AGAIN_S", 0)
 
 
 def test_a_change_is_in_force_when_the_node_has_applied_it() -> None:
@@ -133,7 +133,7 @@ def test_a_founder_that_was_not_ready_is_told_again_to_begin() -> None:
 
     node.machine.cluster_map = None
     node.core.membership = SimpleNamespace(why_no_bootstrap=lambda: None, bootstrap=bootstrap)
-    assert asyncio.run(procedures.bootstrap(node.core, "somebody")) == FIRST
+    assert asyncio.run(cluster_changes.bootstrap(node.core, "somebody")) == FIRST
 
 
 def without_applied_map(problem: str, *, has_begun: bool, in_log: ClusterMap | None = None) -> Asking:
@@ -149,9 +149,9 @@ def without_applied_map(problem: str, *, has_begun: bool, in_log: ClusterMap | N
 
 def test_a_cluster_begins_only_once() -> None:
     """A second order succeeds and orders nothing, even at a node that has no majority since its start."""
-    assert asyncio.run(procedures.bootstrap(Asking(LOST).core, "somebody")) == FIRST
+    assert asyncio.run(cluster_changes.bootstrap(Asking(LOST).core, "somebody")) == FIRST
     node = without_applied_map("it belongs to a cluster already", has_begun=True, in_log=FIRST)
-    assert asyncio.run(procedures.bootstrap(node.core, "somebody")) == FIRST
+    assert asyncio.run(cluster_changes.bootstrap(node.core, "somebody")) == FIRST
 
 
 def test_a_node_that_is_about_to_hear_of_the_cluster_waits_for_it() -> None:
@@ -160,7 +160,7 @@ def test_a_node_that_is_about_to_hear_of_the_cluster_waits_for_it() -> None:
 
     async def main() -> ClusterMap:
         asyncio.get_running_loop().call_soon(setattr, node.machine, "cluster_map", FIRST)
-        return await procedures.bootstrap(node.core, "somebody")
+        return await cluster_changes.bootstrap(node.core, "somebody")
 
     assert asyncio.run(main()) == FIRST
 
@@ -168,4 +168,4 @@ def test_a_node_that_is_about_to_hear_of_the_cluster_waits_for_it() -> None:
 @pytest.mark.parametrize(("problem", "has_begun"), [("a belongs to a cluster already", True), ("4 votes", False)])
 def test_a_node_outside_of_any_cluster_says_why_none_can_begin(problem: str, has_begun: bool) -> None:
     with pytest.raises(Unavailable, match=problem):
-        asyncio.run(procedures.bootstrap(without_applied_map(problem, has_begun=has_begun).core, "somebody"))
+        asyncio.run(cluster_changes.bootstrap(without_applied_map(problem, has_begun=has_begun).core, "somebody"))

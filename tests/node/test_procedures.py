@@ -11,7 +11,10 @@ from raftstore import ops
 from raftstore.core.proposals import Answer, Request, error_of
 from raftstore.errors import Rejected
 from raftstore.members import Member
-from raftstore.node.procedures import SESSIONS_AT_ONCE, Drain, Emptying, migrate, successors, usable
+from raftstore.node.drain import Drain, Emptying
+from raftstore.node.migration import migrate
+from raftstore.node.session_lists import SESSIONS_AT_ONCE, usable
+from raftstore.node.successors import successors
 from raftstore.ownership import Machine
 from raftstore.types import OpId, Reason, SessionState
 

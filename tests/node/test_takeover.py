@@ -11,8 +11,8 @@ from virtual_cluster import BINDING
 from raftstore import Node, Reason, Rejected, Session, SessionState, local_cluster
 from raftstore.core.replica import Replica
 from raftstore.errors import InvalidArgument
-from raftstore.node.arrivals import Takeovers
-from raftstore.node.procedures import GATEWAYS
+from raftstore.node.gateway_reports import GATEWAYS
+from raftstore.node.takeover import Takeovers
 
 TIMING = {"lease_ttl_ms": 1_200}  # The tests wait until a lost node may not act any more.
 NAMES = [f"s{i}" for i in range(12)]

@@ -1,52 +1,31 @@
-"""Brings sessions to this node: one whose client has arrived here, or those of a node that is gone.
+"""Brings a session to this node, because its client has arrived here.
 
 Nothing here decides who owns what, because the machine judges each operation by itself. So a node that chooses wrongly,
 comes too early or asks twice gets a refusal, and never a session of somebody else.
 
-**`Node.attach`** looks at the session, asks for the one ordinary operation that leads further, and looks again, until
+`Node.attach` looks at the session, asks for the one ordinary operation that leads further, and looks again, until
 the session is bound here or its time is up. Somebody else may be faster between a look and the operation. Then the
 operation names an old version, and the cluster refuses it. So two nodes that want the same session at the same instant
 cannot both get it. If the session has a living owner, only that owner can move it. `hand_over` runs there. It releases
 the session first, as in every migration, and only then the cluster can give it to the node that asks.
-
-**`Takeovers`** leaves nobody behind when a gateway dies. With `takeover = "auto"` every node begins by itself as soon
-as another one is gone. With "manual" an operator orders it (`raftstore failover`). Both do the same, and it is nothing
-but many failovers at once. All nodes compute the same successor for each session, and each proposes the failovers of
-its own share. If nobody makes progress for a while, a successor may hang. Then every node takes what is left. No two
-nodes ever act for a session because of this (`_successor` in `raftstore/ownership/transitions.py`):
-
-- **The former owner** has stopped. The machine refuses the failover unless, at the time of its entry, all leases of all
-  processes of that node have ended (`is_lost`). `raftstore/core/lease.py` explains why the node noticed that earlier.
-- **Another successor** may ask for the same session. Both name its version, and the first failover changes that. So the
-  machine refuses the second.
-- **This node** acts only when its own replica has applied its failover while it holds its lease.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from raftstore import ops
 from raftstore.core.peer_exchange import HAND_OVER_AGAIN_MS, HandOverAnswer
-from raftstore.core.proposals import BEFORE_PROPOSAL, Answer, Requests, Ticket
-from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
-from raftstore.node.bridge import settle
-from raftstore.node.procedures import (
-    GATEWAYS,
-    GatewayReport,
-    for_each,
-    living,
-    living_sessions,
-    migrate,
-    successors,
+from raftstore.core.proposals import BEFORE_PROPOSAL, Requests
+from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
+from raftstore.node.gateway_reports import GatewayReport
+from raftstore.node.migration import migrate
+from raftstore.node.session_lists import (
     usable,
 )
-from raftstore.ownership import ATTACHED, SessionRecord, to_session
+from raftstore.ownership import SessionRecord, to_session
 from raftstore.ownership.records import acts_until_ms
 from raftstore.types import Binding, Reason, Session, SessionState
 
@@ -54,10 +33,7 @@ if TYPE_CHECKING:
     from raftstore.node.node import Node
     from raftstore.node.runtime import Runtime
 
-PATIENCE_S = 1.0  # When nobody has taken a session for so long, any node takes what is left.
-TABLE_TRIES = 20  # how often an order changes the shared table at most, because others may change it each time
 AGAIN_S = 0.05  # how long `attach` waits before it looks again, for example whether the owner's lease has ended
-
 # After these answers another look may help. Either somebody was faster, or a lease has to end first.
 PASSING = (BEFORE_PROPOSAL - {Reason.NOT_RELEASED}) | {
     Reason.VERSION_MISMATCH,
@@ -218,140 +194,3 @@ class Attachment:
         if reason in BEFORE_PROPOSAL:
             reason = Reason.OWNERSHIP_CONFLICT
         raise Rejected(reason, session, detail=refusal.detail, retry_after_ms=refusal.retry_after_ms or None)
-
-
-class Takeovers:
-    """Takes over from nodes that are gone. Only the node's event loop uses it."""
-
-    def __init__(self, node: Runtime) -> None:
-        self._node = node
-        self._under_way: dict[str, asyncio.Task[None]] = {}
-        self._asked_by: dict[str, str | None] = {}  # who has ordered the last takeover from each node
-        self._last_problem: str | None = None
-
-    def tick(self) -> None:
-        """Begin what is to be done automatically. Call this when a node is gone, and now and then."""
-        core = self._node.core
-        if core.config.takeover == "auto":
-            for node_id in sorted(core.replica.gone):
-                if self.has_stopped_serving(node_id):
-                    self.begin(node_id, automatic=True)
-
-    def is_gone(self, node_id: str) -> bool:
-        """Return whether all leases of that node have ended. The cluster forgets a removed node only after that."""
-        return node_id in self._node.core.replica.gone or node_id not in self._node.machine.nodes
-
-    def has_stopped_serving(self, gone: str) -> bool:
-        """Return whether the data path of that node has certainly stopped. If not, only an operator can know that."""
-        machine = self._node.machine
-        node = machine.nodes.get(gone)  # None if an operator has removed it.
-        return (node is not None and node.left) or GatewayReport.read(machine.table, gone).has_gate
-
-    def begin(self, gone: str, *, automatic: bool, asked_by: str | None = None) -> asyncio.Task[None] | None:
-        """Take over from this node, unless that is under way. Returns None if nothing can be taken now."""
-        task = self._under_way.get(gone)
-        if task is None and self._left(gone) and self._node.core.why_not_taken() is None:
-            self._asked_by[gone] = asked_by if ops.is_id(asked_by) else None
-            task = self._under_way[gone] = asyncio.get_running_loop().create_task(self._run(gone, automatic))
-            task.add_done_callback(lambda _: self._under_way.pop(gone))
-        return task
-
-    def cancel(self) -> None:
-        """Take nothing more, because this node stops."""
-        for task in self._under_way.values():
-            task.cancel()
-
-    async def order(self, gone: str, asked_by: str | None) -> dict[str, Any]:
-        """Let all nodes take over from this one, because an operator wants that. See `Node.failover_all`."""
-        core, machine = self._node.core, self._node.machine
-        if gone not in machine.nodes and GATEWAYS + gone not in machine.table.entries:
-            raise InvalidArgument("owner", f"there is no node {gone!r}. Use one of: {', '.join(sorted(machine.nodes))}")
-        if refusal := core.why_not_taken():
-            raise refusal
-        for left in reversed(range(TABLE_TRIES)):
-            # Ask before each attempt. The node may have come back meanwhile, and then its report must not be deleted.
-            if not self.is_gone(gone):
-                raise Rejected(Reason.OWNER_STILL_LIVE, detail=f"the lease of {gone} has not ended yet")
-            if GatewayReport.read(self._node.machine.table, gone).has_gate:
-                break
-            # The operator says that nobody has to wait.
-            fields = self._node.machine.table.version, [(GATEWAYS + gone, None)]
-            try:
-                await self._node.execute(self._node.requests.make(ops.change_table, fields))
-            except Rejected as problem:
-                if problem.reason is not Reason.VERSION_MISMATCH or not left:
-                    raise  # Otherwise somebody else has changed the table in the meantime.
-        sessions = [record.session_id async for record in self._waiting(gone)]
-        core.ask_step()  # This sends the message.
-        core.exchange.tell_all({"type": "take_over", "node": gone.encode(), "asked_by": (asked_by or "").encode()})
-        self._last_problem = None
-        task = self.begin(gone, automatic=False, asked_by=asked_by)
-        if task is not None:
-            await asyncio.wait((task,))
-        owners = Counter(record.owner for one in sessions if (record := self._node.machine.sessions.get(one)))
-        refused = sum(living(self._node, one, gone) is not None for one in sessions)
-        del owners[gone]
-        return {"taken": dict(sorted(owners.items())), "refused": refused, "last_problem": self._last_problem}
-
-    def _left(self, gone: str) -> int:
-        """Return how many sessions wait for a new owner."""
-        return self._node.machine.tally.owned.get(gone, 0) if gone in self._node.core.replica.gone else 0
-
-    async def _waiting(self, gone: str) -> AsyncIterator[SessionRecord]:
-        """Iterate over the sessions that wait for a new owner. The others end by themselves at this very moment."""
-        async for record in living_sessions(self._node, gone):
-            if record.policy != "terminate":
-                yield record
-
-    async def _run(self, gone: str, automatic: bool) -> None:
-        await self._take(gone, automatic, only_own_share=True)
-        while left := self._left(gone):
-            await asyncio.sleep(PATIENCE_S)
-            if self._left(gone) == left:
-                await self._take(gone, automatic, only_own_share=False)
-                return
-
-    async def _take(self, gone: str, automatic: bool, only_own_share: bool) -> None:
-        me, placement = self._node.node_id, successors(self._node)
-        if me not in placement.weights:
-            return
-        found = [
-            record.session_id
-            async for record in self._waiting(gone)
-            if not only_own_share or placement.preferred_node(record.session_id) == me
-        ]
-        await for_each(found, partial(self._take_one, gone, automatic))
-
-    async def _take_one(self, gone: str, automatic: bool, session_id: str) -> bool:
-        record = living(self._node, session_id, gone)  # Somebody may have taken it since the list was made.
-        if record is None:
-            return True
-        answer = await self._failover(record, automatic)
-        if not answer.decided or answer.reason is not None:
-            self._last_problem = f"{session_id}: {answer.reason} {answer.detail}".rstrip()
-        # Otherwise this node takes no operations now, or the other one is back. So the rest would fail too.
-        return answer.reason not in BEFORE_PROPOSAL and self._left(gone) > 0
-
-    def _failover(self, record: SessionRecord, automatic: bool) -> asyncio.Future[Answer]:
-        """Propose the failover of one session. The future gets its answer.
-
-        A client that was attached is most likely still there, and the new owner can call it. So its binding stays. All
-        other sessions wait for their clients.
-        """
-        future: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
-
-        def deliver(answer: Answer) -> None:
-            # The application must hear of the session in this very moment. If the session is lost again or given up a
-            # moment later, the application hears that afterwards.
-            if answer.decided and answer.reason is None:
-                self._node.dispatcher.assigned(to_session(answer.record), taken_over=True)
-            settle(future, answer)
-
-        binding = to_session(record).binding if record.state == ATTACHED else None
-        fields = (record.session_id, record.state_version, binding, automatic)
-        # The node waits as long as it may. If the leader is lost, the next one gets the same operation.
-        timeout_ms = self._node.config.timing.op_timeout_max_ms
-        request = self._node.requests.make(ops.failover, fields, timeout_ms)
-        request.asked_by = self._asked_by.get(record.owner)
-        self._node.submit(Ticket(request, deliver))
-        return future

@@ -1,0 +1,177 @@
+"""Empties a node. Its sessions move to the others, or in the sticky strategy they end where they are."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any
+
+from raftstore import ops
+from raftstore.core.proposals import Request, Requests
+from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
+from raftstore.node.migration import migrate
+from raftstore.node.session_lists import (
+    MOVABLE,
+    for_each,
+    living_sessions,
+    usable,
+)
+from raftstore.node.successors import successors
+from raftstore.ownership import SessionRecord
+from raftstore.types import Reason
+
+if TYPE_CHECKING:
+    from raftstore.node.runtime import Runtime
+
+END_AGAIN_S = 1.0  # how long a sticky node waits before it tries again to end the sessions that are left
+
+
+class Drain:
+    """Moves every session of this node to the others, as often as somebody asks for it."""
+
+    def __init__(self, node: Runtime) -> None:
+        self._node = node
+        self._requests = node.requests
+        self._progress: dict[str, Any] = {}
+
+    def progress(self) -> dict[str, Any] | None:
+        """Return how far the last drain is, for the node's status. None means that there was none."""
+        return self._progress.copy() or None
+
+    async def run(self, requests: Requests, end_in_ms: int | None) -> dict[str, Any]:
+        """Let the node take no new sessions, and move the ones that it has to the live nodes.
+
+        Raises Rejected if there is no other live node. A session that cannot be moved is counted as failed.
+        """
+        node = self._node
+        if end_in_ms is not None:
+            raise InvalidArgument("end_in_ms", "is for the sticky strategy only, because here the sessions move")
+        if self._progress.get("running"):
+            raise Rejected(Reason.NODE_DRAINING)
+        if refusal := node.core.why_not_taken():  # Otherwise the missing majority would look like a missing target.
+            raise refusal
+        if not successors(node, without=node.node_id).weights:
+            raise Rejected(Reason.NODE_NOT_LIVE, detail="no other node can take sessions now")
+        self._requests = requests
+        progress = self._progress = {"running": True, "moved": 0, "failed": 0, "remaining": 0, "last_problem": None}
+        try:
+            await node.execute(requests.make(ops.drain))
+            mine = [record.session_id async for record in living_sessions(node, node.node_id)]
+            progress["remaining"] = len(mine)
+            await for_each(mine, self._hand_over)
+        finally:
+            progress["running"] = False
+        return progress
+
+    async def _hand_over(self, session_id: str) -> bool:
+        progress = self._progress
+        record = usable(self._node, session_id)  # It may have changed since the list was made.
+        if record is not None:
+            try:
+                await self._move(record)
+                progress["moved"] += 1
+            except RaftstoreError as problem:
+                progress["failed"] += 1
+                progress["last_problem"] = f"{session_id}: {problem}"
+        progress["remaining"] -= 1
+        return True
+
+    async def _move(self, record: SessionRecord) -> None:
+        node, session_id = self._node, record.session_id
+        target = successors(node).preferred_node(session_id)
+        if target is None:
+            raise Rejected(Reason.NODE_NOT_LIVE)
+        try:
+            await migrate(node, self._requests, session_id, record.state_version, target, "DRAIN", None)
+        except Rejected as refusal:
+            current = refusal.session
+            if refusal.reason is Reason.VERSION_MISMATCH and current is not None and current.state in MOVABLE:
+                # Its client has changed it in the meantime. Try once more with the present version.
+                await migrate(node, self._requests, session_id, current.state_version, target, "DRAIN", None)
+            elif refusal.reason not in (Reason.SESSION_EXPIRED, Reason.SESSION_TERMINATED):
+                raise
+
+
+class Emptying:
+    """Empties a sticky node. Its sessions cannot move, so they end with their time to live, or at a given time."""
+
+    def __init__(self, node: Runtime) -> None:
+        self._node = node
+        self._has_begun = False  # whether the node takes no new sessions any more
+        self._last_end_ms = 0  # when the last time to live ends, in cluster time
+        self._end_at_ms: int | None = None  # when the node ends the sessions that are left then, in cluster time
+        self._ending: asyncio.Task[None] | None = None
+        self._last_problem: str | None = None
+
+    def progress(self) -> dict[str, Any] | None:
+        """Return how many sessions are left and when the node is empty at the latest, for the node's status.
+
+        None means that the node is not being emptied.
+        """
+        return self._progress() if self._has_begun else None
+
+    def _progress(self) -> dict[str, Any]:
+        machine = self._node.machine
+        remaining = machine.tally.owned.get(self._node.node_id, 0)
+        end_ms = self._last_end_ms if self._end_at_ms is None else min(self._last_end_ms, self._end_at_ms)
+        return {
+            "remaining": remaining,
+            "empty_in_ms": max(0, end_ms - machine.clock_ms) if remaining else 0,
+            "last_problem": self._last_problem,
+        }
+
+    async def run(self, requests: Requests, end_in_ms: int | None) -> dict[str, Any]:
+        """Take no new sessions, and end the others after `end_in_ms` milliseconds.
+
+        With None the others keep their time to live. Returns at once. It may be called again, and the last call counts.
+        """
+        # From here on no renewal is proposed. Earlier ones stand in the log before the drain. So after the drain no
+        # session gets more time, and the longest time to live can be looked up once.
+        self._node.is_draining = True
+        try:
+            await self._node.execute(requests.make(ops.drain))
+        except (Rejected, Unavailable):
+            self._node.is_draining = self._has_begun  # A drain that was refused has no later effect.
+            raise
+        self._has_begun = True
+        self._last_end_ms = 0
+        async for record in living_sessions(self._node, self._node.node_id):
+            self._last_end_ms = max(self._last_end_ms, record.expires_at_ms)
+        self.cancel()
+        if end_in_ms is not None:
+            self._end_at_ms = self._node.machine.clock_ms + end_in_ms
+            self._ending = asyncio.get_running_loop().create_task(self._end_all(end_in_ms))
+        return self._progress()
+
+    def cancel(self) -> None:
+        """End no sessions any more. They keep their time to live."""
+        self._end_at_ms = None
+        if self._ending is not None:
+            self._ending.cancel()
+
+    async def _end_all(self, in_ms: int) -> None:
+        await asyncio.sleep(in_ms / 1_000)
+        while left := [record.session_id async for record in living_sessions(self._node, self._node.node_id)]:
+            await for_each(left, self._end)
+            await asyncio.sleep(END_AGAIN_S)
+
+    async def _end(self, session_id: str) -> bool:
+        record = usable(self._node, session_id)
+        try:
+            if record is not None:
+                await self._node.execute(_end_of(record))
+        except RaftstoreError as problem:
+            self._last_problem = f"{session_id}: {problem}"
+            return not isinstance(problem, Unavailable)  # Then the others would fail too. `_end_all` tries them again.
+        return True
+
+
+def _end_of(record: SessionRecord) -> Request:
+    """Return the request to end a session.
+
+    A node normally stops acting for a session before it proposes to end it, and the application knows, because it has
+    asked. Here nobody has asked. So the session is not given up before, and the application hears of its end through
+    `on_fenced`. Only a sticky node may do so, because no other one could begin the session again in that moment.
+    """
+    request = Request(ops.terminate, (record.session_id, record.state_version, "DRAIN", False))
+    request.gives_up = False
+    return request
