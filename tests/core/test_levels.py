@@ -15,7 +15,7 @@ from raftstore import ops
 from raftstore.core.membership import BUSY
 from raftstore.core.proposals import error_of
 from raftstore.errors import Unavailable
-from raftstore.members import ClusterMap
+from raftstore.members import LEVEL_MIN, ClusterMap
 from raftstore.raft.journal import REGULAR
 from raftstore.types import OpId
 
@@ -34,7 +34,7 @@ class Gateway(VirtualNode):
         self.restart()
 
     def on_made(self) -> None:
-        self.cor.levels[self.node_id] = (OLD, self.release)
+        self.cor.levels[self.node_id] = (LEVEL_MIN, self.release)
 
     def on_message(self, peer_id: str, payload: bytes) -> None:
         self.new_heartbeats += is_new_heartbeat(payload)
@@ -105,7 +105,7 @@ def test_a_cluster_is_upgraded_node_by_node_while_it_serves(seed: int) -> None:
     """It behaves as the old release until the operator raises the level. From then on all use the new heartbeat."""
     world = Cluster(seed)
     for node in world.nodes.values():
-        assert "does not speak level 2" in str(world.set_level(NEW))
+        assert f"does not speak level {NEW}" in str(world.set_level(NEW))
         node.install(NEW)
         world.serves()
     assert world.levels() == {OLD}
@@ -133,7 +133,7 @@ def test_the_level_rises_only_if_every_member_says_now_that_it_speaks_it() -> No
     assert "vpn-3 is not connected" in str(world.set_level(NEW))
     last.install(OLD)
     world.serves()
-    assert "the release on vpn-3 does not speak level 2" in str(world.set_level(NEW))
+    assert f"the release on vpn-3 does not speak level {NEW}" in str(world.set_level(NEW))
     last.install(NEW)
     world.serves()
     assert world.set_level(NEW) is None
@@ -154,7 +154,7 @@ def test_a_node_that_was_off_while_the_level_rose_needs_the_new_release() -> Non
     world.run(2_000)
     assert late.cor.why_refused() is not None and late.cor.journal.level == OLD
     said = [text for node in world.nodes.values() for text in node.refusals]
-    assert said and all(f"install a release on {late.node_id} that speaks level 2" in text for text in said)
+    assert said and all(f"install a release on {late.node_id} that speaks level {NEW}" in text for text in said)
     late.install(NEW)
     world.serves()
     assert world.levels() == {NEW}
@@ -170,7 +170,7 @@ def test_a_node_stops_before_it_applies_a_level_that_it_does_not_know() -> None:
     world.serves()
     node.install(OLD)
     assert world.run_until(lambda: node.failed is not None)
-    assert "RELEASE_TOO_OLD" in str(node.failed) and "install one that speaks level 2" in str(node.failed)
+    assert "RELEASE_TOO_OLD" in str(node.failed) and f"install one that speaks level {NEW}" in str(node.failed)
     assert node.cor.replica.machine.cluster_map is None or node.cor.replica.machine.cluster_map.level == OLD
     node.install(NEW)
     world.serves()
@@ -216,8 +216,8 @@ def test_an_operation_of_a_higher_level_is_refused_until_the_operator_raises_it(
     assert answer is not None and node.cor.proposals.next_seq == next_seq
     refusal = error_of(answer, request, OpId("vpn-1", 1, 0))
     assert isinstance(refusal, Unavailable)
-    assert refusal.detail.startswith("change_table needs protocol level 2, but the cluster uses level 1")
-    assert refusal.detail.endswith("type `raftstore config set level 2`")
+    assert refusal.detail.startswith(f"change_table needs protocol level {NEW}, but the cluster uses level {OLD}")
+    assert refusal.detail.endswith(f"type `raftstore config set level {NEW}`")
     assert world.set_level(NEW) is None
     world.serves()
     caller = node.submit(request)

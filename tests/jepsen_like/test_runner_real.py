@@ -14,6 +14,7 @@ import pytest
 
 from jepsen_like import history, store
 from jepsen_like.cluster import cluster as clusters
+from jepsen_like.nemeses.upgrade import NEEDED
 from jepsen_like.runner import Plan, Run
 
 
@@ -105,7 +106,7 @@ def test_the_cluster_is_upgraded_under_load(light: None, short_tmp: Path, tmp_pa
     first, second = faults_of(run)
     assert len(first["installed"]) == 3 and first["misses_it"] and not second["misses_it"]
     for fault in (first, second):
-        assert "install a release on" in fault["said"] and "that speaks level 2" in fault["said"]
+        assert "install a release on" in fault["said"] and NEEDED in fault["said"]
 
 
 def test_a_cluster_is_restored_under_load(

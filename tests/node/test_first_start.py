@@ -9,8 +9,8 @@ from contextlib import asynccontextmanager
 import pytest
 
 from raftstore import ClusterConfig, Node
-from raftstore.core import core
 from raftstore.local import free_ports, local_cluster
+from raftstore.members import LEVEL_MAX
 from raftstore.ports import OsDisk
 from raftstore.storage.start_mark import FILE_NAME, read_mark
 from tests.cli.conftest import cli
@@ -188,16 +188,13 @@ def test_init_leaves_no_marks_for_sticky_nodes_or_several_machines(tmp_path, opt
     assert not (tmp_path / "data").exists()
 
 
-@pytest.mark.plain
-def test_every_kind_of_new_cluster_begins_at_the_highest_level(tmp_path, monkeypatch):
-    monkeypatch.setattr(core, "LEVEL_MAX", 2)
-
+def test_every_kind_of_new_cluster_begins_at_the_highest_level(tmp_path):
     async def main(config):
         async with running(config) as nodes:
             await serve(nodes)
-            assert {node.cluster_map().level for node in nodes} == {2}
+            assert {node.cluster_map().level for node in nodes} == {LEVEL_MAX}
         for strategy in ("shared", "sticky"):
             async with local_cluster(3, strategy=strategy) as local:
-                assert {node.cluster_map().level for node in local.values()} == {2}
+                assert {node.cluster_map().level for node in local.values()} == {LEVEL_MAX}
 
     asyncio.run(main(init(tmp_path)))

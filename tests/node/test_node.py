@@ -16,6 +16,7 @@ from raftstore.core.core import Core
 from raftstore.core.proposals import Ticket
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
 from raftstore.local import LocalNode
+from raftstore.members import LEVEL_MAX, LEVEL_MIN
 from raftstore.node.dispatch import Dispatcher
 from raftstore.node.environment import Environment
 from raftstore.node.node import Node
@@ -415,12 +416,12 @@ def test_of_its_cluster_map_a_sticky_node_lets_operators_change_the_level_only(t
     async def main() -> None:
         config = replace(config_in(tmp_path), strategy="sticky")
         async with LocalNode(config, "vpn-1", insecure=True, own_thread=False) as node:
-            node._runtime.core.levels["vpn-1"] = (1, 2)
+            node._runtime.core.levels["vpn-1"] = (LEVEL_MIN, LEVEL_MAX + 1)
             now = node.cluster_map()
             assert now is not None
             with pytest.raises(InvalidArgument, match=r"edit cluster\.conf"):
                 await node.change_map(now.with_settings({"sessions.sessions_max": 7}))
-            wanted = now._replace(version=now.version + 1, level=2)
+            wanted = now._replace(version=now.version + 1, level=LEVEL_MAX + 1)
             assert await node.change_map(wanted) == node.cluster_map() == wanted
 
     asyncio.run(main())
