@@ -222,6 +222,14 @@ class GateKeeper(ABC):
             self._has_failed.set()
             self._ending = self._ending or asyncio.get_running_loop().create_task(self._stop())
 
+    @property
+    def has_given_up(self) -> bool:
+        """Whether the gateway has stopped because of its data path, and not because its node has failed.
+
+        The node's data is whole then, so a new process may succeed. Ask when `wait_failed` has returned.
+        """
+        return bool(self._failure)
+
     def _lock(self, session_id: str) -> asyncio.Lock:
         return self._locks.setdefault(session_id, asyncio.Lock())
 

@@ -42,7 +42,7 @@ import asyncio
 import contextlib
 import time
 from abc import abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from hashlib import blake2b
@@ -51,7 +51,7 @@ from typing import Any, ClassVar, Self
 
 from raftstore.errors import RaftstoreError
 from raftstore.gate import FOR_GOOD, Gate
-from raftstore.gatekeeper import COMPARE_S, GUARD_S, NOWHERE, GateKeeper, Step, take_up
+from raftstore.gatekeeper import COMPARE_S, GUARD_S, NOWHERE, GateKeeper, Step, log, take_up
 from raftstore.node.dispatch import RELEASE_MAX_S
 from raftstore.node.gateway_reports import GatewayReport
 from raftstore.node.node import Node
@@ -124,6 +124,7 @@ class Gateway(GateKeeper):
         self._left_at: dict[str, Binding] = {}
         self._answer_ns = self._deaf_until_ns = 0
         self._problem: str | None = None
+        self._warnings: list[str] = []
         self._ready_ns = 1 << 63  # from when on this gateway could serve every client. Before, it waits for a lease.
         self._without_gate: dict[str, GatewayReport] = {}
         self._waits_for: list[str] = []  # gateways that may still serve clients whom this one would have to begin with
@@ -165,6 +166,23 @@ class Gateway(GateKeeper):
         """Return why clients cannot be served here, or None. This is asked ten times a second and must not block."""
         return None
 
+    def warnings(self) -> Sequence[str]:
+        """Return sentences about what an operator should mend, although clients can be served here.
+
+        The gateway logs them when they change, and `status()` has them under "warnings". They move no client, and the
+        gateway stays ready. This is asked once a second and must not block.
+        """
+        return ()
+
+    async def _note_warnings(self) -> None:
+        former, self._warnings = self._warnings, list(self.warnings())
+        for warning in self._warnings:
+            if warning not in former:
+                log.warning("%s: %s", self.node.node_id, warning)
+        for warning in former:
+            if warning not in self._warnings:
+                log.info("%s no longer warns: %s", self.node.node_id, warning)
+
     def _why_not_well(self) -> str | None:
         if SystemClock.now_ns() < self._ready_ns:
             return "the gateway has just started, and waits for the lease of whoever served its clients before"
@@ -175,7 +193,7 @@ class Gateway(GateKeeper):
         troubles = list(self._complaints.copy().items())[-SHOWN_MAX:]
         refused = {s: {"problem": why} for s, why in troubles if s not in self._inside and self.node.owns(s)}
         served = {session_id: client.notes.copy() for session_id, client in newest}
-        return {"clients": served | refused, "waits_for": self._waits_for}
+        return {"clients": served | refused, "waits_for": self._waits_for, "warnings": self._warnings}
 
     # --- life ---------------------------------------------------------------------------------------------------------
     async def __aenter__(self) -> Self:
@@ -203,6 +221,7 @@ class Gateway(GateKeeper):
         self._repeat("the gate", self._guard, GUARD_S)
         self._repeat(DATA_PATH, self._compare, COMPARE_S)
         self._repeat("its health", self._watch_health, GUARD_S)
+        self._repeat("its warnings", self._note_warnings, COMPARE_S)
 
     async def _empty(self) -> None:
         await self._ask_data_path()
