@@ -14,9 +14,15 @@ def python_facts(tree, released):
     """Return what the tree has of the public Python names of a release."""
     if tree == released:
         return _documented_python_facts(released)
-    wanted = {}
+    members, positions = {}, {}
     for _, dotted, *parts in _documented_python_facts(released):
-        wanted.setdefault(dotted, []).extend(parts[:1])
+        members.setdefault(dotted, []).extend(parts[:1])
+        if argument := re.fullmatch(r"argument (\w+) is at position (\d+)", " ".join(parts)):
+            positions.setdefault(dotted, {})[int(argument[2])] = argument[1]
+    wanted = {
+        dotted: {"members": names, "order": [name for _, name in sorted(positions.get(dotted, {}).items())]}
+        for dotted, names in members.items()
+    }
     return completed(tree.ask("python_names.py", wanted, cwd=tree.path))
 
 
@@ -26,7 +32,7 @@ def _documented_python_facts(released):
     names = {*PUBLIC_MODULES, *re.findall(r"(?<![\w/.-])raftstore(?:\.\w+)+", text)}
     for module, imported in re.findall(r"from (raftstore(?:\.\w+)+) import ([\w, ]+)", text):
         names |= {f"{module}.{name}" for name in re.findall(r"\w+", imported)}
-    return completed(released.ask("python_names.py", {name: [] for name in names}, cwd=released.path))
+    return completed(released.ask("python_names.py", {name: {} for name in names}, cwd=released.path))
 
 
 @functools.cache

@@ -9,6 +9,7 @@ class Release(NamedTuple):
 
 
 RELEASES = [
+    Release("07bbe2d", needs_upgrade=True),
     Release("e376b77"),
 ]
 

@@ -8,7 +8,7 @@ import pytest
 from jepsen_like.tunnel.user import why_no_laboratory
 from raftstore.demo.network import CLIENTS, INNER_NETWORKS, SHARED, Network, WireguardProcess
 from tests.released import audit_files
-from tests.released.api import until
+from tests.released.api import PATIENCE_S, until
 from tests.released.cluster import SETTINGS, Cluster
 from tests.released.download import Download
 from tests.released.releases import ROLLING
@@ -18,9 +18,10 @@ CLIENT = "alice"
 
 
 @pytest.fixture
-def network():
+def network(monkeypatch):
     if why := why_no_laboratory():
         pytest.skip(why)
+    monkeypatch.setattr("raftstore.demo.network.READY_WAIT_S", PATIENCE_S)
     with contextlib.closing(Network(gateways=3)) as made:
         yield made
 

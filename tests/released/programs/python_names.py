@@ -1,7 +1,7 @@
 """Prints facts about Python names: that they exist, their arguments, their members and their values.
 
-It reads an object whose keys are dotted names. A module stands for its public names. The value of each key lists
-members to look for although `dir` may not show them.
+It reads an object whose keys are dotted names. A module stands for its public names. The value of each key says what
+to try although introspection may not show it: `members` of a class, and the `order` of its arguments.
 """
 
 import dataclasses
@@ -64,7 +64,16 @@ def signature_facts(path, function):
             yield (*argument, f"has the default {parameter.default!r}")
 
 
-def class_facts(path, cls, wanted_members):
+def takes_order(cls, order):
+    """Return whether a dataclass takes its fields in this order. It may do so beside the one of its signature."""
+    try:
+        made = cls(*order)
+    except (TypeError, ValueError, AttributeError):
+        return False
+    return all(getattr(made, name, None) == name for name in order)
+
+
+def class_facts(path, cls, members=(), order=()):
     for base in cls.__mro__[1:]:
         if issubclass(base, BaseException) or base in (int, str, tuple):
             yield (*path, f"is a {base.__name__}")
@@ -76,7 +85,10 @@ def class_facts(path, cls, wanted_members):
     if hasattr(cls, "_fields"):
         yield (*path, f"unpacks into {len(cls._fields)} values")
     fields = [field.name for field in dataclasses.fields(cls)] if dataclasses.is_dataclass(cls) else []
-    for name in {*fields, *dir(cls), *wanted_members}:
+    if fields and order and takes_order(cls, order):
+        for position, name in enumerate(order, 1):
+            yield (*path, f"argument {name}", f"is at position {position}")
+    for name in {*fields, *dir(cls), *members}:
         member = getattr(cls, name, MISSING)
         is_public = not name.startswith("_") or name in PUBLIC_DUNDERS
         if is_public and (member is not MISSING or name in fields):
@@ -85,24 +97,24 @@ def class_facts(path, cls, wanted_members):
                 yield from signature_facts((*path, name), member)
 
 
-def name_facts(dotted, thing, wanted_members=()):
+def name_facts(dotted, thing, **to_try):
     path = ("python", dotted)
     yield path
     if inspect.isclass(thing) and is_ours(thing):
-        yield from class_facts(path, thing, wanted_members)
+        yield from class_facts(path, thing, **to_try)
     elif callable(thing) and not inspect.isclass(thing):
         yield from signature_facts(path, thing)
 
 
 def facts(wanted):
-    for dotted, members in wanted.items():
+    for dotted, to_try in wanted.items():
         thing = resolve(dotted)
         if inspect.ismodule(thing):
             yield ("python", dotted)
             for name in public_names(thing):
                 yield from name_facts(f"{dotted}.{name}", getattr(thing, name))
         elif thing is not MISSING:
-            yield from name_facts(dotted, thing, members)
+            yield from name_facts(dotted, thing, **to_try)
 
 
 print(json.dumps(list(facts(json.load(sys.stdin)))))
