@@ -26,7 +26,7 @@ import pytest
 
 from jepsen_like.cluster.namespaces import why_no_namespaces
 from raftstore.commands import CommandError, which
-from raftstore.demo.network import Namespace
+from raftstore.demo.namespace import Namespace
 from raftstore.errors import InvalidArgument
 from raftstore.gate import FOR_GOOD, OPEN_MAX_NS, Gate, GateError
 from raftstore.local import python_environment

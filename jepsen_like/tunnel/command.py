@@ -22,14 +22,15 @@ from rich.table import Table
 from jepsen_like.commands import CRASH, FAIL, UNKNOWN, timing_option
 from jepsen_like.store import make_directory, write_json
 from jepsen_like.tunnel import keepalived, plot
-from jepsen_like.tunnel.trials import FAULTS, Laboratory, Trial, TrialError
+from jepsen_like.tunnel.trials import FAULTS, NOTHING_HANGS, Laboratory, Trial, TrialError
 from jepsen_like.tunnel.user import why_no_laboratory
 from raftstore.commands import which
+from raftstore.demo.devices import implementation, uses_kernel
 from raftstore.errors import ConfigError
 from raftstore.local import NodeFailed
 
 LONGEST = ("silent_ms", "tcp_silent_ms", "last_ms", "later_ms")  # the fields of a trial that the table shows
-CLIENTS_MAX = 1_000  # Each has a process with some threads, and a network device.
+CLIENTS_MAX = 1_000  # Each has a network device, and with wireguard-go also a process with some threads.
 
 
 @click.command("tunnel", epilog="\b\nFaults:\n" + "\n".join(f"  {name:8} {what}" for name, what in FAULTS.items()))
@@ -90,10 +91,10 @@ def tunnel_command(
 
     Three gateways run in network namespaces on this machine, and stock clients talk to an inside host. Each fault hits
     the gateway that serves the first client, and in every other try that gateway also leads the cluster. Meanwhile the
-    command watches all gateways.
+    command watches all gateways. They use the kernel's WireGuard if there is one, unless RAFTSTORE_WIREGUARD_GO is 1.
 
     The exit status is 1 if two gateways ever carried a client at the same time, or if one was not served again. It is 2
-    if this machine cannot run gateways.
+    if this machine cannot run gateways, or a fault that was named.
     """
     if why := why_no_laboratory():
         click.echo(f"No tunnel is possible here: {why}", err=True)
@@ -102,6 +103,11 @@ def tunnel_command(
         click.echo(f"{beside} is not installed; run `apt install {beside}`", err=True)
         sys.exit(UNKNOWN)
     chosen = faults or tuple(FAULTS)
+    if "hang" in chosen and uses_kernel():
+        click.echo(NOTHING_HANGS, err=True)
+        if faults:
+            sys.exit(UNKNOWN)
+        chosen = tuple(fault for fault in chosen if fault != "hang")
     plan: Iterable[str] = [fault for fault in chosen for _ in range(tries)]
     if minutes is not None:
         end_s = time.monotonic() + 60 * minutes
@@ -125,7 +131,7 @@ def tunnel_command(
         traceback.print_exc()
         sys.exit(CRASH)
     problems += [f"{trial.fault}: {problem}" for trial in trials for problem in trial.problems]
-    machine = {"cpus": os.cpu_count(), "load_average": os.getloadavg()[0]}
+    machine = {"cpus": os.cpu_count(), "load_average": os.getloadavg()[0], "wireguard": implementation()}
     found = {"machine": machine, "timing": timing, "clients": size, "rtt_ms": rtt_ms, "problems": problems}
     write_json(directory / "tunnel.json", {**found, "trials": [asdict(trial) for trial in trials]})
     Console().print(table_of(trials))
@@ -140,7 +146,7 @@ def tunnel_command(
 
 
 async def _run(opening: AbstractAsyncContextManager[Laboratory], plan: Iterable[str], trials: list[Trial]) -> None:
-    click.echo("The gateways start.", err=True)
+    click.echo(f"The gateways start, with {implementation()}.", err=True)
     async with opening as laboratory:
         for number, fault in enumerate(plan, 1):
             trial = await laboratory.run(fault, as_leader=sum(done.fault == fault for done in trials) % 2 == 0)

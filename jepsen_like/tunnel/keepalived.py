@@ -18,7 +18,8 @@ from jepsen_like.tunnel.traffic import Traffic, longest_gap_ms
 from jepsen_like.tunnel.trials import FLOWING, Trial
 from jepsen_like.tunnel.user import User, plug, udp, wait_until
 from raftstore.commands import which
-from raftstore.demo.network import CLIENTS, PORT, SERVER_KEY, SHARED, SIDES, Network, WireguardProcess
+from raftstore.demo.devices import make_device
+from raftstore.demo.network import CLIENTS, PORT, SERVER_KEY, SHARED, SIDES, Network
 from raftstore.local import ChildProcess
 
 FAULTS = ("crash", "off")
@@ -48,7 +49,7 @@ class Host:
 
     def __init__(self, net: Network, number: int, user: User, directory: Path, stack: contextlib.ExitStack) -> None:
         self.name, self._net, self._host = f"vpn-{number}", net, net.gateways[number - 1]
-        self._tunnel = WireguardProcess(self._host)
+        self._tunnel = make_device(self._host)
         peer = ("peer", user.key, "allowed-ips", ",".join(user.addresses))
         own = ("listen-port", str(PORT), "private-key", "/dev/stdin")
         self._host.run("wg", "set", "wg0", *own, *peer, text=SERVER_KEY)
@@ -82,7 +83,7 @@ class Host:
     def break_(self, fault: str) -> None:
         if fault == "crash":
             self._kill_keepalived()
-            self._tunnel.kill()
+            self._tunnel.remove()
         else:
             for side in SIDES:
                 plug(self._net, self._host, side, "down")

@@ -20,7 +20,8 @@ import orjson
 from jepsen_like.tunnel.traffic import Traffic, longest_gap_ms
 from jepsen_like.tunnel.user import Crowd, SlowPath, User, plug
 from jepsen_like.tunnel.watch import Watch, moves
-from raftstore.demo.network import PEER_PORT, PORT, SHARED, SIDES, Site, WireguardProcess
+from raftstore.demo.devices import FORCE_WIREGUARD_GO, UserspaceDevice, make_device
+from raftstore.demo.network import PEER_PORT, PORT, SHARED, SIDES, Site
 from raftstore.errors import RaftstoreError
 from raftstore.gatekeeper import NOWHERE, WELL_FOR_MS
 from raftstore.local import EXIT_WAIT_S
@@ -33,7 +34,7 @@ T = TypeVar("T")
 CLIENT = "alice"
 FAULTS = {
     "kill": "the process is killed (kill -9), and the kernel goes on",
-    "crash": "everything on it is killed (kill -9), also what carries the packets",
+    "crash": "the process is killed (kill -9), and the WireGuard device vanishes",
     "off": "both cables are pulled, which looks like a power failure to all others",
     "pause": "the process is stopped (SIGSTOP), and goes on when another gateway serves the client",
     "move": "an operator moves the client",
@@ -42,11 +43,15 @@ FAULTS = {
     "control": "the other nodes cannot be reached, and all else works",
     "outer": "the outer cable is pulled",
     "rolling": "an update restarts the other gateways, and then this one as soon as they are well (SIGTERM)",
-    "hang": "what carries the packets is stopped (SIGSTOP), and then an operator moves the client",
+    "hang": "wireguard-go is stopped (SIGSTOP), and then an operator moves the client",
     "end": "an operator ends the client's session, which begins anew",
     "remove": "an operator removes the client, and adds her again",
 }
 CONCERN_ONE = ("move", "end", "remove")  # All other faults concern all clients of the gateway.
+NOTHING_HANGS = (
+    "The fault hang stops a process, and the kernel's WireGuard has none. "
+    f"Set {FORCE_WIREGUARD_GO}=1 to try it with wireguard-go."
+)
 PATIENCE_S = 60.0
 POLL_S = 0.02
 FLOWING = 100  # So many answers mean that packets pass.
@@ -208,7 +213,7 @@ class Laboratory:
             process.kill()
         elif fault == "crash":
             process.kill()
-            tunnel.kill()
+            tunnel.remove()
         elif fault == "off":
             for side in SIDES:
                 plug(self.site.net, self.site.hosts[owner], side, "down")
@@ -221,7 +226,9 @@ class Laboratory:
         elif fault == "move":
             await until("the client can be moved", partial(ask, api.migrate, to=other))
         elif fault == "hang":
-            tunnel.pause()
+            if not isinstance(tunnel, UserspaceDevice):
+                raise TrialError(NOTHING_HANGS)
+            tunnel.process.pause()
             with contextlib.suppress(RaftstoreError):  # It cannot succeed.
                 await ask(api.migrate, to=other)
         elif fault == "end":
@@ -247,11 +254,13 @@ class Laboratory:
         self.site.hosts[node_id].run("nft", "flush", "ruleset")
         for side in SIDES:
             plug(self.site.net, self.site.hosts[node_id], side, "up")
-        if not self.site.tunnels[node_id].is_running:
-            self.site.tunnels[node_id] = WireguardProcess(self.site.hosts[node_id])
-        for stopped in (self.site.tunnels[node_id], process):
-            if stopped.is_paused:
-                stopped.resume()
+        tunnel = self.site.tunnels[node_id]
+        if tunnel.is_removed:
+            self.site.tunnels[node_id] = make_device(self.site.hosts[node_id])
+        elif isinstance(tunnel, UserspaceDevice) and tunnel.process.is_paused:
+            tunnel.process.resume()
+        if process.is_paused:
+            process.resume()
         if process.is_told_to_end:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 await asyncio.to_thread(process.wait, EXIT_WAIT_S)

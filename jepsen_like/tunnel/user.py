@@ -13,20 +13,10 @@ from collections.abc import Callable
 from typing import Any
 
 from jepsen_like.cluster.namespaces import why_no_namespaces
-from jepsen_like.tunnel import devices
 from raftstore.commands import which
-from raftstore.demo.network import (
-    CLIENTS,
-    INNER_NETWORKS,
-    INSIDE,
-    PORT,
-    SERVER_KEY,
-    SHARED,
-    Namespace,
-    Network,
-    WireguardProcess,
-    why_no_tunnel,
-)
+from raftstore.demo.devices import make_device, why_no_tunnel
+from raftstore.demo.namespace import Namespace
+from raftstore.demo.network import CLIENTS, INNER_NETWORKS, INSIDE, PORT, SERVER_KEY, SHARED, Network
 from raftstore.wireguard import clients
 
 SERVER = clients.public_key(SERVER_KEY)  # what all clients expect of their gateway
@@ -61,7 +51,7 @@ class User:
         self.key = clients.public_key(self._private)
         self.addresses = clients.free_addresses(CLIENTS, [])
         self.entry = clients.ClientEntry(self.key, self.addresses, SERVER)
-        self.client, self._host, self._inside = WireguardProcess(host), host, net.inside
+        self.client, self._host, self._inside = make_device(host), host, net.inside
         self._pairs: list[tuple[socket.socket, socket.socket]] = []
 
     def connect(self, endpoint: str) -> None:
@@ -95,7 +85,7 @@ class User:
         for pair in self._pairs:
             for end in pair:
                 end.close()
-        self.client.kill()
+        self.client.remove()
 
 
 class Crowd:
@@ -119,10 +109,11 @@ class Crowd:
     def connect(self) -> None:
         """Start all clients. A hundred of them take a few seconds."""
         lines = []
-        peer = {"endpoint": f"{SHARED[0]}:{PORT}", "allowed_ip": f"{INSIDE[0]}/32"}
-        peer["persistent_keepalive_interval"] = str(clients.KEEPALIVE_S)
+        peer = ["peer", SERVER, "endpoint", f"{SHARED[0]}:{PORT}", "allowed-ips", f"{INSIDE[0]}/32"]
+        peer += ["persistent-keepalive", str(clients.KEEPALIVE_S)]
         for device, key, address in self._members:
-            devices.configure(WireguardProcess(self._host, device), key, SERVER, **peer)
+            make_device(self._host, device)
+            self._host.run("wg", "set", device, "private-key", "/dev/stdin", *peer, text=key)
             lines.append(f"address add {address} dev {device}\nlink set {device} mtu 1420 up")
         self._host.run("ip", "-batch", "-", text="\n".join(lines))
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import threading
 import time
@@ -10,13 +9,14 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence, Set
 from concurrent.futures import ThreadPoolExecutor
 
-from jepsen_like.tunnel import devices
+from jepsen_like.tunnel.peers import BusyError, DeviceError, Netlink, userspace_peers
+from raftstore.demo.devices import UserspaceDevice, uses_kernel
 from raftstore.demo.network import Site
 from raftstore.gate import Gate
 from raftstore.ports import SystemClock
 
 LOOK_EVERY_S = 0.001
-LOOK_LATER_S = 0.0002  # in addition for each client, because `wireguard-go` tells everything about all of them
+LOOK_LATER_S = 0.0002  # in addition for each client, because a device tells everything about all of them
 
 
 class Carriers:
@@ -69,6 +69,7 @@ class Watch:
             node_id: Gate.open(node_id, bpffs=f"/proc/{host.pid}/root/sys/fs/bpf", watch=True)
             for node_id, host in site.hosts.items()
         }
+        self._netlinks = {node_id: Netlink(host) for node_id, host in site.hosts.items() if uses_kernel()}
         self._has_ended = threading.Event()
         self._thread = ThreadPoolExecutor(1)
         self._work = self._thread.submit(self._run)
@@ -92,19 +93,26 @@ class Watch:
         return SystemClock.now_ns() < self._gates[node_id].deadline_ns
 
     def _peers(self, node_id: str) -> set[str]:
-        """Ask `wireguard-go`. When a fault has stopped or killed it, no packets pass, so it counts as empty."""
+        """Ask the device. When a fault has stopped or removed it, no packets pass, so it counts as empty."""
         while not self._has_ended.is_set():
-            tunnel = self._site.tunnels[node_id]
-            if tunnel.is_paused or tunnel.is_told_to_end:
+            device = self._site.tunnels[node_id]
+            if device.is_removed or (isinstance(device, UserspaceDevice) and device.process.is_paused):
                 break
-            with contextlib.suppress(devices.DeviceError):
-                return devices.peers(tunnel)
-            if not (tunnel.is_running or tunnel.is_told_to_end):
-                raise devices.DeviceError(f"the wireguard-go of {node_id} has ended by itself")
+            try:
+                if isinstance(device, UserspaceDevice):
+                    return userspace_peers(device)
+                return self._netlinks[node_id].peers(device.name)
+            except BusyError:
+                continue
+            except DeviceError as problem:
+                if not device.is_removed:
+                    raise DeviceError(f"the device of {node_id} has failed by itself: {problem}") from None
         return set()
 
     def close(self) -> None:
         """Stop looking. If a look has failed, raise its error, because nobody knows who had the clients since then."""
         self._has_ended.set()
         self._thread.shutdown()
+        for netlink in self._netlinks.values():
+            netlink.close()
         self._work.result()

@@ -15,7 +15,8 @@ from rich.table import Table
 
 from raftstore.cli.exits import Failure
 from raftstore.cli.target import strategy_option
-from raftstore.demo.network import Site, why_no_tunnel
+from raftstore.demo.devices import why_no_tunnel
+from raftstore.demo.network import Site
 from raftstore.demo.scenes import LEASE_TTL_MS, Promise, SharedDemo, Stage, StickyDemo, TerminateDemo
 from raftstore.demo.wireguard import WireguardDemo
 from raftstore.errors import RaftstoreError
@@ -49,7 +50,7 @@ def demo(strategy: str, policy: str, wireguard: bool) -> None:
           each node decides alone about its own sessions, and keeps them through a kill -9
       raftstore demo --wireguard
           kills the gateway of a real WireGuard client, whose download goes on; needs `apt install
-          wireguard-tools wireguard-go`
+          wireguard-tools`, and wireguard-go if the kernel has no WireGuard or with RAFTSTORE_WIREGUARD_GO=1
     """
     if strategy == "sticky" and policy == "terminate":
         problem = "has no meaning with --strategy sticky, because there a session cannot change its owner."

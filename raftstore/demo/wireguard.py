@@ -12,7 +12,9 @@ import time
 from collections.abc import Sequence
 from functools import partial
 
-from raftstore.demo.network import INSIDE, SHARED, Namespace, Site, WireguardProcess
+from raftstore.demo.devices import implementation, make_device
+from raftstore.demo.namespace import Namespace
+from raftstore.demo.network import INSIDE, SHARED, Site
 from raftstore.demo.scenes import WAIT_S, Scene, Stage
 
 CLIENT = "alice"
@@ -76,11 +78,12 @@ class WireguardDemo(Stage):
     async def connect(self) -> None:
         """Add a client as an operator does, and start its download."""
         self.title("A client connects to three gateways that have one address")
+        self.say(f"The gateways and the client use {implementation()}.")
         self.say(f"{', '.join(self.clients)} run, and all answer for {SHARED[0]}. An operator adds a client:")
         configuration = await self.operate("wireguard", "add", CLIENT)
         self.say("The usual WireGuard program connects with what this prints.")
         self.say("Gateways wait for a moment before they serve a new client ...")
-        WireguardProcess(self.cluster.net.near).connect(configuration)
+        make_device(self.cluster.net.near).connect(configuration)
         address = configuration.partition("Address = ")[2].partition(",")[0]
         self._download = Download(self.cluster, address)
         await self._flow()

@@ -13,7 +13,7 @@ from rich.console import Console
 from jepsen_like.cluster.namespaces import why_no_namespaces
 from raftstore.cli import demo as command
 from raftstore.cli.main import main
-from raftstore.demo import network
+from raftstore.demo import devices
 from raftstore.demo.scenes import DemoFailed, Promise, Stage, Watcher
 
 PATIENCE_S = 120.0
@@ -35,7 +35,7 @@ def test_options_without_meaning(other: tuple[str, ...], problem: str) -> None:
 
 def test_wireguard(monkeypatch: pytest.MonkeyPatch) -> None:
     """Real gateways and a real client keep all promises."""
-    if why := network.why_no_tunnel() or why_no_namespaces():
+    if why := devices.why_no_tunnel() or why_no_namespaces():
         pytest.skip(why)
     monkeypatch.setattr("raftstore.demo.scenes.WAIT_S", PATIENCE_S)
     monkeypatch.setattr("raftstore.local.READY_WAIT_S", PATIENCE_S)
@@ -46,10 +46,20 @@ def test_wireguard(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_wireguard_without_its_programs(monkeypatch: pytest.MonkeyPatch) -> None:
     """The message says what to install, and names nothing that is there."""
-    monkeypatch.setattr(network, "which", lambda program: None if program.startswith("w") else program)
+    monkeypatch.setenv(devices.FORCE_WIREGUARD_GO, "1")
+    monkeypatch.setattr(devices, "which", lambda program: None if program.startswith("w") else program)
     result = CliRunner().invoke(main, ["demo", "--wireguard"])
     assert result.exit_code == 1
     assert "type `apt install wireguard-tools wireguard-go` first." in result.output
+
+
+def test_the_kernel_needs_no_wireguard_go_unless_that_is_forced(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(devices, "_kernel_has_wireguard", lambda: True)
+    monkeypatch.setattr(devices, "which", lambda program: None if program == "wireguard-go" else program)
+    monkeypatch.delenv(devices.FORCE_WIREGUARD_GO, raising=False)
+    assert devices.why_no_tunnel() == ""
+    monkeypatch.setenv(devices.FORCE_WIREGUARD_GO, "1")
+    assert devices.why_no_tunnel() == "type `apt install wireguard-go` first"
 
 
 def test_help_teaches() -> None:

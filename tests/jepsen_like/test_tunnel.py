@@ -111,6 +111,23 @@ def test_the_comparison_says_what_to_install(monkeypatch: pytest.MonkeyPatch) ->
     assert (done.exit_code, "apt install keepalived" in done.output) == (UNKNOWN, True)
 
 
+def test_the_kernel_has_no_process_that_could_hang(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """Whoever names the fault is refused. A run of all faults leaves it out, and says so."""
+    planned = []
+
+    async def run(opening, plan, trials) -> None:
+        planned.extend(plan)
+
+    monkeypatch.setattr(command, "why_no_laboratory", lambda: "")
+    monkeypatch.setattr(command, "uses_kernel", lambda: True)
+    monkeypatch.setattr(command, "_run", run)
+    named = CliRunner().invoke(command.tunnel_command, ["--fault", "hang", "--store", str(tmp_path)])
+    assert (named.exit_code, "RAFTSTORE_WIREGUARD_GO=1" in named.output, planned) == (UNKNOWN, True, [])
+    every = CliRunner().invoke(command.tunnel_command, ["--store", str(tmp_path)])
+    assert (every.exit_code, "RAFTSTORE_WIREGUARD_GO=1" in every.output) == (0, True)
+    assert set(planned) == command.FAULTS.keys() - {"hang"}
+
+
 def test_a_killed_gateway_is_replaced_and_a_second_carrier_is_found(tmp_path: Path) -> None:
     """At the end, the client's peer is added by hand to a gateway that does not own the client."""
     if why := why_no_laboratory():

@@ -6,7 +6,8 @@ import re
 import pytest
 
 from jepsen_like.tunnel.user import why_no_laboratory
-from raftstore.demo.network import CLIENTS, INNER_NETWORKS, SHARED, Network, WireguardProcess
+from raftstore.demo.devices import make_device
+from raftstore.demo.network import CLIENTS, INNER_NETWORKS, SHARED, Network
 from tests.released import audit_files
 from tests.released.api import PATIENCE_S, until
 from tests.released.cluster import SETTINGS, Cluster
@@ -36,7 +37,7 @@ def gateways(released, network):
         # Unix sockets can be reached from outside of the hosts, and a busy machine needs a longer lease.
         cluster.config.write_text(re.sub(r"(?m)^(api = |\[timing\]|lease_ttl_ms = ).*\n", "", text) + SETTINGS)
         for node_id, host in zip(cluster.ids, network.gateways, strict=True):
-            WireguardProcess(host)
+            make_device(host)
             cluster.enter[node_id] = host.enter
         yield cluster
 
@@ -59,7 +60,7 @@ def test_a_download_survives_the_upgrade(release, tree_of, network):
     released = tree_of(release)
     with gateways(released, network) as cluster:
         cluster.begin(released)
-        WireguardProcess(network.near).connect(cluster.run(released, "wireguard", "add", CLIENT))
+        make_device(network.near).connect(cluster.run(released, "wireguard", "add", CLIENT))
         with Download(network.inside, network.near) as download:
 
             def move_to(node_id):

@@ -33,7 +33,7 @@ from jepsen_like.tunnel.user import (
 from raftstore import Binding, Node, Session, SessionState
 from raftstore.commands import CommandError, run, which
 from raftstore.config import WireguardTable
-from raftstore.demo import network
+from raftstore.demo.devices import make_device
 from raftstore.demo.network import INSIDE, PORT, SERVER_KEY, SHARED, Namespace, Network
 from raftstore.gateway import Inside
 from raftstore.local import loopback_nodes, write_config
@@ -69,7 +69,7 @@ class Gateway(Loop):
         super().__init__(host)
         self.host = host
         self._directory = directory
-        self.process = network.WireguardProcess(host)
+        self.device = make_device(host)
         self.run(self.open())
 
     async def open(self) -> None:
@@ -110,7 +110,7 @@ class Gateway(Loop):
 
     def close(self) -> None:
         self.end_process()
-        self.process.kill()
+        self.device.remove()
         super().close()
 
 

@@ -1,0 +1,114 @@
+"""Asks a WireGuard device for its peers as the command `wg` does, but without starting a process.
+
+A process for each look would take milliseconds, in which two gateways could carry a client unseen.
+"""
+
+from __future__ import annotations
+
+import base64
+import os
+import re
+import socket
+import struct
+from collections.abc import Iterator
+
+from raftstore.demo.devices import UserspaceDevice
+from raftstore.demo.namespace import Namespace
+
+ANSWER_S = 0.1
+RECEIVE_BYTES = 1 << 16  # more than the longest netlink message
+_PUBLIC_KEY = re.compile(rb"^public_key=(\w+)$", re.MULTILINE)
+
+# The names are those of linux/netlink.h, linux/genetlink.h and linux/wireguard.h.
+NETLINK_GENERIC = 16
+NLM_F_REQUEST, NLM_F_ACK, NLM_F_DUMP_INTR, NLM_F_DUMP = 0x1, 0x4, 0x10, 0x300
+NLMSG_ERROR, NLMSG_DONE = 2, 3
+NLA_TYPE_MASK = 0x3FFF
+GENL_ID_CTRL, CTRL_CMD_GETFAMILY, CTRL_ATTR_FAMILY_ID, CTRL_ATTR_FAMILY_NAME = 16, 3, 1, 2
+WG_CMD_GET_DEVICE, WGDEVICE_A_IFNAME, WGDEVICE_A_PEERS, WGPEER_A_PUBLIC_KEY = 0, 2, 8, 1
+_NLMSGHDR = struct.Struct("IHH8x")  # length, type and flags
+_GENLMSGHDR = struct.Struct("BB2x")  # command and version
+_NLATTR = struct.Struct("HH")  # length and type
+
+
+class DeviceError(Exception):
+    """The device is gone, or has refused the request."""
+
+
+class BusyError(Exception):
+    """The device has no whole answer just now, so ask it again."""
+
+
+def userspace_peers(device: UserspaceDevice) -> set[str]:
+    """Return the public keys of the peers of a `wireguard-go`. Raises BusyError if it does not answer at once."""
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.settimeout(ANSWER_S)
+        try:
+            connection.connect(device.socket)
+            connection.sendall(b"get=1\n\n")
+            said = b""
+            while not said.endswith(b"\n\n"):
+                if not (part := connection.recv(RECEIVE_BYTES)):
+                    raise DeviceError("wireguard-go has ended")
+                said += part
+        except (TimeoutError, BlockingIOError):  # The second means that too many connections wait for it.
+            raise BusyError from None
+        except OSError as problem:
+            raise DeviceError(f"wireguard-go cannot be reached: {problem}") from None
+    return {base64.b64encode(bytes.fromhex(key.decode())).decode() for key in _PUBLIC_KEY.findall(said)}
+
+
+class Netlink:
+    """A connection to the kernel's WireGuard on one host. The caller must close it."""
+
+    def __init__(self, host: Namespace) -> None:
+        self._socket = host.inside(lambda: socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_GENERIC))
+        self._send(GENL_ID_CTRL, NLM_F_ACK, CTRL_CMD_GETFAMILY, CTRL_ATTR_FAMILY_NAME, "wireguard")
+        [(_, family)] = self._answers()
+        self._family: int = struct.unpack("H", family[CTRL_ATTR_FAMILY_ID])[0]
+
+    def peers(self, device: str) -> set[str]:
+        """Return the public keys of the device's peers. Raises BusyError if they changed during the answer."""
+        self._send(self._family, NLM_F_DUMP, WG_CMD_GET_DEVICE, WGDEVICE_A_IFNAME, device)
+        keys = set()
+        for flags, answer in list(self._answers()):
+            if flags & NLM_F_DUMP_INTR:
+                raise BusyError
+            for _, peer in _attributes(answer.get(WGDEVICE_A_PEERS, b"")):
+                keys.add(base64.b64encode(dict(_attributes(peer))[WGPEER_A_PUBLIC_KEY]).decode())
+        return keys
+
+    def close(self) -> None:
+        self._socket.close()
+
+    def _send(self, family: int, flags: int, command: int, attribute: int, name: str) -> None:
+        """Send a request whose only attribute is a name."""
+        value = name.encode() + b"\0"
+        body = _GENLMSGHDR.pack(command, 1) + _NLATTR.pack(_NLATTR.size + len(value), attribute) + value
+        body = body.ljust(_aligned(len(body)), b"\0")
+        self._socket.send(_NLMSGHDR.pack(_NLMSGHDR.size + len(body), family, NLM_F_REQUEST | flags) + body)
+
+    def _answers(self) -> Iterator[tuple[int, dict[int, bytes]]]:
+        """Yield the flags and the attributes of each message, until the kernel says that there are no more."""
+        while True:
+            said = self._socket.recv(RECEIVE_BYTES)
+            while said:
+                length, kind, flags = _NLMSGHDR.unpack_from(said)
+                body, said = said[_NLMSGHDR.size : length], said[_aligned(length) :]
+                if kind in (NLMSG_ERROR, NLMSG_DONE):
+                    if error := -struct.unpack_from("i", body)[0]:
+                        raise DeviceError(os.strerror(error))
+                    return
+                yield flags, dict(_attributes(body[_GENLMSGHDR.size :]))
+
+
+def _attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
+    """Yield the type and the value of each netlink attribute."""
+    while data:
+        length, kind = _NLATTR.unpack_from(data)
+        yield kind & NLA_TYPE_MASK, data[_NLATTR.size : length]
+        data = data[_aligned(length) :]
+
+
+def _aligned(length: int) -> int:
+    return (length + 3) & ~3
