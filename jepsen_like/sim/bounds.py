@@ -65,8 +65,8 @@ def small_bounds(bounds: Mapping[str, int]) -> Iterator[None]:
     of_raft = {name: value for name, value in bounds.items() if name in RAFT_BOUNDS}
     usual = vars(core)["raft_timing"]
 
-    def raft_timing(config: Any) -> Any:
-        return replace(usual(config), **of_raft)
+    def raft_timing(*configs: Any) -> Any:
+        return replace(usual(*configs), **of_raft)
 
     with ExitStack() as stack:
         for name in bounds.keys() - of_raft.keys():

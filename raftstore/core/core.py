@@ -233,7 +233,7 @@ class Core:
         self.is_witness = member is not None and not member.owns
         if cluster_map is not None:
             self.config = self.file_config.with_settings(dict(cluster_map.settings))
-        return raft_timing(self.config)
+        return raft_timing(self.config, self.file_config)
 
     def _follow_members(self, cluster_map: ClusterMap) -> None:
         """Connect to exactly the members of this map, unless a newer one is followed already.
@@ -552,14 +552,20 @@ class StepTimer:
         self._fire()
 
 
-def raft_timing(config: ClusterConfig) -> RaftTiming:
-    """Return the times and bounds of Raft that follow from cluster.conf."""
+def raft_timing(config: ClusterConfig, file_config: ClusterConfig | None = None) -> RaftTiming:
+    """Return the times and bounds of Raft that follow from the settings in force.
+
+    While elections fail, a node backs off up to the default timeout, or up to the one in its own file if that is
+    longer. So an operator can revive a cluster on any network, by editing the files.
+    """
     timing = config.timing
+    in_file_ns = (file_config or config).timing.election_timeout_min_ms * 1_000_000
     return RaftTiming(
         election_timeout_min_ns=timing.election_timeout_min_ms * 1_000_000,
         election_timeout_max_ns=timing.election_timeout_max_ms * 1_000_000,
         # Both the leader's clock and a voter's may be wrong, so the drift counts twice.
         read_lease_ns=timing.election_timeout_min_ms * (1_000_000 - 2 * timing.max_clock_drift_ppm),
+        patience_max_ns=max(RaftTiming().patience_max_ns, in_file_ns),
         heartbeat_interval_ns=timing.heartbeat_interval_ms * 1_000_000,
         append_bytes_max=config.limits.entry_bytes_max,
         inflight_appends_max=config.limits.inflight_entries_max,

@@ -7,11 +7,13 @@ leader gives and takes seats without being asked (`next_seat_change`).
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from raftstore.config import Address
 from raftstore.converted import as_converted
+from raftstore.core.answer_times import why_too_short
 from raftstore.errors import ConfigError
 from raftstore.members import (
     ClusterMap,
@@ -26,6 +28,8 @@ from raftstore.raft.seams import LEADER
 
 if TYPE_CHECKING:
     from raftstore.core.core import Core
+
+log = logging.getLogger("raftstore")
 
 SESSIONS_MAX = "sessions.sessions_max"
 REQUESTS_MAX = 64  # how many changes may wait for the leader's answer. Operators ask, so there are never many.
@@ -47,6 +51,7 @@ class Membership:
         self._number = 0
         self._removals: dict[str, int] = {}  # which nodes refuse this one, and the version of their map, which lacks it
         self._removal_due_ns = 0  # when this node believes them
+        self._warned_in = 0  # the last term in which this node has said that the timeouts are too short
         self._named_in = 0  # the newest map that names this node, as far as other nodes have shown
 
     # --- the beginning ---------------------------------------------------------------------------------------
@@ -125,6 +130,7 @@ class Membership:
         now = raft.journal.map
         if raft.role != LEADER or now is None or not raft.takes_proposals:
             return
+        self._warn_of_back_off()
         if self._core.is_witness:
             # Only a node that has joined can end sessions whose time is over, and a witness never joins. While a node
             # is asked to take over, nobody can change anything. So only those are asked that can do it at once.
@@ -136,6 +142,18 @@ class Membership:
         wanted = self.next_of_sticky() or next_seat_change(now, raft.caught_up() & self._core.agreement.agreeing)
         if wanted is not None:
             self._change(wanted, "the leader")
+
+    def _warn_of_back_off(self) -> None:
+        """Say once in a term that this node leads only because it waits longer than the cluster map allows."""
+        raft = self._core.raft
+        if raft.patience_ns > raft.timing.election_timeout_min_ns and self._warned_in != raft.term:
+            self._warned_in = raft.term
+            log.warning(
+                "%s has won only after several failed elections, and waits %d ms for answers now; if that happens "
+                "without an outage, raise the election timeouts with 'raftstore config set'",
+                self._core.node_id,
+                raft.patience_ns // 1_000_000,
+            )
 
     def next_of_sticky(self) -> ClusterMap | None:
         """Return the map that a sticky node still has to bring into force before it serves, or None.
@@ -195,6 +213,10 @@ class Membership:
             self._core.config.check_settings(settings)
         except ConfigError as problem:
             return str(problem)
+        config, answer_ns = self._core.config, self._core.raft.answer_times_ns()
+        too_short = why_too_short(config.timing, config.with_settings(settings).timing, answer_ns)
+        if too_short is not None:
+            return too_short
         machine = self._core.replica.machine
         most, living = int(settings[SESSIONS_MAX]), sum(machine.tally.owned.values())
         if most < int(machine.params["sessions_max"]) and most <= living:

@@ -18,6 +18,10 @@ Three more rules keep a healthy leader in office (dissertation, sections 4.2.3 a
 - **Fitness.** A node does not campaign while it has no seat, while its disk hangs, while its log is being replaced by a
   snapshot, or while it is not connected to a majority.
 
+**Back-off.** Timeouts that are too short for the network let no leader stay, and only a leader can change them. So a
+node whose elections fail doubles the time for which it waits, up to a limit. Waiting longer is always safe. What a node
+promises to its leader stays as the cluster map says.
+
 **The founding.** A cluster begins with a single entry, the first cluster map. One member, the founder, writes it when
 an operator asks for that, with `bootstrap` or with `init`, and sends it to all others. Each stores it and then connects
 anew, so that its hello names the new cluster. A node whose log ends with this first entry does not campaign. Only the
@@ -43,6 +47,9 @@ from raftstore.raft.seams import CANDIDATE, FOLLOWER, LEADER, InvariantViolation
 Message = dict[str, Any]
 
 LONG_AGO_NS = -(1 << 62)  # before any time that a clock shows
+ORDINARY_FAILURES = 3  # So many elections may fail by chance. A node backs off after them.
+DOUBLINGS_MAX = 12  # They lead from the shortest timeout that a cluster can have to the longest.
+CALM_NS = 10_000_000_000  # A follower forgets failed elections when it hears a leader so long after the last one.
 FOUNDING_INDEX = FOUNDING_TERM = 1  # where the first cluster map stands in the log, and its term
 
 
@@ -55,6 +62,9 @@ class Elections(Seams, ABC):
         self.is_installing = False  # whether the state is being restored from a received snapshot
         self._election_deadline_ns = 0  # when this node campaigns, unless it hears a leader before
         self._helps_nobody_until_ns = LONG_AGO_NS  # until when it has promised its leader to help no candidate
+        self._is_campaigning = False  # whether it has asked for votes, and has known no leader since
+        self._failures = 0  # how many of its campaigns and leaderships have run out of time lately
+        self._failed_ns = LONG_AGO_NS  # when the last one did
         self._pre_vote_round = 0
         self._pre_votes: set[str] = set()  # who has said yes in this round
         self._votes: set[str] = set()  # who has voted for this node in this term. A set, so nobody counts twice (H4).
@@ -67,13 +77,38 @@ class Elections(Seams, ABC):
     def _lead(self, now: int) -> None: ...
 
     # --- timing -----------------------------------------------------------------------------------------
+    @property
+    def patience_ns(self) -> int:
+        """How long this node waits for others at least: the minimum election timeout, or more while elections fail."""
+        timeout_ns = self.timing.election_timeout_min_ns
+        doublings = min(self._failures - ORDINARY_FAILURES, DOUBLINGS_MAX)
+        if doublings <= 0:
+            return timeout_ns
+        return max(timeout_ns, min(timeout_ns << doublings, self.timing.patience_max_ns))
+
+    def _note_failure(self, now: int) -> None:
+        """Count a campaign or a leadership that has ended because a majority did not answer in time."""
+        self._is_campaigning = False
+        self._failures += 1
+        self._failed_ns = now
+
+    def _note_leader(self, now: int) -> None:
+        """End the campaign, because a leader is heard. A leader itself keeps its patience for its whole term."""
+        self._is_campaigning = False
+        if now - self._failed_ns > CALM_NS:
+            self._failures = 0
+
     def _reset_election_deadline(self, now: int) -> None:
-        low, high = self.timing.election_timeout_min_ns, self.timing.election_timeout_max_ns
+        low, high = self.patience_ns, self.timing.election_timeout_max_ns
+        if self._failures > ORDINARY_FAILURES:
+            high = max(high, 2 * low)  # The two timeouts may be so close that the votes are split each time.
         self._election_deadline_ns = now + self.rng.randint(low, high)
 
     def _tick_election(self, now: int) -> None:
         if self.role == LEADER or now < self._election_deadline_ns:
             return
+        if self._is_campaigning:
+            self._note_failure(now)
         self._reset_election_deadline(now)
         self._set_role(FOLLOWER, None)  # No leader was heard in time, so this node refuses its callers from now on.
         if self._may_campaign():
@@ -163,6 +198,7 @@ class Elections(Seams, ABC):
     # --- campaigning ---------------------------------------------------------------------------------------
     def _start_pre_vote(self, now: int) -> None:
         """Ask the others whether this node would win. This changes nothing on disk, here or there."""
+        self._is_campaigning = True
         self._pre_vote_round += 1
         self._pre_votes = {self.self_id}
         if self.quorum == 1:

@@ -246,7 +246,7 @@ class HardenedSyncObj(Snapshots):
     def _is_eligible(self, peer: str) -> bool:
         """Whether a member can take over now: it is connected, has a seat, answers, and says that its disk is fine."""
         progress = self._progress[peer]
-        is_heard = self.clock.now_ns() - progress.received_ns <= self.timing.election_timeout_min_ns
+        is_heard = self.clock.now_ns() - progress.received_ns <= self.patience_ns
         return self.is_connected(peer) and progress.votes and progress.disk_is_fine and is_heard
 
     def _tick_transfer(self, now: int) -> None:
@@ -285,11 +285,19 @@ class HardenedSyncObj(Snapshots):
         That means that a directory had everything a heartbeat before, at some time within the last election timeout.
         """
         self._note_caught_up()
-        since_ns = self.clock.now_ns() - self.timing.election_timeout_min_ns
+        since_ns = self.clock.now_ns() - self.patience_ns
         able = {
             (p, v.store_id) for p, v in self._progress.items() if self.is_connected(p) and v.caught_up_ns > since_ns
         }
         return able | {(self.self_id, self.store_id)}
+
+    def answer_times_ns(self) -> dict[str, int]:
+        """Return how long each connected voter took to acknowledge the newest entries of this leader."""
+        return {
+            peer: progress.answer_ns
+            for peer, progress in self._progress.items()
+            if progress.is_reliable and self.is_connected(peer)
+        }
 
     def peer_status(self) -> list[dict[str, Any]]:
         """Return one row for each other member, for people and metrics.

@@ -184,6 +184,7 @@ class Replication(Elections):
         When this entry is committed, everything from earlier terms is committed too (Raft paper, sections 5.4.2 and 8).
         """
         self._set_role(LEADER, self.self_id)
+        self._is_campaigning = False
         self._progress = {}
         self._follow_members(now)
         self._has_set_voters_free = False
@@ -229,8 +230,9 @@ class Replication(Elections):
         """Send a heartbeat when it is time. Step down if no majority has answered for too long (H10)."""
         if self.role != LEADER or now < self._heartbeat_due_ns:
             return
-        if now - self._quorum_confirmed_ns(now) > self.timing.election_timeout_min_ns:
+        if now - self._quorum_confirmed_ns(now) > self.patience_ns:
             self._step_down()
+            self._note_failure(now)
             self._reset_election_deadline(now)
             return
         # Only this place moves the time of the next heartbeat. Reads send heartbeats too, but do not delay this one.
@@ -240,7 +242,7 @@ class Replication(Elections):
         self._broadcast_heartbeat(now)
         for progress in self._progress.values():
             progress.paused = False
-            if progress.is_stuck(now, self.timing.election_timeout_min_ns):
+            if progress.is_stuck(now, self.patience_ns):
                 progress.probe()
 
     def _note_caught_up(self) -> None:
@@ -405,6 +407,7 @@ class Replication(Elections):
             raise InvariantViolation(f"{peer} and {self.leader_id} are both leader in term {term}")
         self._follow_higher_term(term)
         self._set_role(FOLLOWER, peer)
+        self._note_leader(now)
         self._promise_to_leader(now, self.timing.election_timeout_min_ns)
         self._reset_election_deadline(now)
         return True

@@ -55,6 +55,7 @@ class World:
         self.now = 10**12
         self.config = make_config(size, policy) if config is None else config
         self.drift_ppm = drift_ppm
+        self.latency_ms = 0.0  # what each message takes beside its random time
         self.cut_pairs: set[frozenset[str]] = set()
         self.owner_checks = 0
         self.snapshots_installed = 0
@@ -235,7 +236,8 @@ class VirtualNode:
         link = self.links.get(peer_id)
         if link is None:
             return False
-        arrival = max(self.world.now + int(self.world.rng.uniform(0.2, 2.0) * MS), self._arrivals.get(link, 0))
+        takes_ms = self.world.latency_ms + self.world.rng.uniform(0.2, 2.0)
+        arrival = max(self.world.now + int(takes_ms * MS), self._arrivals.get(link, 0))
         self._arrivals[link] = arrival  # A link delivers in order.
         self._unflushed.append((arrival, peer_id, link, payload))
         return True

@@ -1,0 +1,46 @@
+"""Refuses timeouts that are too short for the network and the disks that the cluster has.
+
+`cluster.conf` can only check that the values fit each other. The leader also knows how long the others take to answer.
+The lease is at least twice the longest election timeout, so it needs no rule of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import ceil
+
+from raftstore.config.tables import TimingTable
+
+TIMEOUT_ANSWERS_MIN = 5  # An election takes two answers, and the new leader's first entry a third one.
+SPREAD_ANSWERS_MIN = 2  # A candidate needs this head start, or a second one splits the votes.
+
+
+def why_too_short(now: TimingTable, wanted: TimingTable, answer_ns: Mapping[str, int]) -> str | None:
+    """Return why the election timeouts must not change like this, or None. `answer_ns` has a time for each voter.
+
+    Only what gets shorter is judged. So a cluster whose network has become slow can always be given more time.
+    """
+    if not answer_ns:
+        return None
+    slowest = max(sorted(answer_ns), key=answer_ns.__getitem__)
+    answer_ms = ceil(answer_ns[slowest] / 1_000_000)
+    measured = f"{slowest} takes {answer_ms} ms to answer the leader"
+
+    lowest_ms = min(TIMEOUT_ANSWERS_MIN * answer_ms, now.election_timeout_min_ms)
+    if wanted.election_timeout_min_ms < lowest_ms:
+        return (
+            f"{measured}, so with timing.election_timeout_min_ms {wanted.election_timeout_min_ms} no leader might "
+            f"stay in office; use at least {lowest_ms}"
+        )
+
+    spread_ms = min(SPREAD_ANSWERS_MIN * answer_ms, _spread_ms(now))
+    if _spread_ms(wanted) < spread_ms:
+        return (
+            f"{measured}, so with election timeouts that differ by {_spread_ms(wanted)} ms the nodes would campaign at "
+            f"the same time; set timing.election_timeout_max_ms to {wanted.election_timeout_min_ms + spread_ms} or more"
+        )
+    return None
+
+
+def _spread_ms(timing: TimingTable) -> int:
+    return timing.election_timeout_max_ms - timing.election_timeout_min_ms
