@@ -11,6 +11,7 @@ these promises, so every implementation must keep them.
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 import time
@@ -154,8 +155,15 @@ class OsFile:
         return data
 
     def preallocate(self, size: int) -> None:
-        if size > self.size():
+        if size <= self.size():
+            return
+        try:
             os.posix_fallocate(self._descriptor, 0, size)
+        except OSError as problem:
+            # Some file systems cannot reserve space, and musl does not make up for that. The new part reads as zeros.
+            if problem.errno not in (errno.EOPNOTSUPP, errno.EINVAL):
+                raise
+            os.ftruncate(self._descriptor, size)
 
     def truncate(self, size: int) -> None:
         os.ftruncate(self._descriptor, size)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import random
 import subprocess
@@ -22,6 +23,22 @@ def place(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[Disk, str]:
     disk = FakeDisk()
     disk.makedirs("/some/where")
     return disk, "/some/where"
+
+
+def test_a_file_grows_where_space_cannot_be_reserved(tmp_path, monkeypatch):
+    """That is so with musl on older NFS. A full disk is still an error."""
+    errors = [errno.EOPNOTSUPP, errno.ENOSPC]
+
+    def fail(*_):
+        raise OSError(errors.pop(0), "as the test says")
+
+    monkeypatch.setattr(os, "posix_fallocate", fail)
+    file = OsDisk().open(f"{tmp_path}/a", create=True)
+    file.preallocate(20)
+    assert file.pread(100, 0) == bytes(20)
+    with pytest.raises(OSError, match="as the test says"):
+        file.preallocate(40)
+    file.close()
 
 
 def test_what_is_written_is_read_back(place: tuple[Disk, str]) -> None:
