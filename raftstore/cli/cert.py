@@ -15,7 +15,7 @@ from raftstore.cli.exits import Failure
 from raftstore.cli.status import NOT_IN_FILE, ask_all
 from raftstore.cli.target import OPERATOR, Target, common_options, node_option
 from raftstore.compat.options import ca_key_option
-from raftstore.config import ClusterConfig
+from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.transport import certs
 from raftstore.transport.certs import GATEWAY, READ, ROLES, Issued, client_uri, issue_client, issue_node, revoked_path
 from raftstore.transport.tls import RENEW_BEFORE, certificates_in, short
@@ -59,9 +59,17 @@ def certify(ca: Issued, config: ClusterConfig, name: str) -> tuple[Path, Path]:
         paths = config.tls_dir / f"{OPERATOR}.pem", config.tls_dir / f"{OPERATOR}.key"
     else:
         node = config.node(name)
-        issued, paths = issue_node(ca, config.cluster, node.id, [node.peer.host]), (node.cert, node.key)
+        issued, paths = issue_node(ca, config.cluster, node.id, _hosts(node)), (node.cert, node.key)
     issued.write(*paths, overwrite=True)
     return paths
+
+
+def _hosts(node: NodeConfig) -> list[str]:
+    """The names under which others reach a node. Prometheus and curl look for the API's host in the certificate."""
+    api = node.api.address
+    if api is None or api.host in (node.peer.host, "0.0.0.0", "::"):
+        return [node.peer.host]
+    return [node.peer.host, api.host]
 
 
 @cert.command("client")

@@ -40,6 +40,16 @@ def test_a_renewed_certificate_fits_its_node(cluster: Path) -> None:
     check_files(TlsFiles(config.ca_path, node.cert, node.key), config.cluster, "vpn-2")
 
 
+@pytest.mark.parametrize(("api_host", "more"), [("api.example", ["api.example"]), ("0.0.0.0", []), ("gw1.example", [])])
+def test_a_certificate_names_the_host_of_the_api(cluster, api_host, more):
+    """Prometheus and curl compare it with the host that they have asked."""
+    cluster.write_text(f'cluster = "c"\n[[node]]\nid = "a"\npeer = "gw1.example:7400"\napi = "tcp:{api_host}:7500"\n')
+    assert cli("cert", "renew", "-c", str(cluster), "a").exit_code == 0
+    issued = x509.load_pem_x509_certificate((cluster.parent / "a.pem").read_bytes())
+    names = issued.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    assert [str(name.value) for name in names][1:] == ["gw1.example", *more]
+
+
 def test_the_certificate_of_operators_is_renewed_like_that_of_a_node(cluster: Path, tmp_path: Path) -> None:
     """It keeps its role. If one name is wrong, nothing is written."""
     before = (tmp_path / "operator.pem").read_bytes()
