@@ -18,7 +18,7 @@ from raftstore.cli.status import ask_all
 from raftstore.cli.target import Target, api_command
 from raftstore.client import Client
 from raftstore.config import Address, WireguardTable
-from raftstore.errors import ConfigError, Rejected
+from raftstore.errors import ConfigError, RaftstoreError, Rejected
 from raftstore.types import Reason, Session, SessionState
 from raftstore.wireguard import clients
 from raftstore.wireguard.clients import CLIENTS, ClientEntry, clients_in
@@ -26,6 +26,7 @@ from raftstore.wireguard.clients import CLIENTS, ClientEntry, clients_in
 CHANGE_ATTEMPTS_MAX = 100  # Each failed attempt means that somebody else has changed the table.
 PAGE = 1_000  # sessions in one answer
 POLL_S = 0.1
+SESSION_CHANGED = {Reason.VERSION_MISMATCH, Reason.SESSION_TERMINATED, Reason.SESSION_EXPIRED, Reason.SESSION_NOT_FOUND}
 HEADINGS = ("CLIENT", "ADDRESS", "GATEWAY", "EPOCH", "ENDPOINT", "LAST HANDSHAKE", "LAST MOVE")
 
 Edit = Callable[[Mapping[str, bytes]], dict[str, bytes | None]]  # gets the entries, and returns what to change
@@ -94,7 +95,12 @@ def add(target: Target, name: str, qr: bool, public_key: str | None, wanted: tup
         networks=dict.fromkeys((*gateways.clients, *gateways.networks)),
     )
     found = {"client": name, "addresses": entry.addresses, "public_key": key, "configuration": text}
-    show(target.output, found, (clients.qr_code(text) if qr else text).rstrip("\n"))
+    show(target.output, found, _white_on_black(clients.qr_code(text)) if qr else text.rstrip("\n"))
+
+
+def _white_on_black(drawn: str) -> str:
+    """Give a QR code its colours. On a light terminal it would be inverted, and the Android app cannot read that."""
+    return "\n".join(click.style(line, fg="bright_white", bg="black") for line in drawn.splitlines())
 
 
 def _gateways(target: Target) -> WireguardTable:
@@ -231,13 +237,38 @@ def remove(target: Target, name: str) -> None:
         return {CLIENTS + name: None}
 
     async def run(client: Client) -> None:
+        deadline = asyncio.get_running_loop().time() + target.timeout_s
         await change_table(client, leave)
-        while (session := await _session(client, name)) is not None:
-            version = session.state_version
-            try:
-                await client.terminate(name, expected_version=version, reason="REMOVED", operator=True)
-            except Rejected:  # Its gateway does the same if it can, so the session may change or end meanwhile.
-                await asyncio.sleep(POLL_S)
+        problem = await _end_session(client, name, deadline)
+        if problem is not None:
+            raise refused(
+                f"{name} is no client any more, but its session has not ended yet: {problem}. Its gateway ends it when "
+                f"it can. `raftstore session show {name}` tells whether it has."
+            )
 
     target.ask(run)
     show(target.output, {"removed": name}, f"{name} is removed.")
+
+
+async def _end_session(client: Client, name: str, deadline: float) -> str | None:
+    """End the client's session before this time of the loop. Returns why that has failed, or None.
+
+    Its gateway does the same if it can, so the session may change or end meanwhile.
+    """
+    problem = "the node did not answer in time"
+    try:
+        async with asyncio.timeout_at(deadline):
+            while (session := await _session(client, name)) is not None:
+                version = session.state_version
+                try:
+                    await client.terminate(name, expected_version=version, reason="REMOVED", operator=True)
+                except Rejected as refusal:
+                    problem = str(refusal)
+                    if refusal.reason not in SESSION_CHANGED:
+                        return problem
+                    await asyncio.sleep(POLL_S)
+    except TimeoutError:
+        return problem
+    except RaftstoreError as failure:
+        return str(failure)
+    return None

@@ -7,7 +7,7 @@ import re
 import secrets
 from base64 import b64decode, b64encode
 from collections.abc import Collection, Iterable, Mapping
-from ipaddress import ip_address, ip_network
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface, ip_network
 from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
@@ -121,10 +121,7 @@ def check_addresses(wanted: Iterable[str], ranges: Collection[str], taken: Itera
     used, networks = {ip_address(address) for address in taken}, [ip_network(text) for text in ranges]
     chosen = []
     for text in wanted:
-        try:
-            address = ip_address(text.replace("%", " "))  # No address here belongs to one device only.
-        except ValueError:
-            raise InvalidArgument("address", f"{text!r} is no IP address") from None
+        address = _one_address(text)
         if not any(address in network for network in networks):
             raise InvalidArgument("address", f"{address} is outside of {' and '.join(ranges)}")
         if address in used:
@@ -132,6 +129,18 @@ def check_addresses(wanted: Iterable[str], ranges: Collection[str], taken: Itera
         used.add(address)
         chosen.append(str(address))
     return tuple(chosen)
+
+
+def _one_address(text: str) -> IPv4Address | IPv6Address:
+    """Read an address, which may end in /32 or /128 as in the files of WireGuard."""
+    try:
+        typed = ip_interface(text.strip().replace("%", " "))  # No address here belongs to one device only.
+    except ValueError:
+        raise InvalidArgument("address", f"{text!r} is no IP address") from None
+    if typed.network.num_addresses > 1:
+        problem = f"{typed} is a network, and no network can lie behind a client; name single addresses"
+        raise InvalidArgument("address", problem)
+    return typed.ip
 
 
 def configuration(

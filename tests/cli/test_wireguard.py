@@ -10,8 +10,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from click.testing import CliRunner
 
 from raftstore.cli import output, wireguard
+from raftstore.cli.main import main
 from raftstore.config import GATEWAY_LEASE_MS, ClusterConfig
 from raftstore.errors import Rejected
 from raftstore.types import Binding, Reason, Session, SessionState
@@ -311,3 +313,38 @@ def test_init_refuses_what_makes_no_gateways(tmp_path: Path, arguments: list[str
     result = cli("init", str(tmp_path / "c"), *arguments)
     assert (result.exit_code, problem in result.stderr) == (2, True), result.stderr
     assert not (tmp_path / "c").exists()
+
+
+@pytest.mark.parametrize("reason", [Reason.VERSION_MISMATCH, Reason.NODE_NOT_LIVE])
+def test_a_removal_ends_when_the_session_cannot_be_ended(gateways, monkeypatch, reason):
+    """The client is out of the table by then, and the message says so."""
+
+    async def refuse(*_, **__):
+        raise Rejected(reason)
+
+    gateways.run("wireguard", "add", "alice")
+    serve(gateways, "alice")
+    monkeypatch.setattr(gateways.nodes["vpn-1"], "terminate", refuse)
+    result = gateways.run("wireguard", "remove", "alice", "--timeout", "2")
+    assert result.exit_code == 1
+    assert "alice is no client any more, but its session has not ended yet" in result.stderr
+    assert reason.name in result.stderr
+    assert entries(gateways) == {}
+
+
+@pytest.mark.parametrize("typed", ["10.0.0.12/32", " 10.0.0.12 "])
+def test_an_address_may_be_typed_as_in_the_files_of_wireguard(gateways, typed):
+    assert gateways.json("wireguard", "add", "alice", "--address", typed)["addresses"] == ["10.0.0.12"]
+
+
+def test_a_network_behind_a_client_is_refused_by_name(gateways):
+    result = gateways.run("wireguard", "add", "alice", "--address", "10.0.0.12/30")
+    assert "10.0.0.12/30 is a network" in result.stderr
+    assert entries(gateways) == {}
+
+
+def test_a_qr_code_is_white_on_black_on_every_terminal(gateways):
+    arguments = ["wireguard", "add", "phone", "--qr", "--config", str(gateways.path)]
+    lines = CliRunner().invoke(main, arguments, color=True).stdout.splitlines()
+    assert len(lines) > 20
+    assert all(line.startswith("\x1b[97m\x1b[40m") and line.endswith("\x1b[0m") for line in lines)
