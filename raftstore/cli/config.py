@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from raftstore.cli.exits import Failure
-from raftstore.cli.member import change, present_map
+from raftstore.cli.member import change, map_to_show
 from raftstore.cli.output import show, table_of, table_of_one
 from raftstore.cli.target import (
     Target,
@@ -70,7 +70,7 @@ def show_settings(target: Target) -> None:
     All other keys are read by each node from its own cluster.conf.
     """
 
-    now = target.ask(present_map)
+    now = target.ask(map_to_show)
     values, version = _values(now), f"This is version {now.version} of the cluster map."
     show(target.output, {"version": now.version, "settings": values}, table_of_one(values.items()), version)
 

@@ -18,7 +18,7 @@ from raftstore.cli.exits import refused
 from raftstore.cli.node import drained
 from raftstore.cli.node_files import check_new, forget, prepare
 from raftstore.cli.output import show, table_of, telling
-from raftstore.cli.status import ask_all, best_of
+from raftstore.cli.status import ask_all, best_of, sessions_wait
 from raftstore.cli.target import Target, api_command, slow_command
 from raftstore.client import Client
 from raftstore.config import Address
@@ -45,11 +45,29 @@ address_of_member = click.argument("address", metavar="ADDRESS", type=_address)
 
 
 async def present_map(client: Client) -> ClusterMap:
-    """The cluster map that the node has applied."""
-    now = await client.cluster_map()
-    if now is None:
+    """The cluster map that is in force. Raises Unavailable if the node cannot prove that it has the newest one.
+
+    An old map could show that a change is needless, although the cluster has never made it.
+    """
+    known = await _known_map(client)
+    async with telling(lambda: _why_waiting(client)):
+        return await client.cluster_map(consistency="linearizable") or known
+
+
+async def map_to_show(client: Client) -> ClusterMap:
+    """The cluster map that is in force. Without a majority this is the last one that the node knows, with a warning."""
+    try:
+        return await present_map(client)
+    except Unavailable as refusal:
+        click.echo(f"This may be out of date, because {refusal.detail or refusal}.", err=True)
+        return await _known_map(client)
+
+
+async def _known_map(client: Client) -> ClusterMap:
+    known = await client.cluster_map()
+    if known is None:
         raise refused(await _why_waiting(client))
-    return now
+    return known
 
 
 async def change(client: Client, edit: Edit) -> ClusterMap:
@@ -113,7 +131,7 @@ def member() -> None:
 def list_members(target: Target) -> None:
     """Show who belongs to the cluster, who has a vote, and how far behind each node is."""
 
-    found = target.ask(present_map)
+    found = target.ask(map_to_show)
     best = best_of(asyncio.run(ask_all(dataclasses.replace(target, node_id=None))))
     lags = {row["node"]: row.get("lag") for row in best.get("peers", [])}
     if best.get("role") == "leader":
@@ -163,7 +181,7 @@ def remove(target: Target, member_id: str, lost: bool) -> None:
     """
     now = _run(target, lambda client: _remove(target, client, member_id, lost), last=member_id)
     gone = f"{member_id} does not belong to the cluster any more.{forget(target, member_id)}"
-    _show(target, now, f"{gone} Stop its service, if it still runs.")
+    _show(target, now, f"{gone} Stop its service, if it still runs.{_left_behind(target, member_id, lost)}")
 
 
 @member.command()
@@ -189,7 +207,9 @@ def replace(target: Target, old: str, member_id: str, address: str, lost: bool) 
     wanted = Member(member_id, address)
     check_new(target, wanted)
     now = _run(target, lambda client: _replace(target, client, old, wanted, lost), last=old)
-    _show(target, now, f"{member_id} has taken the place of {old}.{forget(target, old)}")
+    _show(
+        target, now, f"{member_id} has taken the place of {old}.{forget(target, old)}{_left_behind(target, old, lost)}"
+    )
 
 
 @member.command()
@@ -252,6 +272,17 @@ def _show(target: Target, now: ClusterMap, *parts: str | Table, **more: Any) -> 
     if votes % 2 == 0:
         survive = f"{votes} nodes with a vote survive no more failures than {votes - 1} would"
         click.echo(f"{survive}. Add another one, or remove one.", err=True)
+
+
+def _left_behind(target: Target, node_id: str, lost: bool) -> str:
+    """Return a sentence about the sessions that a lost node still owns after its removal, or an empty text."""
+    if not lost:
+        return ""
+    best = best_of(asyncio.run(ask_all(dataclasses.replace(target, node_id=None))))
+    count = sum(row["sessions"] for row in best.get("nodes", []) if row["node"] == node_id)
+    if not count:
+        return ""
+    return f" {sessions_wait(count)} for a new owner: raftstore failover --from {node_id}"
 
 
 def _known(now: ClusterMap, node_id: str) -> Member:
@@ -380,7 +411,7 @@ async def _seated(client: Client, node_id: str) -> ClusterMap:
     """Wait until the node has its vote. A learner gets none, so for that this only waits until it is connected."""
     async with telling(f"{node_id} has not started, or not caught up yet"):
         for _ in range(round(SEAT_WAIT_S / POLL_S)):
-            now = await present_map(client)
+            now = await _known_map(client)  # The node was up to date a moment ago, and an election must not end this.
             found = _known(now, node_id)
             if found.store_id or (not found.votes and node_id in _connected(await client.status())):
                 return now

@@ -53,7 +53,7 @@ def status(target: Target, watch: bool, wide: bool, interval_s: float | None, ro
     \b
     Exit status:
       0  All nodes serve.
-      6  The cluster serves, but a node does not, or sessions wait for a new owner.
+      6  The cluster serves, but a node does not, a gateway warns, or sessions wait for a new owner.
       3  No node has a majority, so the cluster refuses all changes.
       1  No node answers, or two nodes have different histories.
     """
@@ -175,7 +175,8 @@ def remarks(views: dict[str, dict[str, Any]]) -> list[str]:
         notes += [str(view["not_ready"]) for view in views.values() if view.get("not_ready")][:1]
     notes.append(next(filter(None, map(_crowd, views.values())), ""))  # All nodes know of the same sessions.
     notes.append(next(filter(None, map(_former_gateways, views.values())), ""))
-    notes.append(_about_level([views.get(name, {}) for name in members]))
+    notes += [str(removed) for removed in _at_removed_nodes(views) if removed != verdict(views)]
+    notes += _about_levels(views, members)
     return [note for note in notes if note and note.rstrip(".") != verdict(views).sentence]
 
 
@@ -197,6 +198,8 @@ def _about_node(name: str, view: dict[str, Any]) -> Iterator[str]:
     kinds = sorted({str(event.get("kind")) for event in view.get("security_events", [])} - ORDINARY)
     if kinds:
         yield f"{name} reports security events: {', '.join(kinds)}. Its log says more."
+    for warning in view.get("warnings", []):
+        yield f"{name} warns: {warning}"
     for kept in view.get("unreleased", [])[:UNRELEASED_SHOWN]:
         yield f"{name} keeps session {kept['session_id']}, because its gateway did not release it: {kept['problem']}"
     refused = [(client, known["problem"]) for client, known in view.get("clients", {}).items() if "problem" in known]
@@ -221,15 +224,27 @@ def _former_gateways(view: dict[str, Any]) -> str:
     return f"New clients wait until {name} has released its own, because it has no gate. {advice}."
 
 
-def _about_level(members: list[dict[str, Any]]) -> str:
-    """What to type when all nodes run a release that speaks a higher protocol level."""
-    level, speaks = (min(view.get(key, 0) for view in members) for key in ("level", "level_max"))
-    if not 0 < level < speaks:
-        return ""
-    return (
-        f"All nodes run a release that speaks protocol level {speaks}, and the cluster uses level {level}. When no "
-        f"node will go back to the release before, type `raftstore config set level {speaks}`."
-    )
+def _about_levels(views: dict[str, dict[str, Any]], members: list[str]) -> Iterator[str]:
+    """What to type when all nodes run a release that speaks a higher protocol level.
+
+    Each sticky node is a cluster of its own, and has its own level.
+    """
+    if best_of(views).get("strategy") == "sticky":
+        for name, view in views.items():
+            level, speaks = view.get("level", 0), view.get("level_max", 0)
+            if 0 < level < speaks:
+                yield (
+                    f"{name} runs a release that speaks protocol level {speaks}, and uses level {level}. When it will "
+                    f"not go back to the release before, type `raftstore config set level {speaks} --node {name}`."
+                )
+        return
+    level = min(views.get(name, {}).get("level", 0) for name in members)
+    speaks = min(views.get(name, {}).get("level_max", 0) for name in members)
+    if 0 < level < speaks:
+        yield (
+            f"All nodes run a release that speaks protocol level {speaks}, and the cluster uses level {level}. When no "
+            f"node will go back to the release before, type `raftstore config set level {speaks}`."
+        )
 
 
 def _crowd(view: dict[str, Any]) -> str:
@@ -292,7 +307,12 @@ def verdict(views: dict[str, dict[str, Any]]) -> Verdict:
         silent = " and ".join(row.node for row in found if "unanswered" in views[row.node])
         remedy = f"Start {silent} again" if silent else "Look at the network between the nodes"
         return Verdict(NO_QUORUM, f"No node has a majority, so the cluster refuses all changes. {remedy}")
+    for waiting in _at_removed_nodes(views):
+        return waiting
     if not found:
+        warners = [name for name, view in views.items() if view.get("warnings")]
+        if warners:
+            return Verdict(DEGRADED, f"The nodes serve, but packets may not pass. Mend what {warners[0]} warns of")
         return Verdict(OK, "The cluster serves")
     worst = max(found, key=lambda row: (row.state == GONE, row.sessions or 0))
     if worst.state in (NOT_STARTED, NO_ANSWER):
@@ -304,5 +324,22 @@ def verdict(views: dict[str, dict[str, Any]]) -> Verdict:
         return Verdict(DEGRADED, why.rstrip("."))
     if not worst.sessions:
         return Verdict(DEGRADED, f"{worst.node} is gone, and no session waits for it. Start it again")
-    waiting = f"{worst.sessions} session{' waits' if worst.sessions == 1 else 's wait'}"
-    return Verdict(DEGRADED, f"{worst.node} is gone; {waiting}", f"raftstore failover --from {worst.node}")
+    return _needs_failover(worst.node, "is gone", worst.sessions)
+
+
+def _at_removed_nodes(views: dict[str, dict[str, Any]]) -> list[Verdict]:
+    """A verdict for each node that has left the cluster map and still owns sessions."""
+    best = best_of(views)
+    if not best.get("quorum") or not best.get("members") or best.get("strategy") == "sticky":
+        return []
+    removed = [row for row in best.get("nodes", []) if row["node"] not in best["members"]]
+    return [_needs_failover(row["node"], "was removed", row["sessions"]) for row in removed if row["sessions"]]
+
+
+def _needs_failover(node_id: str, fate: str, sessions: int) -> Verdict:
+    return Verdict(DEGRADED, f"{node_id} {fate}; {sessions_wait(sessions)}", f"raftstore failover --from {node_id}")
+
+
+def sessions_wait(count: int) -> str:
+    """Say in good grammar that so many sessions wait."""
+    return "1 session waits" if count == 1 else f"{count} sessions wait"

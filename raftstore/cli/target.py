@@ -1,7 +1,7 @@
 """Which node a command talks to, and how: from cluster.conf and the common options to a connected client.
 
-Without `--node` the command asks the first node that answers, in the order of cluster.conf. That is good enough because
-every node can answer for the cluster. If only the owner may do something, any other node refuses and names the owner.
+Without `--node` the command asks the first node that is ready, in the order of cluster.conf. Every such node can answer
+for the cluster. If only the owner may do something, any other node refuses and names the owner.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, fields, replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import click
 
@@ -39,6 +39,27 @@ TIMEOUT_DEFAULT_S = 5.0
 SLOW_TIMEOUT_S = 65.0  # for commands whose answer comes when many sessions have moved, or all nodes agree
 PROBE_TIMEOUT_S = 2.0  # a node that takes longer to tell its status counts as one that does not answer
 OPERATOR = "operator"  # the name of the client certificate that `raftstore init` writes
+
+
+class Flaws(NamedTuple):
+    """What speaks against asking a node that answers. The worst stands first, so that the smaller value is better."""
+
+    has_no_majority: bool
+    is_last: bool
+    is_witness: bool
+    is_draining: bool
+    is_not_ready: bool
+
+    @classmethod
+    def of(cls, status: dict[str, Any], *, is_last: bool) -> Flaws:
+        own_rows = [row for row in status.get("nodes", []) if row["node"] == status.get("node")]
+        return cls(
+            has_no_majority=not status.get("quorum") or bool(status.get("stopped")),
+            is_last=is_last,
+            is_witness=bool(status.get("is_witness")),
+            is_draining=any(row.get("draining") for row in own_rows),
+            is_not_ready=not status.get("ready"),
+        )
 
 
 @dataclass(frozen=True)
@@ -96,20 +117,28 @@ class Target:
 
     @asynccontextmanager
     async def connect(self, last: str | None = None) -> AsyncIterator[Client]:
-        """A client of the node that `--node` names, or of the first one that answers.
+        """A client of the node that `--node` names, or of the first one that is ready.
 
-        The node `last` is asked only if no other one answers. Failure says for each node why it did not answer.
+        If none is ready, this takes the one that can do most. The node `last` is taken only if no other one has a
+        majority. Failure says for each node why it did not answer.
         """
+        node = self.nodes[0] if len(self.nodes) == 1 else await self._fittest(last)
+        async with self.client(node) as client:
+            yield client
+
+    async def _fittest(self, last: str | None) -> NodeConfig:
         silent: dict[str, dict[str, Any]] = {}
+        flawed: dict[NodeConfig, Flaws] = {}
         for node in sorted(self.nodes, key=lambda node: node.id == last):
-            if self.node_id is None and len(self.nodes) > 1:
-                status = await self.status_of(node)
-                if "unanswered" in status:
-                    silent[node.id] = status
-                    continue
-            async with self.client(node) as client:
-                yield client
-                return
+            status = await self.status_of(node)
+            if "unanswered" in status:
+                silent[node.id] = status
+                continue
+            flawed[node] = Flaws.of(status, is_last=node.id == last)
+            if not any(flawed[node]):
+                return node
+        if flawed:
+            return min(flawed, key=flawed.__getitem__)
         reasons = [f"{name} ({status['unanswered']})" for name, status in silent.items()]
         ended = any(status["has_ended"] for status in silent.values())
         advice = RENEW if ended else f"Start one with `raftstore run -c {self.config_path} --node ID`"
@@ -206,6 +235,6 @@ def common_options(*options: Option) -> Callable[[Callable[..., None]], Callable
     return decorate
 
 
-_where = (node_option("Ask this node. [default: any that answers]"), output_option, *certificate_options)
+_where = (node_option("Ask this node. [default: any that is ready]"), output_option, *certificate_options)
 api_command = common_options(*_where, timeout_option(TIMEOUT_DEFAULT_S))
 slow_command = common_options(*_where, timeout_option(SLOW_TIMEOUT_S))

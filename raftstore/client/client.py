@@ -43,6 +43,7 @@ TIMEOUT_S = 10.0
 CONNECT_TIMEOUT_S = 3.0
 CALLS_AT_ONCE_MAX = 256  # each has a connection of its own; further calls wait for their turn
 ANSWER_BYTES_MAX = 4 << 20  # the rest is not read; the longest page of sessions is about 0.5 MiB
+AFTER_MOST_NAMES = "~"  # A page of the table that begins here is short.
 TABLE_PAGES_MAX = 1_000  # of which 64 are enough if nobody changes the table in the meantime
 LINE_BYTES_MAX = 1 << 20  # the longest audit event
 ANSWER_MARGIN_S = 1.0  # at its deadline the node answers "unknown" with an op id, so wait a little longer for that
@@ -207,8 +208,15 @@ class Client(SessionOps):
         """Begin the cluster, once in its life. All nodes must run on empty data directories."""
         return self._map_in(await self._json("POST", "/v1/bootstrap", {}))
 
-    async def cluster_map(self) -> ClusterMap | None:
-        """Who belongs to the cluster and the shared settings, or None before the cluster has begun."""
+    async def cluster_map(self, *, consistency: str = "local") -> ClusterMap | None:
+        """Who belongs to the cluster and the shared settings, or None before the cluster has begun.
+
+        A node that is cut off tells an old map. With `consistency="linearizable"` you get Unavailable from it instead,
+        and also before the cluster has begun.
+        """
+        if consistency != "local":
+            # After this read the node's copy holds all that was finished before. Nodes of every release offer it.
+            await self._json("GET", "/v1/table", query={"consistency": consistency, "after": AFTER_MOST_NAMES})
         body = await self._json("GET", "/v1/map")
         return None if body.get("map") is None else self._map_in(body)
 

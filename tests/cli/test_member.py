@@ -203,7 +203,7 @@ def test_a_member_that_leaves_gives_everything_away_first(begun: FakeCluster) ->
     assert result.exit_code == 0, result.output
     assert now(begun).node_ids == ("vpn-2", "vpn-3")
     assert [call for call, *_ in begun.nodes["vpn-1"].calls] == ["create", "drain", "transfer"]
-    assert [call for call, *_ in begun.nodes["vpn-2"].calls] == ["change_map"]
+    assert [call for call, *_ in begun.nodes["vpn-2"].calls if call != "read_table"] == ["change_map"]
     assert begun.config.node_ids != ClusterConfig.load(begun.path).node_ids == ("vpn-2", "vpn-3")
     assert "vpn-1 does not belong to the cluster" in said(begun, "member", "remove", "vpn-1")
     begun.path.write_text(CONFIG)
