@@ -205,7 +205,7 @@ class Client(SessionOps):
         return await self._json("POST", "/v1/failover", {"owner": owner})
 
     async def bootstrap(self) -> ClusterMap:
-        """Begin the cluster, once in its life. All nodes must run on empty data directories."""
+        """Begin the cluster. All nodes must run on empty data directories. If it has begun, nothing changes."""
         return self._map_in(await self._json("POST", "/v1/bootstrap", {}))
 
     async def cluster_map(self, *, consistency: str = "local") -> ClusterMap | None:

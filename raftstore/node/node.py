@@ -425,7 +425,7 @@ class Node(SessionOps):
     async def bootstrap(self) -> ClusterMap:
         """Begin the cluster, once in its life, when all nodes of `cluster.conf` run on empty data directories.
 
-        Any node can be asked. Returns the first cluster map.
+        Any node can be asked. Returns the cluster map. If the cluster has begun already, nothing changes.
         """
         return await self._bridge.run(cluster_changes.bootstrap(self._opened().core, self._asked_by()))
 
