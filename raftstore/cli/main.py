@@ -90,7 +90,6 @@ def main() -> None:
     Start a cluster on this machine:
       raftstore init mycluster && cd mycluster
       raftstore run --node vpn-1        # then vpn-2 and vpn-3, each in a terminal of its own
-      raftstore bootstrap               # once, when all of them run
       raftstore status --watch
 
     \b
