@@ -59,6 +59,7 @@ class GateKeeper(ABC):
         if not node.may_say_goodbye:  # Two would share the gate, and one could open it while the other one stops.
             raise InvalidArgument("node", "has a gateway already; serve all clients with one")
         self.node = node
+        self._runtime = node._runtime
         self.gate: Gate | None = None
         self._open_gate = open_gate
         # What an earlier run has left in the kernel, if this one has no gate. Only `raftstore run` looks for it. A test
@@ -91,13 +92,31 @@ class GateKeeper(ABC):
             raise GateError(f"{node_id} cannot be a gateway, because {problem}. {advice}") from None
 
     def why_not_serving(self) -> str | None:
-        """Return why clients cannot be served here yet, or None. `/readyz` and `status()` tell it."""
-        if (why := self._why_not_well()) or self._is_known(is_well=True):
+        """Return why clients cannot be served here now, or None. `/readyz` and `status()` tell it."""
+        is_known_as_well = self._is_known(is_well=True)  # This raises Unavailable if the node does not run.
+        if self._failure:
+            return f"the gateway has given up: {self._failure}"
+        if why := self._why_data_path_fails() or self._why_drained() or self._why_not_well() or self._why_gate_shut():
             return why
-        return f"the others do not know yet that it is well{self._why_untold}"
+        return None if is_known_as_well else f"the others do not know yet that it is well{self._why_untold}"
 
     def _why_not_well(self) -> str | None:
+        """Return why the other gateways should give this one no clients, or None."""
         return None
+
+    @abstractmethod
+    def _why_data_path_fails(self) -> str | None:
+        """Return why the data path cannot be set up or asked, or None."""
+
+    def _why_drained(self) -> str | None:
+        record = self._runtime.machine.nodes.get(self.node.node_id)
+        is_drained = record is not None and record.draining
+        return "it is drained, and takes no clients until it is restarted" if is_drained else None
+
+    def _why_gate_shut(self) -> str | None:
+        if self.gate is None or self._runtime.clock.now_ns() < self.gate.deadline_ns:
+            return None
+        return "its gate is shut, and opens when the node has a lease and all clients that it has lost are released"
 
     def _is_known(self, *, is_well: bool | None = None) -> bool:
         """Whether the others know if this gateway has a gate, and with `is_well` also whether it is well.

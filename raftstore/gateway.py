@@ -11,12 +11,12 @@ client at a time. Callbacks of the node only make it look earlier.
 - **This node's lease ends**, because it was killed, hangs or is cut off. The gate in the kernel has shut by then. It
   never opens for longer than the lease.
 - **Somebody else ends the session**, and it begins again elsewhere. The cluster waits until the lease that this node
-  had at that time is over. `_guard` moves the deadline of the gate beyond that time only if all that is in the data
-  path belongs to this node. It reads the end of the lease first. So the node has applied everything that came before
-  that lease.
+  had at that time is over. `_guard` reads the end of a later lease first. So the node has applied everything that came
+  before that lease. Then it finds all in the data path that does not belong to this node, and it moves the deadline of
+  the gate to the end of that lease only when all of this has left (`Departures`).
 - **The client gets another name**, and so another session, whose owner nobody has to ask. Each gateway serves a new or
   changed entry of the table only when all leases have ended that the others had before (`_is_settled`). By then the
-  former owner has either seen the change, or its gate has shut.
+  former owner has either released the client, or its gate has shut.
 - **This process ends in good order.** It shuts the gate before the node says goodbye. Without a gate, it empties the
   data path, or the node says no goodbye.
 
@@ -47,8 +47,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from hashlib import blake2b
 from itertools import islice
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar, NamedTuple, Self
 
+from raftstore.departures import Departures
 from raftstore.errors import RaftstoreError
 from raftstore.gate import FOR_GOOD, Gate
 from raftstore.gatekeeper import COMPARE_S, GUARD_S, NOWHERE, GateKeeper, Step, log, take_up
@@ -88,6 +89,14 @@ class Inside:
     notes: dict[str, int] = field(default_factory=dict)  # what `status()` tells of it
 
 
+class Look(NamedTuple):
+    """What `_guard` has read before it looked for clients that must leave the data path."""
+
+    lease_until_ns: int
+    table_version: int
+    clients_sum: str
+
+
 class Gateway(GateKeeper):
     """Serves clients with a data path of yours. Fill in `carry`, `release` and `endpoints`. For example::
 
@@ -115,7 +124,7 @@ class Gateway(GateKeeper):
         self._knows_inside = asyncio.Event()  # whether this process has looked into the data path
         self._patience = HANGS  # how often `_watch_health` goes on to wait for an answer of the data path
         self._touched: set[str] = set()  # clients that were changed since the last look at the data path began
-        self._foreign_looks = 0  # how many looks in a row have found something that must leave the data path
+        self._departures: Departures[Look] = Departures()
         self._guarded_ns = 0  # the end of the last lease for which the gate was open, or 0 if it never was
         self._given_up: dict[str, int] = {}  # the version at which the node began to give a session up
         self._loss_ns = 0  # when the last lost gateway has given its last sign of life
@@ -188,6 +197,11 @@ class Gateway(GateKeeper):
             return "the gateway has just started, and waits for the lease of whoever served its clients before"
         return self._problem
 
+    def _why_data_path_fails(self) -> str | None:
+        if complaint := self._complaints.get(DATA_PATH):
+            return f"its data path fails: {complaint}"
+        return "its data path does not answer" if self._patience < 0 else None
+
     def _status(self) -> dict[str, Any]:
         newest = list(self._inside.copy().items())[-SHOWN_MAX:]  # Another thread may ask.
         troubles = list(self._complaints.copy().items())[-SHOWN_MAX:]
@@ -229,7 +243,7 @@ class Gateway(GateKeeper):
 
     # --- the gate -----------------------------------------------------------------------------------------------------
     async def _guard(self) -> None:
-        """Move the deadline of the gate to the end of the lease, if all that is in the data path is ours."""
+        """Move the deadline of the gate to the end of the newest lease for which no foreign client is left."""
         until_ns, now_ns = self.node.lease_until_ns, SystemClock.now_ns()  # before all that follows, as explained above
         self._read_table(self.node.table())
         if until_ns == self._guarded_ns and until_ns > now_ns:
@@ -240,15 +254,28 @@ class Gateway(GateKeeper):
             self._look_at(session_id)
         if until_ns > now_ns:
             self._ready_ns = min(self._ready_ns, now_ns + self._lease_ns)
-        self._foreign_looks = self._foreign_looks + 1 if foreign and until_ns > now_ns else 0
-        if self._foreign_looks * GUARD_S * 10**9 > self._lease_ns:
+        if not self._knows_inside.is_set() or self._is_stopping:
+            return
+        cleared = self._cleared(Look(until_ns, self._table.version, self._clients_sum), foreign)
+        if until_ns <= now_ns:
+            self._departures.forgive_delay()  # Without a lease, this gateway keeps nobody from taking over.
+        if self._is_stuck():
             # All clients of this node are cut off by now. So others had better take them over.
-            self._fail(f"{foreign[0]} is not served here any more, but cannot be removed from the data path")
-        elif self._knows_inside.is_set() and not (foreign or self._is_stopping):
-            self._let_pass(until_ns, self._table.version)
-            self._clients_done = self._clients_sum
+            stuck = self._departures.overdue[0]
+            self._fail(f"{stuck} is not served here any more, but cannot be removed from the data path")
+        elif cleared is not None:
+            self._let_pass(cleared.lease_until_ns, cleared.table_version)
+            self._clients_done = cleared.clients_sum
             if self.gate is not None:
-                self._guarded_ns = until_ns or self._guarded_ns
+                self._guarded_ns = cleared.lease_until_ns or self._guarded_ns
+
+    def _cleared(self, look: Look, foreign: list[str]) -> Look | None:
+        """Return the newest look whose foreign clients have all left. Those found later do not hold it back."""
+        return self._departures.look(look, foreign)
+
+    def _is_stuck(self) -> bool:
+        """Return whether none of the clients that hold the gate back has left for as long as a lease lasts."""
+        return self._departures.looks_without_progress * GUARD_S * 10**9 > self._lease_ns
 
     async def _watch_health(self) -> None:
         self._patience -= 1  # This counts looks and not time, because the whole process may have been stopped.

@@ -48,6 +48,7 @@ from raftstore.types import Session, SessionState
 PROGRAMS_AT_ONCE = 32  # The other calls wait for their turn.
 RELEASE_TRIES = 3  # If a lost session is not released by then, the node stops, so that others serve all its clients.
 NOT_ACQUIRED = "NOT_ACQUIRED"  # why a session that no gateway could serve is detached
+DEVICES = "the devices"  # what `_care` is called in the log
 PAGE = 1_000  # how many sessions are listed at once, to renew them
 
 log = logging.getLogger("raftstore.hook")
@@ -92,7 +93,7 @@ class Hook(GateKeeper):
         await self._call("reset")
         self._is_reset.set()
         self._repeat("the gate", self._guard, GUARD_S)
-        self._repeat("the devices", self._care, COMPARE_S)
+        self._repeat(DEVICES, self._care, COMPARE_S)
         self._repeat("renewals", self._renew, self.node.config.sessions.ttl_default_ms / 4_000)
 
     async def _empty(self) -> None:
@@ -106,6 +107,10 @@ class Hook(GateKeeper):
             await self._empty()
         except HookError as problem:
             log.warning("%s has stopped, but clients may be left in the VPN: %s", self.node.node_id, problem)
+
+    def _why_data_path_fails(self) -> str | None:
+        complaint = self._complaints.get(DEVICES)
+        return complaint and f"its devices cannot be gated: {complaint}"
 
     def _begin(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.get_running_loop().create_task(work)

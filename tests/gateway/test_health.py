@@ -6,7 +6,8 @@ import asyncio
 
 import pytest
 
-from tests.gateway.data_path import gateways, until
+from raftstore.cli import status
+from tests.gateway.data_path import DataPath, gateways, until
 
 
 def test_a_warning_is_shown_and_logged_once_and_the_gateway_stays_ready(caplog: pytest.LogCaptureFixture) -> None:
@@ -30,5 +31,54 @@ def test_a_gateway_tells_that_it_has_given_up() -> None:
             path.kernel["peer x"] = None
             assert "peer x" in await path.wait_failed()
             assert path.has_given_up
+
+    asyncio.run(main())
+
+
+def why_not_ready(path: DataPath) -> str:
+    """Return what the status and the readiness checks agree on, or an empty text."""
+    told = path.node.status()["not_ready"]
+    return told if ("gateway", False, told) in path.node.ready() else ""
+
+
+def test_a_gateway_whose_gate_is_shut_is_not_ready(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(DataPath, "_is_stuck", lambda self: False)
+
+    async def main() -> None:
+        async with gateways(1) as (path,):
+            await until(lambda: path.wall.opened)
+            path.may_release.clear()
+            path.kernel["peer x"] = None
+            await until(lambda: "gate is shut" in why_not_ready(path))
+            path.may_release.set()
+            await until(lambda: path.node.status()["ready"])
+
+    asyncio.run(main())
+
+
+def test_a_gateway_whose_data_path_keeps_failing_says_why() -> None:
+    async def main() -> None:
+        async with gateways(1) as (path,):
+            path.works, path.preparations_that_fail = False, 1_000_000
+            await until(lambda: "the device is busy" in why_not_ready(path))
+            path.preparations_that_fail = 0
+            await until(lambda: path.node.status()["ready"])
+            path.may_look.clear()
+            path._patience = 0
+            await until(lambda: "does not answer" in why_not_ready(path))
+
+    asyncio.run(main())
+
+
+def test_a_drained_gateway_is_not_ready_and_the_cluster_calls_it_draining() -> None:
+    async def main() -> None:
+        async with gateways(3) as paths:
+            await paths[0].node.drain()
+            await until(lambda: "drained" in why_not_ready(paths[0]))
+            await until(lambda: all(path.node.status()["ready"] for path in paths[1:]))
+            views = {path.node.node_id: path.node.status() for path in paths}
+            assert [row.state for row in status.rows(views)] == ["draining", "serves", "serves"]
+            as_if_ready = views | {"vpn-1": views["vpn-1"] | {"ready": True, "not_ready": None}}
+            assert status.verdict(views) == status.verdict(as_if_ready)
 
     asyncio.run(main())

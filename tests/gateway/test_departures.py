@@ -1,0 +1,63 @@
+"""Clients that leave a gateway do not disturb those that stay."""
+
+from __future__ import annotations
+
+import asyncio
+from random import Random
+
+from raftstore.departures import Departures
+from tests.gateway.data_path import change, gateways, serve, until
+
+
+def test_a_look_is_cleared_exactly_when_all_that_it_and_earlier_ones_found_have_left() -> None:
+    random = Random(1)
+    departures: Departures[int] = Departures()
+    found_at: dict[str, int] = {}
+    for look in range(2_000):
+        for client in "abcde":
+            if random.random() < 0.3 and found_at.pop(client, None) is None:
+                found_at[client] = look
+        newest = min(found_at.values(), default=look + 1) - 1
+        assert departures.look(look, found_at) == (newest if newest >= 0 else None)
+
+
+def test_only_the_clients_that_were_found_first_count_as_progress() -> None:
+    departures: Departures[int] = Departures()
+    counts = []
+    for look, clients in enumerate(["ab", "ab", "ab", "a", "ac", "ad", "d", ""]):
+        departures.look(look, clients)
+        counts.append(departures.looks_without_progress)
+    assert counts == [0, 1, 2, 0, 1, 2, 0, 0]
+
+
+def test_the_gate_moves_on_although_some_client_is_always_leaving() -> None:
+    """Each release ends only when the next one has begun, so no look finds the data path free of foreign clients."""
+
+    async def main() -> None:
+        async with gateways(1) as (path,):
+            names = [f"c{i}" for i in range(200)]
+            await serve([path], "stays")
+            for i in range(0, len(names), 25):
+                await change(path.node, {f"client/{name}": name.encode() for name in names[i : i + 25]})
+            await until(lambda: len(path.kernel) == len(names) + 1)
+            leaving: dict[str, asyncio.Event] = {}
+
+            async def release(session_id: str) -> None:
+                await leaving.setdefault(session_id, asyncio.Event()).wait()
+                del path.kernel[session_id]
+
+            path.release = release
+            opened = path.wall.opened
+            for name in names:
+                await change(path.node, {f"client/{name}": None})
+                await until(lambda name=name: name in leaving or path.has_given_up)
+                for earlier in leaving.keys() - {name}:
+                    leaving[earlier].set()
+                if path.has_given_up or path.wall.opened >= opened + 5:
+                    break
+                await asyncio.sleep(0.05)
+            assert path.wall.opened >= opened + 5 and not path.has_given_up and "stays" in path.kernel
+            del path.release
+            leaving[name].set()
+
+    asyncio.run(main())
