@@ -38,6 +38,7 @@ import socket
 import struct
 import weakref
 import zlib
+from collections.abc import Iterable
 from ipaddress import ip_address, ip_network
 from typing import Any
 
@@ -203,10 +204,12 @@ class Gate:
         values |= {"ipv4": socket.htons(0x0800), "ipv6": socket.htons(0x86DD), "arp": socket.htons(0x0806)}
         path = f"{self._path}-{use}"  # Operators see this name in the output of `tc filter show`.
         handle = f"{zlib.crc32(os.path.basename(path).encode()) or 1:#x}"
+        if obstacle := find_obstacle(device, programs):
+            raise GateError("; ".join(obstacle))
         try:
             run("tc", "qdisc", "replace", "dev", device, "clsact")  # This keeps the filters that are there.
         except CommandError as problem:
-            raise GateError(f"{device} needs a qdisc `clsact`, which takes the place of `ingress`: {problem}") from None
+            raise GateError(f"{device} needs a qdisc `clsact`: {problem}") from None
         for direction, program in programs.items():
             shown = run("tc", "filter", "show", "dev", device, direction)
             for other in set(re.findall(rf" raftstore-([\w-]+)-{use}:", shown)) - {self._name}:
@@ -259,6 +262,24 @@ class Gate:
     def shut(self) -> None:
         """Let nothing pass from now on."""
         self.open_until(0)
+
+
+def find_obstacle(device: str, directions: Iterable[str]) -> tuple[str, str] | None:
+    """Return what another program has on this device that leaves no room for a gate, and the remedy. Changes nothing.
+
+    The gate must have priority 1, because a filter before it could let a packet pass after the deadline. The kernel
+    allows only one kind of filter and one protocol for each priority.
+    """
+    if re.search(r"^qdisc ingress ", run("tc", "qdisc", "show", "dev", device), re.MULTILINE):
+        problem = f"{device} needs a qdisc `clsact`, which takes the place of `ingress`"
+        return problem, f"let the program that has added it use `clsact`, and run `tc qdisc del dev {device} ingress`"
+    for direction in directions:
+        shown = run("tc", "filter", "show", "dev", device, direction)
+        for protocol, kind in re.findall(r"^filter protocol (\S+) pref 1 (\S+) (?!chain [1-9])", shown, re.MULTILINE):
+            if (protocol, kind) != ("all", "bpf"):
+                problem = f"the gate needs priority 1 on {device} ({direction}), where a {kind} filter is already"
+                return problem, f"give it a higher number; `tc filter show dev {device} {direction}` shows it"
+    return None
 
 
 def _check_clock() -> None:

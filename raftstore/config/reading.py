@@ -19,6 +19,8 @@ from typing import Any, TypeVar
 
 from raftstore.config.addresses import Address, ApiEndpoint
 from raftstore.config.tables import (
+    IPV4_MTU_MIN,
+    IPV6_MTU_MIN,
     SHARED_CHOICES,
     STRATEGIES,
     TABLES,
@@ -39,6 +41,7 @@ CLUSTER_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}\Z")
 _TOP_KEYS = ("cluster", "strategy", *SHARED_CHOICES, "node", "wireguard", *TABLES)
 _NODE_KEYS = ("id", "peer", "bind", "api", "role", "weight", "data_dir", "cert", "key")
 _DEVICE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,14}\Z")
+_WIREGUARD_KEY = re.compile(r"[A-Za-z0-9+/]{43}=")
 _T = TypeVar("_T")
 
 
@@ -247,6 +250,13 @@ class ConfigReader:
                 if host in ip_network(clients_range):
                     problem = f"{clients_range} contains {host}, which is the address of {whose}"
                     raise self.fail("wireguard.clients", problem, "Use a free part of the inner network.")
+        least_mtu = IPV6_MTU_MIN if any(":" in clients_range for clients_range in clients) else IPV4_MTU_MIN
+        if 0 < table.mtu < least_mtu:
+            advice = f"Use at least {least_mtu}, or 0 to follow the outer device."
+            raise self.fail("wireguard.mtu", f"{table.mtu} is too small for the addresses in `clients`", advice)
+        if _WIREGUARD_KEY.search(table.key):  # Messages name the file, so they would tell the key.
+            advice = 'Put the key into a file that only root may read, and name that, such as "server.key".'
+            raise self.fail("wireguard.key", "this is a key, and not the name of a file", advice)
         key_path = str(self.base_dir / table.key)
         return replace(table, address=address, key=key_path, clients=clients, networks=networks, health_address=health)
 

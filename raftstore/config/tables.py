@@ -98,6 +98,9 @@ class TlsTable:
     dir: str = "."
 
 
+IPV4_MTU_MIN, IPV6_MTU_MIN = 576, 1_280
+
+
 @dataclass(frozen=True, slots=True)
 class WireguardTable:
     """[wireguard]: makes the nodes WireGuard gateways. A file without this table has None in its place."""
@@ -111,6 +114,7 @@ class WireguardTable:
     clients: tuple[str, ...] = ()  # ranges, such as "10.0.0.128/25"
     networks: tuple[str, ...] = ()  # what clients reach besides each other
     health_address: str = ""  # an inner host that answers pings, or empty
+    mtu: int = _num(0, 0, 65_535)  # of `device`. With 0 it follows `outer`.
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,124 @@
+"""Which packets a gateway needs to pass, and the rule to add for those that the firewall drops."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from ipaddress import ip_network
+from typing import NamedTuple
+
+from raftstore.commands import CommandError
+from raftstore.config import WireguardTable
+from raftstore.wireguard.findings import Finding, Severity
+from raftstore.wireguard.firewall import iptables, nftables
+from raftstore.wireguard.firewall.model import Packet, Table
+from raftstore.wireguard.kernel import EVERYWHERE, Network, ip_versions
+
+_GUIDE = "docs/firewalls.md shows how to keep that"
+
+
+class Drop(NamedTuple):
+    """Where packets are dropped."""
+
+    table: Table
+    chain: str
+
+    def __str__(self) -> str:
+        return f"the firewall (chain {self.chain} of {self.table.program})"
+
+
+def firewall_findings(settings: WireguardTable, exits: Collection[str]) -> list[Finding]:
+    """Return what the firewall certainly drops. `exits` are the devices by which clients' packets may leave."""
+    tables: list[Table] = []
+    unread = []
+    # iptables comes first. `nft` also lists its tables, but does not understand all of them and must not change them.
+    for read in (*(lambda v=version: iptables.read_tables(v) for version in ip_versions()), nftables.read_tables):
+        try:
+            tables += read()
+        except (CommandError, ValueError) as problem:
+            remedy = "compare them with docs/firewalls.md yourself"
+            unread.append(Finding(Severity.NOTE, f"the firewall's rules cannot be read: {problem}", remedy))
+    return [*findings_in(tables, settings, exits), *unread[:1]]
+
+
+def findings_in(tables: Sequence[Table], settings: WireguardTable, exits: Collection[str]) -> list[Finding]:
+    """Return what these tables certainly drop."""
+    found = list(_port_findings(tables, settings))
+    ranges = [ip_network(text) for text in settings.clients]
+    for clients in ranges:
+        for finding in _forward_findings(tables, settings, exits, clients):
+            # If every gateway drops only IPv6, all would be unhealthy and IPv4 would not be served either.
+            is_minor = clients.version == 6 and any(other.version == 4 for other in ranges)
+            found.append(finding._replace(severity=Severity.WARNS) if is_minor else finding)
+    return list(dict.fromkeys(found))
+
+
+def _port_findings(tables: Sequence[Table], settings: WireguardTable) -> Iterator[Finding]:
+    virtual_ip = ip_network(settings.address)
+    anybody = EVERYWHERE[virtual_ip.version]
+    if drop := _drop(tables, [Packet("input", settings.outer, "", anybody, virtual_ip, "udp", "new", settings.port)]):
+        problem = f"{drop} drops what clients send to UDP port {settings.port}"
+        yield Finding(Severity.UNHEALTHY, problem, f"run {_port_rule(drop, settings)}; {_GUIDE}")
+
+
+def _forward_findings(
+    tables: Sequence[Table], settings: WireguardTable, exits: Collection[str], clients: Network
+) -> Iterator[Finding]:
+    tunnel, anybody = settings.device, EVERYWHERE[clients.version]
+
+    def from_clients(devices: Collection[str], state: str) -> Drop | None:
+        ways = [Packet("forward", tunnel, device, clients, anybody, "tcp", state) for device in devices]
+        return _drop(tables, [*ways, *(way._replace(protocol="udp") for way in ways)])
+
+    def to_clients(devices: Collection[str], state: str) -> Drop | None:
+        ways = [Packet("forward", device, tunnel, anybody, clients, "tcp", state) for device in devices]
+        return _drop(tables, [*ways, *(way._replace(protocol="udp") for way in ways)])
+
+    # A connection needs its first packet to pass in one direction, and the answer in the other one.
+    outwards = from_clients(exits, "new") or to_clients(exits, "established")
+    inwards = to_clients(exits, "new") or from_clients(exits, "established")
+    severity = Severity.WARNS
+    if drop := inwards and outwards:
+        severity, problem = Severity.UNHEALTHY, f"drops the packets that are forwarded for {clients}"
+    elif drop := from_clients([settings.inner], "new") or to_clients([settings.inner], "established"):
+        problem = f"lets no client of {clients} connect to a host behind {settings.inner}"
+    elif drop := to_clients([settings.inner], "new"):
+        problem = f"lets only answers through to {clients}, so a download stalls when its client moves here"
+    else:
+        return
+    yield Finding(severity, f"{drop} {problem}", f"run {_forward_rules(drop, settings)}; {_GUIDE}")
+
+
+def _drop(tables: Sequence[Table], packets: Sequence[Packet]) -> Drop | None:
+    """Return where the first of these packets is dropped, if all of them are."""
+    drops = [
+        next((Drop(table, chain) for table in tables if (chain := table.dropping_chain(packet))), None)
+        for packet in packets
+    ]
+    return drops[0] if all(drops) else None
+
+
+def _is_ufw(table: Table) -> bool:
+    return any(name.startswith(("ufw-", "ufw6-")) for name in table.chains)
+
+
+def _port_rule(drop: Drop, settings: WireguardTable) -> str:
+    table, chain = drop
+    if _is_ufw(table):
+        return f"`ufw allow {settings.port}/udp`"
+    if table.program == "nft":
+        return f"`nft insert rule {table.name} {chain} udp dport {settings.port} accept`"
+    return f"`{table.program} -I {chain} -p udp --dport {settings.port} -j ACCEPT`"
+
+
+def _forward_rules(drop: Drop, settings: WireguardTable) -> str:
+    table, chain = drop
+    tunnel, inner = settings.device, settings.inner
+    if _is_ufw(table):
+        commands = [f"ufw route allow in on {tunnel}", f"ufw route allow in on {inner} out on {tunnel}"]
+    elif table.program == "nft":
+        begin = f"nft insert rule {table.name} {chain}"
+        commands = [f"{begin} iifname {tunnel} accept", f"{begin} iifname {inner} oifname {tunnel} accept"]
+    else:
+        begin = f"{table.program} -I {'DOCKER-USER' if 'DOCKER-USER' in table.chains else chain}"
+        commands = [f"{begin} -i {tunnel} -j ACCEPT", f"{begin} -i {inner} -o {tunnel} -j ACCEPT"]
+    return " and ".join(f"`{command}`" for command in commands)

@@ -1,0 +1,188 @@
+"""Reads the kernel's devices, routes, rules and settings as typed values, in the network namespace of the thread.
+
+`ip -Numeric` prints numbers in place of the names that files in /etc may give to tables and protocols.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Sequence
+from ipaddress import (
+    IPv4Address,
+    IPv4Interface,
+    IPv4Network,
+    IPv6Address,
+    IPv6Interface,
+    IPv6Network,
+    ip_interface,
+    ip_network,
+)
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from raftstore.commands import FLAGS, CommandError, NotReadyYet, ask_device, run
+
+Address = IPv4Address | IPv6Address
+Network = IPv4Network | IPv6Network
+
+MARK = 82  # the number by which a gateway knows its own proxy entries, forwarding switches and rules
+MAIN_TABLE, LOCAL_TABLE = 254, 255
+EVERYWHERE: dict[int, Network] = {4: ip_network("0.0.0.0/0"), 6: ip_network("::/0")}
+# systemd-networkd removes all routes and rules that it does not know, except those with this protocol.
+KEPT = "protocol kernel"
+
+SETTINGS = Path("/proc/sys/net")
+TABLES = Path("/proc/thread-self/net")
+
+_KERNEL_PROTOCOL = "2"
+_IFF_UP, _IFF_RUNNING = 0x1, 0x40
+_NO_RULES = ("not supported", "Dump terminated")  # The kernel is built without policy routing for this IP version.
+_RULE_DETAILS = {"priority", "protocol", "iif_detached", "sport_mask"}  # They do not tell one rule from another.
+
+
+class Link(NamedTuple):
+    """A network device."""
+
+    name: str
+    number: int  # A device that was made anew has another one.
+    kind: str  # such as "wireguard", "tun" or "veth". It is empty for a network card.
+    alias: str
+    mtu: int
+    is_up: bool
+    addresses: tuple[IPv4Interface | IPv6Interface, ...]  # without the link-local ones, which the kernel gives
+
+
+class NextHop(NamedTuple):
+    """Where a route sends packets."""
+
+    device: str
+    router: str | None
+
+
+class Route(NamedTuple):
+    """An entry of a routing table."""
+
+    table: int
+    destination: Network
+    metric: int
+    source: str | None
+    next_hops: tuple[NextHop, ...]  # There are none if the route does not forward, as a local one or a blackhole.
+    is_kept: bool  # whether it has the protocol in `KEPT`
+
+
+class Rule(NamedTuple):
+    """A rule of policy routing."""
+
+    priority: int
+    fields: dict[str, Any]  # its selectors and its action, as `ip` names them
+    is_kept: bool  # whether it has the protocol in `KEPT`
+
+
+def links() -> dict[str, Link]:
+    """Return all network devices by their names."""
+    found = {}
+    for entry in ip_json("-details", "address", "show"):
+        addresses = (ip_interface(f"{info['local']}/{info['prefixlen']}") for info in entry["addr_info"])
+        found[entry["ifname"]] = Link(
+            name=entry["ifname"],
+            number=entry["ifindex"],
+            kind=entry.get("linkinfo", {}).get("info_kind", ""),
+            alias=entry.get("ifalias", ""),
+            mtu=entry["mtu"],
+            is_up="UP" in entry["flags"],
+            addresses=tuple(address for address in addresses if address.version == 4 or not address.is_link_local),
+        )
+    return found
+
+
+def has_link(device: str) -> bool:
+    """Return whether the device is up and its cable is connected. This takes microseconds."""
+    try:
+        flags = int.from_bytes(ask_device(device, FLAGS)[:2], "little")
+    except OSError:  # There is no such device.
+        return False
+    return ~flags & (_IFF_UP | _IFF_RUNNING) == 0
+
+
+def routes(version: int, *, without: str = "") -> list[Route]:
+    """Return the routes of all tables for this IP version, except those through the device `without`.
+
+    `ip route show dev` would leave out those with several next hops, or their routers.
+    """
+    found = []
+    for entry in ip_json(f"-{version}", "route", "show", "table", "all"):
+        if entry.get("dev") == without:  # The tunnel has one for each client.
+            continue
+        hops = [] if "type" in entry else entry.get("nexthops", [entry])
+        found.append(
+            Route(
+                table=int(entry.get("table", MAIN_TABLE)),
+                destination=EVERYWHERE[version] if entry["dst"] == "default" else ip_network(entry["dst"]),
+                metric=entry.get("metric", 0),
+                source=entry.get("prefsrc"),
+                next_hops=tuple(_next_hop(hop) for hop in hops if "dev" in hop and "dead" not in hop["flags"]),
+                is_kept=entry.get("protocol") == _KERNEL_PROTOCOL,
+            )
+        )
+    return found
+
+
+def _next_hop(entry: dict[str, Any]) -> NextHop:
+    return NextHop(entry["dev"], entry.get("gateway") or entry.get("via", {}).get("host"))
+
+
+def rules(version: int) -> list[Rule]:
+    """Return the rules of policy routing for this IP version."""
+    return [
+        Rule(
+            priority=entry["priority"],
+            fields={name: value for name, value in entry.items() if name not in _RULE_DETAILS},
+            is_kept=entry.get("protocol") == _KERNEL_PROTOCOL,
+        )
+        for entry in ip_json(f"-{version}", "-details", "rule", "show", ignore=_NO_RULES)
+    ]
+
+
+def ip_json(*words: str, ignore: Sequence[str] = ()) -> list[dict[str, Any]]:
+    """Return the entries that `ip` lists."""
+    said = run("ip", "-Numeric", "-json", *words, ignore=ignore)
+    return json.loads(said) if said.rstrip().endswith("]") else []  # After an error the list is not closed.
+
+
+def ip_batch(version: int, lines: Iterable[str], ignore: Sequence[str] = ()) -> None:
+    """Let `ip` make these changes in their order, and stop at the first that fails."""
+    if text := "\n".join(lines):
+        run("ip", f"-{version}", *(["-force"] if ignore else []), "-batch", "-", text=text, ignore=ignore)
+
+
+def ip_versions() -> tuple[int, ...]:
+    """Return the IP versions that the kernel has."""
+    return (4, 6) if (SETTINGS / "ipv6").exists() else (4,)
+
+
+def setting(name: str) -> int | None:
+    """Return a sysctl by its path below /proc/sys/net, or None if there is none."""
+    try:
+        return int((SETTINGS / name).read_text())
+    except FileNotFoundError:
+        return None
+
+
+def ensure_setting(name: str, value: int, *, or_one_of: Iterable[int] = ()) -> list[str]:
+    """Set a sysctl unless it has a value that will do. Returns a list with its name if it was changed."""
+    path = SETTINGS / name
+    try:
+        if setting(name) in (value, *or_one_of):  # It may be read-only, and right already.
+            return []
+        path.write_text(str(value))
+    except FileNotFoundError:
+        raise NotReadyYet(f"there is no {path}; check the name of the network device") from None
+    except OSError as problem:
+        advice = "run this as root, or set it before you start"
+        raise CommandError(f"{path} cannot be set to {value} ({problem.strerror}); {advice}") from None
+    return [str(path)]
+
+
+def covers(outer: Network, inner: Network) -> bool:
+    """Return whether all addresses of `inner` are in `outer`."""
+    return outer.prefixlen <= inner.prefixlen and inner.network_address in outer
