@@ -5,6 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import os
+import re
+import signal
 import sys
 from pathlib import Path
 
@@ -13,12 +16,14 @@ import pytest
 from jepsen_like.cluster.namespaces import why_no_namespaces
 from jepsen_like.tunnel.trials import until
 from jepsen_like.tunnel.user import udp, wait_until
-from raftstore import local
+from raftstore import SessionState, local
 from raftstore.commands import run, which
 from raftstore.demo.network import PEER_PORT, SIDES, Namespace, Network
 from raftstore.local import CONFIG_NAME, ChildProcess, LocalProcesses, default_ids, python_environment
 
 SCRIPTS = Path(__file__).parents[1] / "examples" / "openvpn"
+GUIDE = Path(__file__).parents[1] / "docs" / "hook.md"
+NOBODY = ("setpriv", "--reuid", "65534", "--regid", "65534", "--clear-groups")
 SERVICE = ("10.8.0.1", 9000)  # Each gateway has this address inside the tunnel, so it shows which one serves.
 SERVER = """
 dev tun0
@@ -26,6 +31,7 @@ persist-tun
 keepalive 1 3
 script-security 2
 management {directory}/{node_id}.openvpn unix
+{restriction}
 client-connect {scripts}/client-connect
 client-disconnect {scripts}/client-disconnect
 setenv RAFTSTORE_NODE {node_id}
@@ -39,6 +45,7 @@ dh none
 CLIENT = """
 client
 nobind
+explicit-exit-notify 1
 dev tun
 auth-retry nointeract
 connect-retry 1 1
@@ -67,7 +74,8 @@ class OpenVpnGateways(LocalProcesses):
             command += ["--config", str(self.directory / CONFIG_NAME), "--hook", str(SCRIPTS / "hook")]
             command += ["--gate", "tun0", "--gate", "outer:1194/udp"]
             places = {"directory": self.directory, "scripts": SCRIPTS, "programs": Path(sys.executable).parent}
-            self.openvpn(host, "server", "alice", SERVER.format(node_id=node_id, **places))
+            restriction = "\n".join(re.findall(r"^management-client-.*", GUIDE.read_text(), re.MULTILINE))
+            self.openvpn(host, "server", "alice", SERVER.format(node_id=node_id, restriction=restriction, **places))
             env = {**python_environment(), "OPENVPN_SOCKET": f"{self.directory}/{node_id}.openvpn"}
             self.processes[node_id] = local.ChildProcess(command, log=self._log_path(node_id), env=env)
 
@@ -121,6 +129,25 @@ def test_a_client_of_openvpn_is_moved_and_survives_the_death_of_its_node() -> No
         await until("vpn-3 serves the client", lambda: is_served_by("vpn-3"))
         assert await site.clients["vpn-3"].owns("alice")
         assert [name for name, _ in itertools.groupby(heard[number] for number in sorted(heard))] == list(site.hosts)
+
+        async def is_heard_again() -> bool:
+            await is_served_by("vpn-3")
+            return max(heard) > last_from_old_address
+
+        async def is_detached() -> bool:
+            return (await site.clients["vpn-3"].get("alice")).state is SessionState.DETACHED
+
+        site.net.near.run("ip", "-4", "address", "flush", "dev", "outer")
+        last_from_old_address = next(numbers)
+        site.net.near.run("ip", "address", "add", f"{SIDES['outer'][0]}.202/16", "dev", "outer")
+        await until("the client is served at its new address", is_heard_again)
+        os.kill(site.net.near.processes[-1].pid, signal.SIGTERM)
+        await until("the client that has left is detached", is_detached)
+
+        site.directory.chmod(0o755)
+        ask = f"cd {site.directory}; (echo version; sleep 0.3) | $@ nc -N -U vpn-3.openvpn || true"
+        assert "OpenVPN Version" in run("sh", "-c", ask, "-")
+        assert "OpenVPN Version" not in run("sh", "-c", ask, "-", *NOBODY)
 
     async def on_site() -> None:
         async with OpenVpnGateways() as site:
