@@ -20,6 +20,7 @@ Marks such as H3 name the holes of PySyncObj that docs/divergence.md lists.
 
 from __future__ import annotations
 
+import logging
 from abc import abstractmethod
 from collections import deque
 from typing import Any
@@ -30,6 +31,12 @@ from raftstore.raft.seams import FOLLOWER, LEADER, InvariantViolation
 
 NEVER_NS = 1 << 62
 PROBE, REPLICATE, SNAPSHOT = "probe", "replicate", "snapshot"
+LOST_ENTRIES = (
+    "%s lacks entry %d, which it had acknowledged, and gets it again. Either its data directory is an old copy, or its "
+    "disk has lost synced writes. If that happens to a majority, acknowledged changes are lost"
+)
+
+log = logging.getLogger("raftstore.node")
 
 
 class Progress:
@@ -50,6 +57,7 @@ class Progress:
 
     def __init__(self, last_index: int, now_ns: int, store_id: int = 0) -> None:
         self.match = 0
+        self.former_match = 0  # what this data directory had acknowledged on earlier connections
         self.next = last_index + 1
         self.state = PROBE
         self.paused = False  # whether a probe was sent since the last heartbeat and is not answered yet
@@ -101,6 +109,8 @@ class Progress:
             # The answers of one directory say nothing about another one.
             self.store_id, known = store_id, 0
             self.acked_probe, self.confirmed_ns = 0, LONG_AGO_NS
+            self.former_match = 0
+        self.former_match = max(self.former_match, known)
         self.disk_is_fine = False
         self.caught_up_ns = LONG_AGO_NS
         self.match = 0
@@ -529,6 +539,9 @@ class Replication(Elections):
         if progress is None:
             return
         if not message["success"]:
+            if progress.match < message["rejected"] <= progress.former_match:
+                log.warning(LOST_ENTRIES, peer, message["rejected"])
+                progress.former_match = 0
             progress.reject(message["rejected"], message["next_node_idx"])
             return
         match = message["next_node_idx"] - 1

@@ -303,7 +303,7 @@ def test_whoever_waits_for_an_entry_hears_of_its_commit_at_once():
 
 
 @pytest.mark.parametrize("lost", [1, 4, 100])
-def test_a_follower_whose_disk_lost_the_end_of_its_log_is_fed_again(lost):
+def test_a_follower_whose_disk_lost_the_end_of_its_log_is_fed_again(lost, caplog):
     """It asks for entries that it once acknowledged. After a new connection the leader sends them again."""
     world = Cluster()
     leader = world.elect()
@@ -317,3 +317,11 @@ def test_a_follower_whose_disk_lost_the_end_of_its_log_is_fed_again(lost):
     world.commit(b"one more")
     world.run_until(lambda: world.payloads(other) == world.payloads(leader.id))
     assert world.leader() is leader
+    [warning] = caplog.messages
+    assert warning.startswith(f"{other} lacks entry") and "old copy" in warning
+
+    world.crash(other)
+    world.commit(b"missed, but never acknowledged")
+    world.restart(other)
+    world.run_until(lambda: world.payloads(other) == world.payloads(leader.id))
+    assert caplog.messages == [warning]
