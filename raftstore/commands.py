@@ -16,7 +16,7 @@ from raftstore.errors import RaftstoreError
 COMMAND_TIMEOUT_S = 30.0
 FLAGS, HARDWARE_ADDRESS = 0x8913, 0x8927  # SIOCGIFFLAGS and SIOCGIFHWADDR
 
-_PACKAGES = {"ip": "iproute2", "tc": "iproute2", "wg": "wireguard-tools", "ping": "iputils-ping"}
+PACKAGES = {"ip": "iproute2", "tc": "iproute2", "wg": "wireguard-tools", "ping": "iputils-ping"}
 _KEY = re.compile(r"[A-Za-z0-9+/]{42,}=")  # as WireGuard writes it
 
 
@@ -46,7 +46,7 @@ def run(*command: str, text: str = "", ignore: Sequence[str] = (), within: Seque
     never has a key. It quotes nothing of the standard output, where `wg` prints the private one.
     """
     if (program := which(command[0])) is None:
-        package = _PACKAGES.get(command[0], command[0])
+        package = PACKAGES.get(command[0], command[0])
         raise CommandError(f"the command {command[0]} is not installed; run `apt install {package}`")
     shown = _without_keys(" ".join(command[:4]))
     environment = {**os.environ, "PATH": _path(), "LC_ALL": "C"}

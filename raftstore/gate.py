@@ -42,7 +42,7 @@ from collections.abc import Iterable
 from ipaddress import ip_address, ip_network
 from typing import Any
 
-from raftstore.commands import HARDWARE_ADDRESS, CommandError, ask_device, run
+from raftstore.commands import HARDWARE_ADDRESS, CommandError, NotReadyYet, ask_device, run
 from raftstore.errors import InvalidArgument
 from raftstore.ports import OsFile, SystemClock
 
@@ -121,6 +121,14 @@ class GateError(CommandError):
     """The gate cannot work here. The message says what is missing and what to do."""
 
 
+class BpfDeniedError(GateError):
+    """This process may not use BPF."""
+
+
+class DeviceMissingError(GateError, NotReadyYet):
+    """The network device does not exist. At boot it may appear later."""
+
+
 class Gate:
     """Lets packets pass until a deadline. Make it with `Gate.open`.
 
@@ -147,14 +155,12 @@ class Gate:
         if not re.fullmatch(r"[A-Za-z0-9_-]{1,32}", name):
             raise InvalidArgument("name", "use 1 to 32 letters, digits, - and _")
         _check_clock()
-        about = ctypes.create_string_buffer(256)
-        if _LIBC.statfs(os.fsencode(bpffs), about) or int.from_bytes(about.raw[:4], "little") != _BPFFS_MAGIC:
-            raise GateError(f"{bpffs} is not a bpffs; run `mount -t bpf bpf {bpffs}`, which needs a kernel with BPF")
+        _check_bpffs(bpffs)
         path = f"{bpffs}/raftstore-{name}"
         try:
             gate = cls(path, _bpf(_OBJ_GET, "=QII", ctypes.create_string_buffer(os.fsencode(path)), 0, 0))
         except FileNotFoundError:
-            gate = cls(path, _bpf(_MAP_CREATE, "=IIIII", _ARRAY, 4, 16, 1, _MMAPABLE))
+            gate = cls(path, _new_map())
             _pin(gate._map, path)
         if not watch:
             _lock(path)
@@ -216,9 +222,7 @@ class Gate:
                 found = f"{device} has the gate of {other}, which drops everything when {other} has no lease"
                 raise GateError(f"{found}; if {other} is gone for good, run `tc qdisc del dev {device} clsact`")
             values["side"] = 2 if direction == "ingress" else 0  # Our port is the destination of what comes in.
-            code = _assemble((_HEAD + program + _CHECK).format(**values))
-            buffers = [ctypes.create_string_buffer(data) for data in (code, b"Apache-2.0")]
-            descriptor = _bpf(_PROG_LOAD, "=IIQQIIQII", _SCHED_CLS, len(code) // 8, *buffers, 0, 0, 0, 0, 0)
+            descriptor = _load(program, values)
             try:
                 with contextlib.suppress(FileNotFoundError):
                     os.unlink(path)  # An earlier process may have died three lines further on.
@@ -289,6 +293,35 @@ def _check_clock() -> None:
             raise GateError("the clock of this process is not the kernel's; run it outside of time namespaces")
 
 
+def _check_bpffs(bpffs: str) -> None:
+    about = ctypes.create_string_buffer(256)
+    if _LIBC.statfs(os.fsencode(bpffs), about) or int.from_bytes(about.raw[:4], "little") != _BPFFS_MAGIC:
+        raise GateError(f"{bpffs} is not a bpffs; run `mount -t bpf bpf {bpffs}`, which needs a kernel with BPF")
+
+
+def try_out(bpffs: str = "/sys/fs/bpf") -> None:
+    """Raise GateError if no gate can work here. The program that this loads is not attached or pinned, and vanishes."""
+    _check_clock()
+    _check_bpffs(bpffs)
+    deadline = _new_map()
+    try:
+        os.close(_load("", {"deadline": deadline}))
+    finally:
+        os.close(deadline)
+
+
+def _new_map() -> int:
+    """Make the map that holds a deadline, and return its descriptor."""
+    return _bpf(_MAP_CREATE, "=IIIII", _ARRAY, 4, 16, 1, _MMAPABLE)
+
+
+def _load(program: str, values: dict[str, int]) -> int:
+    """Load a program that gates the packets which `program` picks, and return its descriptor."""
+    code = _assemble((_HEAD + program + _CHECK).format(**values))
+    buffers = [ctypes.create_string_buffer(data) for data in (code, b"Apache-2.0")]
+    return _bpf(_PROG_LOAD, "=IIQQIIQII", _SCHED_CLS, len(code) // 8, *buffers, 0, 0, 0, 0, 0)
+
+
 def _lock(path: str) -> None:
     """Refuse a gate that another process uses. Each of the two would keep it open for the other one's clients."""
     if path not in _LOCKS:
@@ -317,7 +350,7 @@ def _bpf(command: int, layout: str, *fields: Any) -> int:
         raise FileNotFoundError
     if code in (errno.EPERM, errno.EACCES):
         advice = "run it as root outside of user namespaces, or with CAP_BPF and CAP_NET_ADMIN and a bpffs of its own"
-        raise GateError(f"this process may not use BPF; {advice}")
+        raise BpfDeniedError(f"this process may not use BPF; {advice}")
     raise GateError(f"the kernel refuses the gate ({os.strerror(code)}); it must be Linux 5.8 or later, with BPF")
 
 
@@ -331,7 +364,8 @@ def _link_type(device: str) -> int:
     try:
         return int.from_bytes(ask_device(device, HARDWARE_ADDRESS)[:2], "little")
     except OSError:
-        raise GateError(f"there is no network device {device}; create it first, in this network namespace") from None
+        problem = f"there is no network device {device}; create it first, in this network namespace"
+        raise DeviceMissingError(problem) from None
 
 
 def _assemble(text: str) -> bytes:

@@ -58,6 +58,10 @@ class HookError(RaftstoreError):
     """The program has failed, or has taken too long."""
 
 
+class HookMissingError(HookError):
+    """The program cannot be started at all."""
+
+
 class GatedPlace(NamedTuple):
     """A network device with a port that leads to the clients, or the device of the VPN, which has no port here."""
 
@@ -129,7 +133,7 @@ class Hook(GateKeeper):
                         self._program, what, stdin=text, start_new_session=True
                     )
             except OSError as problem:
-                raise HookError(f"{self._program} cannot be started: {problem}") from None
+                raise HookMissingError(f"{self._program} cannot be started: {problem}") from None
             try:
                 async with asyncio.timeout(RELEASE_MAX_S):
                     await process.wait()

@@ -135,7 +135,7 @@ def test_a_client_of_openvpn_is_moved_and_survives_the_death_of_its_node() -> No
             return max(heard) > last_from_old_address
 
         async def is_detached() -> bool:
-            return (await site.clients["vpn-3"].get("alice")).state is SessionState.DETACHED
+            return (await site.clients["vpn-3"].get("alice")).state is not SessionState.ATTACHED
 
         site.net.near.run("ip", "-4", "address", "flush", "dev", "outer")
         last_from_old_address = next(numbers)

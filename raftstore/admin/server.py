@@ -84,10 +84,11 @@ class BadRequestLog(logging.Logger):
 class AdminServer:
     """The HTTP API of a node, at the address in cluster.conf. `async with AdminServer(node):` serves it meanwhile.
 
-    With `debug_faults` callers may cut the node off from others, for tests.
+    With `debug_faults` callers may cut the node off from others, for tests. With `wait_for_address` it is no error if
+    this machine does not have the address of the API yet.
     """
 
-    def __init__(self, node: Node, *, debug_faults: bool = False) -> None:
+    def __init__(self, node: Node, *, debug_faults: bool = False, wait_for_address: bool = False) -> None:
         config, endpoint = node.config, node.config.node(node.node_id).api
         bind = endpoint.path or endpoint.address
         assert bind is not None
@@ -119,6 +120,7 @@ class AdminServer:
             count=lambda event: self._metrics.strangers.labels(event).inc(),
             notices=Notices(log),
             stranger_notices=self._stranger_notices,
+            wait_for_address=wait_for_address,
         )
         self._turns = Turns()
         self._audit = AuditStream(node)

@@ -27,6 +27,7 @@ from raftstore.types import Reason
 
 OUTPUT = "raftstore.output"  # where click keeps what the option --output says, until the command has ended
 OK, ERROR, USAGE, NO_QUORUM, REJECTED, UNKNOWN, DEGRADED = range(7)
+TRY_AGAIN = 75  # only from `raftstore run`, for a gateway that has given up. It is EX_TEMPFAIL of sysexits.h.
 
 _UNPROVEN = (Reason.NO_QUORUM, Reason.LEASE_LOST)  # the node cannot prove now that it may act
 

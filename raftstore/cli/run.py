@@ -16,7 +16,7 @@ import resource
 import signal
 import socket
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from datetime import UTC, datetime
 from functools import partial
@@ -25,16 +25,18 @@ import click
 import uvloop
 
 from raftstore.admin.server import DESCRIPTORS_MAX, AdminServer
-from raftstore.cli.exits import ERROR, Failure
-from raftstore.cli.target import Target, common_options, node_option
+from raftstore.cli.boot import Boot
+from raftstore.cli.exits import ERROR, TRY_AGAIN, Failure
+from raftstore.cli.target import Option, Target, common_options, node_option
 from raftstore.collector import calm_collector
+from raftstore.commands import NotReadyYet
 from raftstore.compat.options import insecure_option
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.errors import RaftstoreError
 from raftstore.gate import Gate
 from raftstore.gatekeeper import take_up
 from raftstore.gateway import Gateway
-from raftstore.hook import GatedPlace, Hook
+from raftstore.hook import GatedPlace, Hook, HookError, HookMissingError
 from raftstore.members import WITNESS
 from raftstore.node.node import Node
 from raftstore.types import Session, SessionState
@@ -49,6 +51,22 @@ SAME_SIGNAL_S = 1.0  # a process can get one stop twice: in its own name and as 
 RESUMES_MAX = 1_024  # resumes at once; the cluster releases sessions beyond that when their freeze_by_ms has passed
 
 
+class GaveUpError(RaftstoreError):
+    """A gateway has stopped for a reason that may pass. Its node's data is whole, so a restart may help."""
+
+
+def gate_option(text: str) -> Option:
+    """The option `--gate`. The text says what the command does with the devices."""
+    return click.option(
+        "--gate",
+        "gates",
+        multiple=True,
+        metavar="DEVICE[:PORT/udp]",
+        callback=lambda ctx, param, values: [_gated_place(value) for value in values],
+        help=text,
+    )
+
+
 @click.command()
 @click.option("--drain", is_flag=True, help="Before stopping, move all sessions to other nodes. Not for sticky nodes.")
 @click.option(
@@ -60,14 +78,7 @@ RESUMES_MAX = 1_024  # resumes at once; the cluster releases sessions beyond tha
     metavar="PROGRAM",
     help="Be a gateway for any VPN. The program lets clients pass, or stops them.",
 )
-@click.option(
-    "--gate",
-    "gates",
-    multiple=True,
-    metavar="DEVICE[:PORT/udp]",
-    callback=lambda ctx, param, values: [_gated_place(value) for value in values],
-    help="With --hook: let packets pass here only while this node holds its lease. Repeat it for each device.",
-)
+@gate_option("With --hook: let packets pass here only while this node holds its lease. Repeat it for each device.")
 @click.option("--debug-faults", is_flag=True, help="Let the API cut connections to nodes. For demonstrations only.")
 @click.option("--log-level", type=click.Choice(LOG_LEVELS), default="info", help="How much to log.")
 @click.option("--log-format", type=click.Choice(LOG_FORMATS), default="text", help="Log text or JSON objects.")
@@ -88,7 +99,8 @@ def run(
 
     SIGTERM or SIGINT (Ctrl-C) stops the node in good order: it gives up its sessions, hands over the leadership and
     closes its files. Another signal, more than a second later, ends it at once. If the node fails for good, the exit
-    status is 1 and the last line says why.
+    status is 1 and the last line says why. If its gateway gives up for a reason that may pass, the exit status is 75,
+    and a restart may help. The node waits for an address, a network device, a name server or a clock that is late.
 
     With a table [wireguard] in cluster.conf the node is a gateway, unless it is a witness. That needs root rights.
 
@@ -107,9 +119,17 @@ def run(
     config, [node] = target.config, target.nodes
     gateway = _gateway_maker(config, node, hook, gates, has_gate=not no_gate)
     configure_logging(node.id, log_level, log_format)
-    work = serve(config, node.id, drain=drain, debug_faults=debug_faults, insecure=insecure, gateway=gateway)
+    devices = [place.device for place in gates]
+    if config.wireguard is not None:
+        devices = [config.wireguard.outer, config.wireguard.inner]
+    work = serve(
+        config, node.id, drain=drain, debug_faults=debug_faults, insecure=insecure, gateway=gateway, devices=devices
+    )
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        failure = runner.run(work)
+        try:
+            failure = runner.run(work)
+        except GaveUpError as problem:
+            raise Failure(f"{node.id}: {problem}", TRY_AGAIN) from None
     if failure is not None:
         raise Failure(f"{node.id}: {failure}")
 
@@ -161,28 +181,72 @@ async def serve(
     insecure: bool = False,
     beside: Callable[[Node], AbstractAsyncContextManager[object]] = nullcontext,
     gateway: Callable[[Node], Gateway | Hook] | None = None,
+    devices: Sequence[str] = (),
 ) -> str | None:
     """Run the node and its API until a signal comes, or until the node has failed for good.
 
     Returns None after a signal, and otherwise the reason of the failure. If the node cannot start, its error is raised.
+    What is only not ready yet is waited for. If a gateway stops although its node is sound, GaveUpError is raised.
 
-    `beside` is entered for as long as the node runs. `gateway` makes the gateway that serves the node's clients.
+    `beside` is entered for as long as the node runs. `gateway` makes the gateway that serves the node's clients, and
+    `devices` are the network devices that it needs.
     """
     stop = asyncio.Event()
     _stop_on_signals(stop)
-    node = Node(config, node_id, insecure=insecure, own_thread=False)
-    serving = node if gateway is None else gateway(node)
-    if gateway is None:
-        node.on_assigned(Resumer(node))
     calm_collector()
     raise_descriptor_limit()
+    boot = Boot(node_id, stop, lambda status: _notify(f"STATUS={status}"))
     feeding = asyncio.create_task(_feed_watchdog())
-    await node.start(wait_ms=None)  # do not wait, so that the API can tell operators that the node is catching up
     try:
-        if not isinstance(serving, Node):
-            serving.old_gate = Gate.left_behind(node_id)
-            await serving.start()
-        async with beside(node), AdminServer(node, debug_faults=debug_faults):
+        if not insecure:
+            await boot.wait_for_clock(config.node(node_id).cert)
+        while not stop.is_set():
+            node = Node(config, node_id, insecure=insecure, own_thread=False, wait_for_address=True)
+            try:
+                serving = await _start(node, gateway)
+            except NotReadyYet as problem:
+                await boot.wait_after(str(problem), devices)
+            else:
+                boot.end()
+                return await _serve_until(stop, node, serving, beside, drain=drain, debug_faults=debug_faults)
+        return None
+    finally:
+        feeding.cancel()
+
+
+async def _start(node: Node, gateway: Callable[[Node], Gateway | Hook] | None) -> Node | Gateway | Hook:
+    """Start the node, and its gateway if it has one. Returns the one that serves. After an error nothing runs."""
+    if gateway is None:
+        node.on_assigned(Resumer(node))
+        await node.start(wait_ms=None)  # do not wait, so that the API can tell operators that the node is catching up
+        return node
+    serving = gateway(node)
+    await node.start(wait_ms=None)
+    try:
+        serving.old_gate = Gate.left_behind(node.node_id)
+        await serving.start()
+    except BaseException as problem:
+        await node.stop()
+        if isinstance(problem, NotReadyYet) and isinstance(serving, Gateway):
+            await serving.close()  # The next attempt opens its sockets anew.
+        if isinstance(problem, HookError) and not isinstance(problem, HookMissingError):
+            raise GaveUpError(str(problem)) from None  # The VPN may be starting too, or hang for a while.
+        raise
+    return serving
+
+
+async def _serve_until(
+    stop: asyncio.Event,
+    node: Node,
+    serving: Node | Gateway | Hook,
+    beside: Callable[[Node], AbstractAsyncContextManager[object]],
+    *,
+    drain: bool,
+    debug_faults: bool,
+) -> str | None:
+    """Serve the API of a node that runs, until `stop` is set or something fails. Then stop the node."""
+    try:
+        async with beside(node), AdminServer(node, debug_faults=debug_faults, wait_for_address=True):
             ready = asyncio.create_task(_tell_when_ready(node))
             failed = asyncio.create_task(serving.wait_failed())
             stopped = asyncio.create_task(stop.wait())
@@ -191,14 +255,17 @@ async def serve(
                 task.cancel()
             why = failed.result() if failed.done() else None
             failed.cancel()
+            # Asked before the stop, in which a gateway may give up only because its node has failed.
+            has_given_up = not isinstance(serving, Node) and serving.has_given_up
             _notify("STOPPING=1")
             # The node stops before `beside` and the API do. The data path has to hear that it may no longer act, and
             # operators can watch a drain.
             await serving.stop(drain=drain and why is None)
-            return why
     finally:
         await node.stop()
-        feeding.cancel()
+    if why is not None and has_given_up:
+        raise GaveUpError(why)
+    return why
 
 
 def raise_descriptor_limit() -> None:

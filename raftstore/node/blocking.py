@@ -50,8 +50,16 @@ class BlockingNode:
     pass the work to another thread.
     """
 
-    def __init__(self, config: ClusterConfig, node_id: str, *, insecure: bool = False, api: bool = False) -> None:
-        self._node = Node(config, node_id, insecure=insecure, api=api)
+    def __init__(
+        self,
+        config: ClusterConfig,
+        node_id: str,
+        *,
+        insecure: bool = False,
+        api: bool = False,
+        wait_for_address: bool = False,
+    ) -> None:
+        self._node = Node(config, node_id, insecure=insecure, api=api, wait_for_address=wait_for_address)
         self._thread = threading.Thread(target=self._serve, name=f"raftstore-{node_id}-calls", daemon=True)
 
     def _serve(self) -> None:

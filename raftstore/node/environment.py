@@ -75,7 +75,9 @@ class Watchdog:
             self.look()
 
 
-def make_links(config: ClusterConfig, node_id: str, core: Core, *, insecure: bool) -> PeerLinks:
+def make_links(
+    config: ClusterConfig, node_id: str, core: Core, *, insecure: bool, wait_for_address: bool = False
+) -> PeerLinks:
     """Make the connections of one node, as its cluster.conf says."""
     node = config.node(node_id)
     return PeerLinks(
@@ -86,6 +88,7 @@ def make_links(config: ClusterConfig, node_id: str, core: Core, *, insecure: boo
         handler=core,
         clock=core.clock,
         limits=LinkLimits(send_queue_bytes_max=config.limits.send_queue_bytes_max),
+        wait_for_address=wait_for_address,
     )
 
 

@@ -12,6 +12,8 @@ import functools
 import importlib
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import suppress
+from dataclasses import replace
+from functools import partial
 from typing import Any, Self, TypeVar
 
 from uvloop import new_event_loop
@@ -67,6 +69,9 @@ class Node(SessionOps):
     `own_thread=False` the node runs on the loop that starts it. Choose that only if nothing else runs there.
 
     With `api` the node serves the HTTP API of `cluster.conf`, so that `raftstore status` and all other commands work.
+
+    With `wait_for_address` the node starts although its machine does not have the node's address yet, as after a power
+    cut. It logs that, and listens as soon as the address is there.
     """
 
     def __init__(
@@ -77,6 +82,7 @@ class Node(SessionOps):
         insecure: bool = False,
         own_thread: bool = True,
         api: bool = False,
+        wait_for_address: bool = False,
         clock: Clock | None = None,
         environment: Environment = PRODUCTION,
         surroundings: Environment | None = None,  # deprecated
@@ -84,10 +90,13 @@ class Node(SessionOps):
         config.node(node_id)  # This raises ConfigError if cluster.conf has no such node.
         compat.log_deprecated_keys(config)
         environment = compat.environment_of(environment, surroundings)
+        if wait_for_address:
+            environment = replace(environment, links=partial(environment.links, wait_for_address=True))
         self.config = config
         self.node_id = node_id
         self._own_thread = own_thread
         self._api = api
+        self._wait_for_address = wait_for_address
         self._server: Any = None  # the AdminServer, if there is one
         self._runtime = Runtime(config, node_id, insecure, clock or SystemClock(), environment)
         self._requests = self._runtime.requests
@@ -144,7 +153,8 @@ class Node(SessionOps):
 
     async def _serve_api(self) -> None:
         # The API is made of calls to a node, so this module cannot import it. Most programs do not need it either.
-        self._server = importlib.import_module("raftstore.admin.server").AdminServer(self)
+        server = importlib.import_module("raftstore.admin.server")
+        self._server = server.AdminServer(self, wait_for_address=self._wait_for_address)
         await self._server.start()
 
     def asked_by(self, name: str) -> Self:

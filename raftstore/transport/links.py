@@ -49,7 +49,8 @@ class PeerLinks:
 
     `peers` maps the id of each node in `cluster.conf` to its address. These are the peers until `follow` names others.
     `bind` is where this node listens. Without `tls` only addresses of this machine are allowed. `handler` gets the
-    messages and hears of new and ended connections.
+    messages and hears of new and ended connections. With `wait_for_address` it is no error if this machine does not
+    have the address of `bind` yet.
     """
 
     def __init__(
@@ -62,6 +63,7 @@ class PeerLinks:
         handler: LinkHandler,
         clock: Clock,
         limits: LinkLimits,
+        wait_for_address: bool = False,
     ) -> None:
         self.clock = clock
         self.limits = limits
@@ -76,6 +78,7 @@ class PeerLinks:
         self._founders = frozenset(self._peers)  # see `judge`
         self._bind = bind
         self._bind_key = "peer" if peers.get(local.node_id) == bind else "bind"  # of cluster.conf
+        self._wait_for_address = wait_for_address
         self._files = tls
         self.rng = random.Random(local.incarnation)
         self.notices = Notices()
@@ -117,6 +120,7 @@ class PeerLinks:
             count=self.count,
             notices=self.notices,
             stranger_notices=self._stranger_notices,
+            wait_for_address=self._wait_for_address,
         )
         await self._listener.start()
         self._is_dialing = True

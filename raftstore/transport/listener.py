@@ -8,12 +8,16 @@ not lock the others out.
 The listener accepts connections itself and does not leave that to asyncio, so that no shortage of file descriptors can
 silence the node. When the process has none left, the listener closes one connection, so that this caller notices. Then
 it waits a moment and goes on. If the listening socket fails, the listener opens a new one on the same port.
+
+The listener follows its address. It waits for a name server that is not up yet, and listens anew when its host name
+has got another address of this machine. Whenever other machines cannot reach it, the log says why.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import socket
 import ssl
@@ -24,9 +28,12 @@ from typing import Any
 
 from raftstore.descriptors import SHORTAGE
 from raftstore.errors import TransportError
+from raftstore.transport import own_address
 from raftstore.transport.counters import LinkEvent, Notices
 from raftstore.transport.ports import Accepted, AcceptLimits, Endpoint
 from raftstore.transport.sockets import (
+    AddressMissingError,
+    Resolved,
     Resolver,
     handshake_failure,
     hang_up,
@@ -45,6 +52,7 @@ class Listener:
     `who` and `key` appear in messages. They say who listens, and which key of cluster.conf has the address. `make`
     returns the object for a new connection, which is a stranger until its `greeted` is done. `tls` returns the TLS
     context for a new connection, so that renewed certificates are used at once. `count` is called for each problem.
+    With `wait_for_address` it is no error if this machine does not have the address yet.
     """
 
     def __init__(
@@ -59,6 +67,7 @@ class Listener:
         count: Callable[[LinkEvent], None],
         notices: Notices,
         stranger_notices: Notices,
+        wait_for_address: bool = False,
     ) -> None:
         self.strangers: dict[socket.socket, str] = {}  # with the addresses from which they came; the oldest comes first
         self._sources: Counter[str] = Counter()  # how many strangers each of these addresses has
@@ -72,10 +81,12 @@ class Listener:
         self._count = count
         self._notices = notices
         self._stranger_notices = stranger_notices  # on its own, so that strangers cannot suppress other lines
+        self._wait_for_address = wait_for_address
+        self._is_out_of_reach = False  # whether the log has said so last
         self._sockets: list[socket.socket] = []
         self._spare: int | None = None  # a file descriptor to give up when there is no other
         self._timer: asyncio.TimerHandle | None = None
-        self._opening: asyncio.Task[None] | None = None
+        self._following: asyncio.Task[None] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def start(self) -> None:
@@ -84,16 +95,21 @@ class Listener:
         If the host name cannot be looked up, this is no error. After a power cut the name server may be the last to
         start. So this method returns, and the listener tries again until it succeeds.
         """
-        if not await self._open():
-            self._open_later(self._limits.resolve_again_ms)
+        try:
+            await self._open()
+        except AddressMissingError as problem:
+            if not self._wait_for_address:
+                raise
+            self._cannot_listen(problem)
+        self._follow_after(self._pause_ms())
 
     async def close(self) -> None:
         """Stop listening, and close the connections that have not said who they are."""
         if isinstance(self.bind, Path) and self._sockets:
             self.bind.unlink(missing_ok=True)  # First, because nobody replaces the file while this process listens.
         self._stop_listening()
-        if self._opening is not None:
-            self._opening.cancel()
+        if self._following is not None:
+            self._following.cancel()
         if self._timer is not None:
             self._timer.cancel()
         if self._spare is not None:
@@ -106,44 +122,112 @@ class Listener:
 
     # --- the sockets
 
-    async def _open(self) -> bool:
-        """Open the sockets. Returns False if the host name cannot be looked up yet, and logs that."""
-        limits = self._limits
+    async def _open(self) -> None:
+        """Listen where the address leads now. If the host name cannot be looked up, log that and change nothing."""
         if isinstance(self.bind, Path):
-            self._sockets = [listen_unix(self.bind, limits.backlog)]
-        else:
-            try:
-                resolved = await self._resolver.resolve(self.bind)
-            except OSError as problem:  # TimeoutError is one
+            if not self._sockets:
+                self._sockets = [listen_unix(self.bind, self._limits.backlog)]
+                self._accept_again()
+                self._in_reach()
+            return
+        try:
+            resolved = await self._resolver.resolve(self.bind)
+        except OSError as problem:  # TimeoutError is one
+            if not self._has_address():  # Otherwise a name server that is down does no harm here.
                 text = f"{self._who} cannot resolve {self.bind.host}, which {self._key} in cluster.conf names"
-                wait = f"it tries again every {limits.resolve_again_ms / 1000:g} s"
-                self._notices.say(_SUBJECT, f"{text}, and {wait}: {in_words(problem)} (is the name server up?)")
-                return False
-            self._sockets = listen_tcp(self._who, self._key, self.bind, resolved, limits.backlog)
-            self.bind = self.bind._replace(port=self._sockets[0].getsockname()[1])
+                self._out_of_reach(f"{text}, and {self._tries_again()}: {in_words(problem)} (is the name server up?)")
+            return
+        self._listen_on(self.bind, resolved)
+
+    def _listen_on(self, bind: Endpoint, resolved: list[Resolved]) -> None:
+        """Listen on those of these addresses that this machine has, and on no others.
+
+        If it has none of them, raise AddressMissingError. The sockets stay then, because their address may come back.
+        """
+        wanted = {own_address.host_of(one) for one in resolved}
+        open_now = {own_address.host_of(own_address.bound_to(sock)): sock for sock in self._sockets}
+        kept = [sock for host, sock in open_now.items() if host in wanted]
+        new = [one for one in resolved if own_address.host_of(one) not in open_now]
+        try:
+            opened = listen_tcp(self._who, self._key, bind, new, self._limits.backlog)
+        except AddressMissingError:
+            if not kept:
+                raise
+            opened = []
+        if opened or len(kept) < len(self._sockets):
+            self._is_out_of_reach |= bool(self._sockets)  # The log names the new address then.
+            self._replace_sockets(kept + opened)
+            self.bind = bind._replace(port=self._sockets[0].getsockname()[1])
+        self._tell_reach(bind)
+
+    def _replace_sockets(self, sockets: list[socket.socket]) -> None:
+        self._pause()
+        for sock in self._sockets:
+            if sock not in sockets:
+                sock.close()
+        self._sockets = sockets
         self._accept_again()
-        return True
 
-    def _open_later(self, delay_ms: int) -> None:
-        self._opening = asyncio.get_running_loop().create_task(self._keep_opening(delay_ms))
+    def _has_address(self) -> bool:
+        return any(own_address.is_local(own_address.bound_to(sock)) for sock in self._sockets)
 
-    async def _keep_opening(self, delay_ms: int) -> None:
-        """Try to open the sockets until that succeeds. Each attempt looks the name up, because it may have changed."""
-        while not self._sockets:
+    def _follow_after(self, delay_ms: int) -> None:
+        if self._following is not None:
+            self._following.cancel()
+        self._following = asyncio.get_running_loop().create_task(self._follow(delay_ms))
+
+    async def _follow(self, delay_ms: int) -> None:
+        """Open the sockets, and keep them on the right address. Each turn looks the name up, because it may change."""
+        while not self._sockets or (not isinstance(self.bind, Path) and own_address.can_change(self.bind)):
             await asyncio.sleep(delay_ms / 1000)
-            delay_ms = self._limits.resolve_again_ms
             try:
-                if await self._open():
-                    self._notices.say(_SUBJECT, f"{self._who} listens on {self.bind} now")
+                await self._open()
             except TransportError as problem:
-                self._notices.say(_SUBJECT, str(problem))
-                delay_ms = self._limits.relisten_ms
+                self._cannot_listen(problem)
+            delay_ms = self._pause_ms()
+
+    def _pause_ms(self) -> int:
+        is_well = self._sockets and not self._is_out_of_reach
+        return self._limits.check_address_ms if is_well else self._limits.resolve_again_ms
 
     def _stop_listening(self) -> None:
         self._pause()
         for sock in self._sockets:
             sock.close()
         self._sockets = []
+
+    # --- what the log says about the address
+
+    def _tell_reach(self, bind: Endpoint) -> None:
+        bound = [own_address.bound_to(sock) for sock in self._sockets]
+        hosts, named = own_address.hosts_in_words(bound), f"which {self._key} in cluster.conf names"
+        if not self._has_address():
+            self._out_of_reach(
+                f"{self._who} cannot be reached at {bind}, {named}, because this machine has lost the address {hosts} "
+                "(bring the address back, or name the new one in DNS or in cluster.conf)"
+            )
+        elif own_address.resolves_to_loopback(bind, bound):
+            self._out_of_reach(
+                f"{bind.host}, {named}, resolves to the loopback address {hosts} here, so no other machine can reach "
+                f"{self._who} ({own_address.LOOPBACK_REMEDY})"
+            )
+        else:
+            self._in_reach("" if bind.ip is not None else f", which is {hosts}")
+
+    def _cannot_listen(self, problem: TransportError) -> None:
+        self._out_of_reach(f"{problem}; {self._tries_again()}")
+
+    def _tries_again(self) -> str:
+        return f"it tries again every {self._limits.resolve_again_ms / 1000:g} s"
+
+    def _out_of_reach(self, why: str) -> None:
+        self._is_out_of_reach = True
+        self._notices.say(_SUBJECT, why)
+
+    def _in_reach(self, more: str = "") -> None:
+        if self._is_out_of_reach:
+            self._is_out_of_reach = False
+            self._notices.say(_SUBJECT, f"{self._who} listens on {self.bind} now{more}")
 
     # --- accepting
 
@@ -222,7 +306,9 @@ class Listener:
         except OSError as problem:  # TimeoutError and SSLError are ones
             event = handshake_failure(problem)
             self._count(event)
-            self._stranger_notices.say(f"connection from {source}, {event}", in_words(problem))
+            # To connect and hang up is no alarm. Health checks do it, and so does `raftstore doctor` without a key.
+            level = logging.INFO if event is LinkEvent.HANDSHAKE_ABORTED else logging.WARNING
+            self._stranger_notices.say(f"connection from {source}, {event}", in_words(problem), level=level)
         else:
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.wait([connection.greeted])
@@ -244,9 +330,9 @@ class Listener:
 
     def _lost(self, problem: OSError) -> None:
         self._count(LinkEvent.LISTEN_LOST)
-        self._notices.say(_SUBJECT, f"the socket on {self.bind} has failed and is opened again: {in_words(problem)}")
+        self._out_of_reach(f"the socket on {self.bind} has failed and is opened again: {in_words(problem)}")
         self._stop_listening()
-        self._open_later(self._limits.relisten_ms)
+        self._follow_after(self._limits.relisten_ms)
 
     def _hold_spare(self) -> None:
         if self._spare is None:

@@ -27,7 +27,8 @@ class AcceptLimits:
     backlog: int = 128  # how many connections the kernel keeps until the node accepts them
     handshake_timeout_ms: int = 3_000  # for looking a name up, for TCP, for TLS and for the first message, each
     relisten_ms: int = 200  # the pause before a node listens again after its port has failed
-    resolve_again_ms: int = 2_000  # the pause before a node looks its own name up again
+    resolve_again_ms: int = 2_000  # the pause before a node looks its own name up again, or tries a missing address
+    check_address_ms: int = 5_000  # how often a node that listens checks whether its address has changed
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,12 +31,16 @@ _KEEPALIVE = ((socket.TCP_KEEPIDLE, 5), (socket.TCP_KEEPINTVL, 2), (socket.TCP_K
 
 Resolved = tuple[socket.AddressFamily, tuple[Any, ...]]
 
-_NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 _LISTEN_REMEDIES = {
     errno.EADDRINUSE: "the address is in use (by another raftstore? stop it, or change {key})",
     errno.EADDRNOTAVAIL: "there is no such address on this machine (behind NAT, set {local} to a local address)",
     errno.EACCES: "this user may not use the port (choose one above 1023)",
 }
+
+
+class AddressMissingError(TransportError):
+    """This machine does not have the address. It may get it later, for example from DHCP."""
 
 
 def prepare_socket(sock: socket.socket) -> None:
@@ -69,7 +73,7 @@ class Resolver:
         Raises OSError if the name has no address, and TimeoutError, which is an OSError, if nobody answers in time.
         """
         if endpoint.ip is not None:
-            return _lookup(endpoint, socket.AI_NUMERICHOST)  # This asks no name server.
+            return look_up(endpoint)  # This asks no name server.
         async with asyncio.timeout(self._timeout_s):
             await self._turns.acquire()
             found: asyncio.Future[list[Resolved]] = asyncio.get_running_loop().create_future()
@@ -84,11 +88,9 @@ class Resolver:
     def _ask(self, endpoint: Endpoint, found: asyncio.Future[list[Resolved]]) -> None:
         answer: list[Resolved] | OSError
         try:
-            answer = _lookup(endpoint, socket.AI_ADDRCONFIG)
+            answer = look_up(endpoint)
         except OSError as problem:
             answer = problem
-        except UnicodeError as problem:
-            answer = OSError(f"this is not a valid host name: {problem}")
         with contextlib.suppress(RuntimeError):  # The event loop has ended in the meantime.
             found.get_loop().call_soon_threadsafe(self._answered, found, answer)
 
@@ -102,8 +104,13 @@ class Resolver:
             found.set_result(answer)
 
 
-def _lookup(endpoint: Endpoint, flags: int) -> list[Resolved]:
-    found = socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM, flags=flags)
+def look_up(endpoint: Endpoint) -> list[Resolved]:
+    """Return the addresses of an endpoint, or raise OSError. For a host name this blocks, without a time limit."""
+    flags = socket.AI_ADDRCONFIG if endpoint.ip is None else socket.AI_NUMERICHOST
+    try:
+        found = socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM, flags=flags)
+    except UnicodeError as problem:
+        raise OSError(f"this is not a valid host name: {problem}") from None
     return [(family, tuple(address)) for family, _, _, _, address in found[:ADDRESSES_MAX]]
 
 
@@ -124,8 +131,9 @@ async def connect(resolved: Resolved, timeout_s: float) -> socket.socket:
 def listen_tcp(who: str, key: str, bind: Endpoint, resolved: Sequence[Resolved], backlog: int) -> list[socket.socket]:
     """Listen on all resolved addresses that this machine has. Returns one socket for each.
 
-    Raises TransportError if none can be used. `who` and `key` appear in its message. They say who wants to listen, and
-    which key of cluster.conf has the address. A socket on "::" accepts IPv4 too.
+    Raises TransportError if none can be used, which is an AddressMissingError if that may pass. `who` and `key` appear
+    in its message. They say who wants to listen, and which key of cluster.conf has the address. A socket on "::"
+    accepts IPv4 too.
     """
     sockets: list[socket.socket] = []
     missing: OSError | None = None
@@ -133,11 +141,12 @@ def listen_tcp(who: str, key: str, bind: Endpoint, resolved: Sequence[Resolved],
         try:
             sockets.append(_listening(family, address, backlog))
         except OSError as problem:
-            if problem.errno not in _NOT_HERE:
+            if problem.errno not in NOT_HERE:
                 for sock in sockets:
                     sock.close()
                 raise _listen_error(who, key, bind, problem) from None
-            missing = problem
+            if missing is None or problem.errno == errno.EADDRNOTAVAIL:
+                missing = problem
     if missing is not None and not sockets:
         raise _listen_error(who, key, bind, missing)
     return sockets
@@ -163,7 +172,8 @@ def _listening(family: socket.AddressFamily, address: Any, backlog: int) -> sock
 def _listen_error(who: str, key: str, bind: Endpoint, problem: OSError) -> TransportError:
     why = _LISTEN_REMEDIES.get(problem.errno or 0) or problem.strerror or str(problem)
     why = why.format(key=key, local="api" if key == "api" else "bind")
-    return TransportError(f"{who} cannot listen on {bind}: {why}")
+    kind = AddressMissingError if problem.errno == errno.EADDRNOTAVAIL else TransportError
+    return kind(f"{who} cannot listen on {bind}: {why}")
 
 
 def listen_unix(path: Path, backlog: int) -> socket.socket:

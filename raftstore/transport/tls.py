@@ -16,6 +16,7 @@ import os
 import ssl
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -185,7 +186,7 @@ class TlsContexts:
         self._readings += 1
         self._revoked = read_revoked(self._files.ca)
         contexts = server_context(self._files), client_context(self._files)
-        self.checked = _check_contents(self._files, self._cluster, self._node_id, datetime.now(UTC))
+        self.checked = check_contents(self._files, self._cluster, self._node_id, datetime.now(UTC))
         self._server, self._client = contexts
         self._check_at_s = time.time() + DAY_S
 
@@ -201,13 +202,14 @@ def check_files(files: TlsFiles, cluster: str, node_id: str, *, now: datetime | 
     soon are logged.
     """
     client_context(files)
-    return _check_contents(files, cluster, node_id, now or datetime.now(UTC))
+    return check_contents(files, cluster, node_id, now or datetime.now(UTC))
 
 
-def _check_contents(files: TlsFiles, cluster: str, node_id: str, now: datetime) -> Checked:
-    """Check who has signed the certificate, its dates and its name. Make a TLS context of the files before this."""
-    if os.stat(files.key).st_mode & 0o077:
-        log.warning("%s: other users may read this private key (run chmod 600 on it)", files.key)
+def check_contents(files: TlsFiles, cluster: str, node_id: str, now: datetime) -> Checked:
+    """Check who has signed the certificate, its dates and its name. Only a TLS context shows whether the key fits."""
+    with suppress(OSError):
+        if os.stat(files.key).st_mode & 0o077:
+            log.warning("%s: other users may read this private key (run chmod 600 on it)", files.key)
     cert, authorities = certificates_in(files.cert)[0], certificates_in(files.ca)
     ca = next((ca for ca in authorities if has_signed(ca, cert)), None)
     if ca is None:

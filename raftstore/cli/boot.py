@@ -1,0 +1,84 @@
+"""How `raftstore run` waits for what is not ready yet at boot: the clock, and the network devices of a gateway.
+
+The node does not run meanwhile. It would hold a lease for clients that it cannot serve, so no other gateway could take
+them. Its own address and the name server are no matter for this module, because the node can work without them while
+its listener waits (`raftstore/transport/listener.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import socket
+from collections.abc import Callable, Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+
+from raftstore.errors import TransportError
+from raftstore.transport.tls import certificates_in
+
+log = logging.getLogger(__name__)
+
+LOOK_EVERY_S = 0.5
+# If nothing shows when a problem has passed, the node starts again to find out. The pause doubles between these values.
+PAUSE_MIN_S = 1.0
+PAUSE_MAX_S = 30.0
+
+
+class Boot:
+    """Waits until a node can start. Each wait ends early when `stop` is set. `tell` gets a status line."""
+
+    def __init__(self, node_id: str, stop: asyncio.Event, tell: Callable[[str], None]) -> None:
+        self._node_id = node_id
+        self._stop = stop
+        self._tell = tell
+        self._told = ""
+        self._pause_s = PAUSE_MIN_S
+
+    async def wait_for_clock(self, certificate: Path) -> None:
+        """Wait while the node's certificate is not valid yet, as on a machine without a battery before NTP has run."""
+        while not self._stop.is_set() and (start := _valid_from(certificate)) is not None:
+            if start <= datetime.now(UTC):
+                return
+            self._say(f"{certificate} is not valid before {start:%Y-%m-%d %H:%M} UTC (set this machine's clock)")
+            await self._sleep(LOOK_EVERY_S)
+
+    async def wait_after(self, problem: str, devices: Sequence[str]) -> None:
+        """Wait until another start makes sense, after one has failed for a reason that may pass."""
+        self._say(problem)
+        if not _are_there(devices):
+            while not self._stop.is_set() and not _are_there(devices):
+                await self._sleep(LOOK_EVERY_S)
+            return
+        await self._sleep(self._pause_s)
+        self._pause_s = min(2 * self._pause_s, PAUSE_MAX_S)
+
+    def end(self) -> None:
+        """Take note that the node has started."""
+        if self._told:
+            log.info("%s has started and waits no longer", self._node_id)
+            self._tell("")
+
+    def _say(self, why: str) -> None:
+        if why != self._told:
+            self._told = why
+            log.warning("%s waits, because it cannot start yet: %s", self._node_id, why)
+            self._tell(f"Waiting: {why}")
+
+    async def _sleep(self, seconds: float) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._stop.wait()
+
+
+def _valid_from(certificate: Path) -> datetime | None:
+    """Return when a certificate becomes valid, or None if it cannot be read. The start of the node reports that."""
+    try:
+        return certificates_in(certificate)[0].not_valid_before_utc
+    except TransportError:
+        return None
+
+
+def _are_there(devices: Sequence[str]) -> bool:
+    return set(devices) <= {name for _, name in socket.if_nameindex()}

@@ -1,0 +1,223 @@
+"""`raftstore run` on a machine that is not ready yet, and the exit statuses by which systemd decides on a restart."""
+
+from __future__ import annotations
+
+import asyncio
+import configparser
+import sys
+import time
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+
+from jepsen_like.cluster.namespaces import why_no_namespaces
+from jepsen_like.tunnel.user import wait_until
+from raftstore import Binding, Node, local
+from raftstore.cli import boot
+from raftstore.commands import which
+from raftstore.demo.devices import make_device, why_no_tunnel
+from raftstore.demo.namespace import Namespace
+from raftstore.errors import TransportError
+from raftstore.local import CONFIG_NAME, LocalProcesses, free_ports, python_environment
+from raftstore.transport.certs import BACKDATE, Issued, issue_node
+from raftstore.wireguard.clients import new_key
+
+UNIT = Path(__file__).parents[2] / "deploy" / "raftstore@.service"
+LATE = "192.0.2.1"
+WAITS = "waits, because it cannot start yet"
+WAIT_S = 60
+
+
+class Machine(LocalProcesses):
+    """The files of a cluster of one node, which runs on `host` if there is one."""
+
+    def __init__(self, host: Namespace | None = None, keys: dict[str, str] | None = None, **settings) -> None:
+        super().__init__({"vpn-1": keys or {"peer": f"127.0.0.1:{free_ports(1)[0]}"}}, **settings)
+        self.host = host
+
+    def run(self, *options: str) -> None:
+        command = [*(self.host.enter if self.host else ()), sys.executable, "-m", "raftstore", "run", "--node", "vpn-1"]
+        command += ["--config", str(self.directory / CONFIG_NAME), *options]
+        self.processes["vpn-1"] = local.ChildProcess(command, log=self._log_path("vpn-1"), env=python_environment())
+
+    def logs(self, text: str, times: int = 1) -> None:
+        deadline = time.monotonic() + WAIT_S
+        while self.log("vpn-1").count(text) < times:
+            assert self.processes["vpn-1"].is_running and time.monotonic() < deadline, self.log("vpn-1")
+            time.sleep(0.02)
+
+    def exit_status(self) -> int:
+        return self.processes["vpn-1"].wait(WAIT_S)
+
+    def stop(self) -> int:
+        self.processes["vpn-1"].terminate()
+        return self.exit_status()
+
+    def hook(self, text: str) -> str:
+        path = self.directory / "hook"
+        path.write_text(text)
+        path.chmod(0o755)
+        return str(path)
+
+
+@pytest.fixture
+def host() -> Iterator[Namespace]:
+    if why := why_no_namespaces():
+        pytest.skip(why)
+    made = Namespace()
+    made.run("ip", "link", "set", "lo", "up")
+    yield made
+    made.kill()
+
+
+@pytest.fixture
+def machine() -> Iterator[type[Machine]]:
+    made = []
+
+    def make(*arguments, **settings) -> Machine:
+        made.append(Machine(*arguments, **settings))
+        return made[-1]
+
+    yield make
+    for one in made:
+        one.close()
+
+
+def is_restarted(exit_status: int) -> bool:
+    """Return whether the unit starts a node again that has ended by itself."""
+    unit = configparser.ConfigParser(interpolation=None, strict=False)
+    unit.read(UNIT)
+    assert unit["Service"]["Restart"] == "on-abnormal"
+    return str(exit_status) in unit["Service"].get("RestartForceExitStatus", "").split()
+
+
+def test_a_node_waits_for_the_addresses_of_its_peer_port_and_its_api(host, machine) -> None:
+    node = machine(host, {"peer": f"{LATE}:7400", "api": f"tcp:{LATE}:7500"})
+    node.run()
+    node.logs("no such address on this machine", times=2)
+    host.run("ip", "address", "add", f"{LATE}/32", "dev", "lo")
+    node.logs(f"vpn-1 listens on {LATE}:7400 now")
+    node.logs(f"the API listens on {LATE}:7500 now")
+    assert node.log("vpn-1").count("no such address") == 2
+    assert node.stop() == 0
+
+
+@pytest.mark.parametrize("keys", [{"peer": f"{LATE}:7400"}, {"peer": "127.0.0.1:7400", "api": f"tcp:{LATE}:7500"}])
+def test_an_embedded_node_waits_for_its_address_only_if_it_asks_to(host, machine, keys: dict[str, str]) -> None:
+    config = machine(host, keys).config
+
+    async def main() -> None:
+        with pytest.raises(TransportError, match="no such address on this machine"):
+            await Node(config, "vpn-1", api=True).start(wait_ms=None)
+        patient = Node(config, "vpn-1", api=True, wait_for_address=True)
+        await patient.start(wait_ms=None)
+        await patient.stop()
+
+    host.inside(lambda: asyncio.run(main()))
+
+
+def test_a_hook_waits_for_the_devices_of_its_gate(host, machine) -> None:
+    if which("tc") is None:
+        pytest.skip("tc must be installed")
+    node = machine(host)
+    options = "--hook", "/bin/true", "--gate", "late0:1194/udp"
+    node.run(*options)
+    node.logs(WAITS)
+    assert "late0" in node.log("vpn-1").partition(WAITS)[2]
+    assert node.stop() == 0
+
+    node.run(*options)
+    node.logs(WAITS, times=2)
+    host.run("ip", "link", "add", "late0", "up", "type", "bridge")
+    node.logs("waits no longer")
+    asyncio.run(node.bootstrap())
+    node.logs("vpn-1 is ready")
+    assert node.log("vpn-1").count(WAITS) == 2
+
+
+def test_a_wireguard_gateway_waits_for_its_devices_but_not_for_its_key(host, machine) -> None:
+    if why := why_no_tunnel():
+        pytest.skip(why)
+    make_device(host)
+    node = machine(host, wireguard={"address": "203.0.113.100", "clients": ["10.20.128.0/24"]})
+    node.run()
+    assert not is_restarted(node.exit_status()) and "server.key" in node.log("vpn-1")
+
+    (node.directory / "server.key").write_text(new_key())
+    node.run()
+    node.logs(WAITS)
+    host.run("ip", "link", "add", "eth0", "up", "type", "veth", "peer", "name", "eth1")
+    host.run("ip", "link", "set", "eth1", "up")
+    host.run("ip", "address", "add", "203.0.113.1/24", "dev", "eth0")
+    host.run("ip", "address", "add", "10.20.0.1/16", "dev", "eth1")
+    node.logs("waits no longer")
+    asyncio.run(node.bootstrap())
+    node.logs("vpn-1 is ready")
+
+
+def test_a_node_waits_until_its_certificate_is_valid(machine) -> None:
+    """That is how a clock that NTP has not set yet looks."""
+    node = machine()
+    files = node.config.node("vpn-1")
+    ca = Issued.read(node.directory / "ca.pem", node.directory / "ca.key")
+    tomorrow = datetime.now(UTC) + BACKDATE + timedelta(days=1)
+    issue_node(ca, node.config.cluster, "vpn-1", now=tomorrow).write(files.cert, files.key, overwrite=True)
+    node.run()
+    node.logs("is not valid before")
+    issue_node(ca, node.config.cluster, "vpn-1").write(files.cert, files.key, overwrite=True)
+    node.logs("waits no longer")
+
+
+def test_attempts_that_fail_alike_are_logged_once_and_come_ever_more_seldom(monkeypatch, caplog) -> None:
+    pauses = []
+
+    async def note(_boot, seconds: float) -> None:
+        pauses.append(seconds)
+
+    async def main() -> None:
+        waiting = boot.Boot("vpn-1", asyncio.Event(), lambda status: None)
+        for _ in range(7):
+            await waiting.wait_after("lo has no address", ["lo"])
+
+    monkeypatch.setattr(boot.Boot, "_sleep", note)
+    asyncio.run(main())
+    assert pauses == [1, 2, 4, 8, 16, 30, 30]
+    assert caplog.messages == [f"vpn-1 {WAITS}: lo has no address"]
+
+
+def test_a_gateway_that_gives_up_is_restarted(machine) -> None:
+    node = machine()
+    node.run("--hook", node.hook('#!/bin/sh\n[ "$1" != release ]\n'))
+
+    async def lose_a_session() -> None:
+        await node.bootstrap()
+        await node.wait_ready("vpn-1")
+        async with node.client("vpn-1") as client:
+            await client.create("alice", ttl_ms=500, binding=Binding("t1", "udp", "198.51.100.7:1194"))
+
+    asyncio.run(lose_a_session())
+    assert node.exit_status() == 75 and is_restarted(75)
+    assert "alice cannot be released" in node.log("vpn-1").splitlines()[-1]
+
+
+@pytest.mark.parametrize(("hook", "status"), [("#!/bin/sh\nexit 3\n", 75), ("#!/no/such/shell\n", 1)])
+def test_a_hook_that_fails_at_the_start_is_tried_again_unless_it_cannot_run(machine, hook: str, status: int) -> None:
+    node = machine()
+    node.run("--hook", node.hook(hook))
+    assert node.exit_status() == status
+
+
+def test_a_gateway_with_damaged_data_or_a_wrong_configuration_stays_down(machine) -> None:
+    node = machine()
+    node.run("--hook", "/bin/true")
+    identity = node.config.node("vpn-1").data_dir / "identity"
+    wait_until(identity.exists)
+    assert node.stop() == 0
+    identity.write_text("damaged")
+    node.run("--hook", "/bin/true")
+    assert node.exit_status() == 1 and not is_restarted(1)
+    (node.directory / CONFIG_NAME).write_text("mistake = 1")
+    node.run("--hook", "/bin/true")
+    assert node.exit_status() == 2 and not is_restarted(2)
