@@ -44,6 +44,7 @@ COMMANDS = (
     LazyCommand("cert", "raftstore.cli.cert", "Issue and revoke certificates of the cluster."),
     LazyCommand("config", "raftstore.cli.config", "Check the configuration, and change the shared settings."),
     LazyCommand("demo", "raftstore.cli.demo", "Break a cluster of three real nodes and see what it promises."),
+    LazyCommand("doctor", "raftstore.cli.doctor", "Examine whether this machine can run its node."),
     LazyCommand("drain", "raftstore.cli.node", "Move all sessions off a node before you stop it."),
     LazyCommand("failover", "raftstore.cli.node", "Take over all sessions of a node that is gone."),
     LazyCommand("init", "raftstore.cli.init", "Write the configuration and certificates of a new cluster."),
@@ -78,8 +79,8 @@ def main() -> None:
 
     Three or five nodes form a cluster, and the cluster gives each session exactly one owner. Most commands ask a
     running node through its API. These need no running node, because they work with files on this machine: init,
-    config check, cert, route, wal, audit, snapshot inspect, snapshot restore, recover and upgrade. Of these groups,
-    only cert rotate-ca and audit tail ask nodes.
+    doctor, config check, cert, route, wal, audit, snapshot inspect, snapshot restore, recover and upgrade. Of these
+    groups, only cert rotate-ca and audit tail ask nodes.
 
     \b
     See it work, in less than a minute:
@@ -107,4 +108,5 @@ def main() -> None:
       4  The operation was rejected, so it was not done.
       5  The outcome is unknown. `raftstore outcome` tells it later.
       6  Only from `raftstore status`: the cluster serves, but a node or some sessions need you.
+      75 Only from `raftstore run`: the gateway has given up for a reason that may pass. Start it again.
     """

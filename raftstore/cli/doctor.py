@@ -1,0 +1,64 @@
+"""`raftstore doctor` prints what `raftstore.doctor` finds out about this machine."""
+
+from __future__ import annotations
+
+import logging
+
+import click
+
+from raftstore.cli.exits import ERROR
+from raftstore.cli.output import show
+from raftstore.cli.run import gate_option
+from raftstore.cli.target import Target, common_options, node_option, output_option, timeout_option
+from raftstore.doctor import Check, Report, Verdict, examine
+from raftstore.doctor.examination import TIMEOUT_S
+from raftstore.hook import GatedPlace
+
+COLOURS = {Verdict.OK: "green", Verdict.WARNING: "yellow", Verdict.PROBLEM: "red", Verdict.UNCHECKED: "cyan"}
+
+
+@click.command()
+@click.option("--no-gate", is_flag=True, help="The gateway runs with --no-gate, so it needs no eBPF.")
+@gate_option("The node runs with --hook and this --gate. Repeat it for each device.")
+@common_options(
+    node_option("This machine is that node. [default: found by its addresses]"),
+    output_option,
+    timeout_option(TIMEOUT_S),
+)
+def doctor(target: Target, no_gate: bool, gates: list[GatedPlace]) -> None:
+    """Examine whether this machine can run its node, before or after the start. Nothing is changed.
+
+    It checks names and addresses, certificates, disk, clock, and the ports of all nodes. For a gateway it also checks
+    programs, kernel, eBPF, devices, firewall and routes. Each check prints one line, with its remedy. Without root
+    rights some checks stay unchecked.
+
+    The exit status is 1 if there is a problem, and 2 if cluster.conf cannot be used. Otherwise it is 0, also with
+    warnings.
+
+    \b
+      raftstore doctor
+      raftstore doctor --config /etc/raftstore/cluster.conf --node vpn-1 -o json
+    """
+    logging.getLogger("raftstore").addHandler(logging.NullHandler())  # The report has all that they would log.
+    report = examine(
+        target.config,
+        target.node_id,
+        gated_devices=[place.device for place in gates],
+        has_gate=not no_gate,
+        timeout_s=target.timeout_s,
+    )
+    width = max(len(check.name) for check in report.checks)
+    show(target.output, report.as_dict(), *(_line(check, width) for check in report.checks), _summary(report))
+    if report.has_problems:
+        raise click.exceptions.Exit(ERROR)
+
+
+def _line(check: Check, name_width: int) -> str:
+    verdict = click.style(check.verdict.ljust(max(map(len, Verdict))), fg=COLOURS[check.verdict])
+    text = f"{check.detail.rstrip('.')}. {check.remedy}" if check.remedy else check.detail
+    return f"{verdict}  {check.name.ljust(name_width)}  {' '.join(text.split())}"
+
+
+def _summary(report: Report) -> str:
+    problems, warnings = report.count(Verdict.PROBLEM), report.count(Verdict.WARNING)
+    return f"Problems: {problems}. Warnings: {warnings}. Unchecked: {report.count(Verdict.UNCHECKED)}."

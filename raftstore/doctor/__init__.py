@@ -1,0 +1,13 @@
+"""Examines whether this machine can run its node, before or after the start. `raftstore doctor` prints the result.
+
+    report = examine(ClusterConfig.load("cluster.conf"))
+    for check in report.checks:
+        print(check.verdict, check.name, check.detail, check.remedy)
+
+An examination changes nothing. It writes no file, takes no lock, makes no device and listens on no port.
+"""
+
+from raftstore.doctor.examination import examine
+from raftstore.doctor.report import Check, Report, Verdict
+
+__all__ = ["Check", "Report", "Verdict", "examine"]

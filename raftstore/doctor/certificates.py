@@ -1,0 +1,67 @@
+"""Checks the certificate of a node, its key, and the certificate authority."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from datetime import UTC, datetime
+
+from raftstore.config import ClusterConfig, NodeConfig
+from raftstore.doctor.report import AS_ROOT, Check, Verdict
+from raftstore.errors import TransportError
+from raftstore.transport.certs import read_revoked, revoked_path
+from raftstore.transport.tls import RENEW_BEFORE, TlsFiles, certificates_in, check_contents, client_context
+
+
+def check_certificates(config: ClusterConfig, node: NodeConfig) -> Iterator[Check]:
+    """Check the files as a node does at its start. A user who may not read the key still learns the rest."""
+    files = TlsFiles(config.ca_path, node.cert, node.key)
+    for path in (files.ca, files.cert, revoked_path(files.ca)):
+        if _is_denied(path):
+            yield Check("certificate", Verdict.UNCHECKED, f"this user may not read {path}", AS_ROOT)
+            return
+    certificate = check_certificate(config, node)
+    yield certificate
+    if certificate.verdict is not Verdict.PROBLEM:
+        yield _check_key(files)
+
+
+def check_certificate(config: ClusterConfig, node: NodeConfig) -> Check:
+    """Check whether other nodes accept the node's certificate."""
+    now = datetime.now(UTC)
+    renew = f"Run `raftstore cert renew {node.id}` where ca.key is, and copy the files here."
+    try:
+        checked = check_contents(TlsFiles(config.ca_path, node.cert, node.key), config.cluster, node.id, now)
+        certificate = certificates_in(node.cert)[0]
+        revoked_before = read_revoked(config.ca_path).get(node.id, 0)
+    except TransportError as problem:
+        remedy = f"Copy {config.ca_path.name}, {node.cert.name} and {node.key.name} from where ca.key is."
+        return Check("certificate", Verdict.PROBLEM, str(problem), "" if os.path.exists(node.cert) else remedy)
+    if certificate.not_valid_before_utc.timestamp() < revoked_before:
+        return Check("certificate", Verdict.PROBLEM, f"{node.cert} is revoked", renew)
+    if checked.end - now >= RENEW_BEFORE:
+        return Check("certificate", Verdict.OK, f"{node.cert} is valid until {checked.end:%Y-%m-%d}")
+    if checked.end < certificate.not_valid_after_utc:
+        detail = f"{config.ca_path} expires on {checked.end:%Y-%m-%d}"
+        return Check("certificate", Verdict.WARNING, detail, "Run `raftstore cert rotate-ca` where ca.key is.")
+    return Check("certificate", Verdict.WARNING, f"{node.cert} expires on {checked.end:%Y-%m-%d}", renew)
+
+
+def _check_key(files: TlsFiles) -> Check:
+    if _is_denied(files.key):
+        return Check("key", Verdict.UNCHECKED, f"this user may not read {files.key}", AS_ROOT)
+    try:
+        client_context(files)
+    except TransportError as problem:
+        return Check("key", Verdict.PROBLEM, str(problem), "Copy the key that was made with the certificate.")
+    if os.stat(files.key).st_mode & 0o077:
+        return Check("key", Verdict.WARNING, f"other users may read {files.key}", f"Run `chmod 600 {files.key}`.")
+    return Check("key", Verdict.OK, f"{files.key} belongs to the certificate")
+
+
+def _is_denied(path: str | os.PathLike[str]) -> bool:
+    try:
+        with open(path, "rb"):
+            return False
+    except OSError as problem:
+        return isinstance(problem, PermissionError)

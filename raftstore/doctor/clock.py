@@ -1,0 +1,37 @@
+"""Checks the clock. Ownership does not depend on the time of day, but certificates and WireGuard handshakes do."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+from collections.abc import Iterator
+
+from raftstore.doctor.report import Check, Verdict
+
+NAME = "clock"
+OFFSET_MAX_S = 2.0  # An HTTP answer tells the time in whole seconds, so a smaller offset cannot be seen.
+USE_NTP = "Switch NTP on, for example with `timedatectl set-ntp true`."
+
+_TIME_ERROR = 5  # what adjtimex(2) returns while no NTP client keeps the clock
+_TIMEX_BYTES = 512  # more than `struct timex` takes on any architecture
+
+
+def check_clock() -> Iterator[Check]:
+    """Ask the kernel whether the clock is synchronized."""
+    request = ctypes.create_string_buffer(_TIMEX_BYTES)  # All zeros ask, and set nothing.
+    state = ctypes.CDLL(None, use_errno=True).adjtimex(request)
+    if state < 0:
+        detail = f"the kernel does not tell whether the clock is synchronized: {os.strerror(ctypes.get_errno())}"
+        yield Check(NAME, Verdict.UNCHECKED, detail, "Look with `timedatectl`.")
+    elif state == _TIME_ERROR:
+        yield Check(NAME, Verdict.WARNING, "the clock is not synchronized", USE_NTP)
+    else:
+        yield Check(NAME, Verdict.OK, "the clock is synchronized")
+
+
+def check_offset(node_id: str, ahead_s: float) -> Check:
+    """Judge how far the clock of another node is ahead of the one here."""
+    if abs(ahead_s) <= OFFSET_MAX_S:
+        return Check(NAME, Verdict.OK, f"the clock of {node_id} agrees with the one here")
+    detail = f"the clock of {node_id} is {abs(ahead_s):.0f} s {'ahead of' if ahead_s > 0 else 'behind'} the one here"
+    return Check(NAME, Verdict.WARNING, detail, f"{USE_NTP} Do that on both machines.")

@@ -1,0 +1,29 @@
+"""Runs jobs side by side until a deadline, because a name server, a disk or a command may hang for any time."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, wait
+from typing import TypeVar
+
+T = TypeVar("T")
+
+
+def run_within(seconds: float, jobs: Sequence[Callable[[], T]]) -> list[Future[T]]:
+    """Run each job in a thread, and return their futures when all are done or the time is over.
+
+    The threads are daemons, unlike those of an executor. So a job that hangs does not keep the process from ending.
+    """
+    futures = [Future[T]() for _ in jobs]
+    for job, future in zip(jobs, futures, strict=True):
+        threading.Thread(target=_run, args=(job, future), name="raftstore-doctor", daemon=True).start()
+    wait(futures, timeout=seconds)
+    return futures
+
+
+def _run(job: Callable[[], T], future: Future[T]) -> None:
+    try:
+        future.set_result(job())
+    except Exception as problem:  # Whoever asks for the result gets it.
+        future.set_exception(problem)

@@ -1,0 +1,78 @@
+"""Checks the directories of a node: their file system, free space and rights, and to whom the data belongs."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+from raftstore.config import ClusterConfig, NodeConfig
+from raftstore.doctor.report import AS_ROOT, Check, Verdict
+from raftstore.errors import StorageError
+from raftstore.ports import OsDisk
+from raftstore.storage.identity import check_identity, read_identity
+
+MOUNTS = Path("/proc/self/mounts")
+VOLATILE = ("tmpfs", "ramfs")
+SHORT_SOON = 2  # Free space below so many times `disk_free_min_bytes` is worth a warning.
+
+
+def check_disk(config: ClusterConfig, node: NodeConfig) -> Iterator[Check]:
+    """Check the data directory, and the audit directory if it is elsewhere. Neither has to exist yet."""
+    yield _check_directory(config, node.data_dir, "data_dir")
+    if not node.audit_dir.is_relative_to(node.data_dir):
+        yield _check_directory(config, node.audit_dir, "audit.dir")
+    yield _check_data(config, node)
+
+
+def _check_directory(config: ClusterConfig, directory: Path, key: str) -> Check:
+    there = next(path for path in (directory, *directory.parents) if os.path.exists(path))
+    if not there.is_dir():
+        return Check("disk", Verdict.PROBLEM, f"{there} is no directory", f"Move it away, or change {key}.")
+    about = os.statvfs(there)
+    if about.f_flag & os.ST_RDONLY:
+        remedy = f"Look for disk errors with `dmesg` and mount it again, or change {key}."
+        return Check("disk", Verdict.PROBLEM, f"{directory} is on a read-only file system", remedy)
+    free_bytes, needed_bytes = about.f_bavail * about.f_frsize, config.storage.disk_free_min_bytes
+    free = f"{directory} has {free_bytes >> 20:,} MiB free"
+    if free_bytes < SHORT_SOON * needed_bytes:
+        detail = f"{free}, and the node needs {needed_bytes >> 20:,} MiB (storage.disk_free_min_bytes)"
+        verdict = Verdict.PROBLEM if free_bytes < needed_bytes else Verdict.WARNING
+        return Check("disk", verdict, detail, f"Free some space, or change {key}.")
+    if about.f_files and not about.f_favail:
+        return Check("disk", Verdict.PROBLEM, f"{directory} has no free inodes", f"Delete files, or change {key}.")
+    if (kind := _file_system(there)) in VOLATILE:
+        detail = f"{directory} is on {kind}, so a reboot loses what the node has acknowledged"
+        return Check("disk", Verdict.WARNING, detail, f"Set {key} to a directory on a disk.")
+    if not os.access(there, os.W_OK | os.X_OK):
+        detail = f"{free}, but this user may not write to {there}"
+        return Check("disk", Verdict.UNCHECKED, detail, "Run this as the user who runs the node.")
+    return Check("disk", Verdict.OK, free)
+
+
+def _file_system(path: Path) -> str:
+    """Return the type of the file system that holds this path. Of two mounts at one place, the later one counts."""
+    real, found, depth = path.resolve(), "", 0
+    for line in MOUNTS.read_text(errors="replace").splitlines():
+        _, escaped, kind, *_ = line.split(" ")
+        place = Path(re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), escaped))
+        if real.is_relative_to(place) and len(place.parts) >= depth:
+            found, depth = kind, len(place.parts)
+    return found
+
+
+def _check_data(config: ClusterConfig, node: NodeConfig) -> Check:
+    """Read only the identity. To verify the log takes as long as the log is large, and has a command of its own."""
+    directory = str(node.data_dir)
+    try:
+        found = read_identity(OsDisk(), directory)
+        if found is None:
+            return Check("data", Verdict.OK, f"{directory} has no data of a node yet")
+        wanted = found._replace(cluster=config.cluster, node_id=node.id, strategy=config.strategy)
+        check_identity(directory, found, wanted)
+    except PermissionError:
+        return Check("data", Verdict.UNCHECKED, f"this user may not read {directory}", AS_ROOT)
+    except StorageError as problem:
+        return Check("data", Verdict.PROBLEM, str(problem))
+    return Check("data", Verdict.OK, f"{directory} belongs to {node.id} (`raftstore wal verify` checks its log)")

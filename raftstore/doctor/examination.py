@@ -1,0 +1,100 @@
+"""Decides which checks a machine needs, and runs them side by side within a time limit."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator, Sequence
+from concurrent.futures import Future
+from functools import partial
+
+from raftstore.config import ClusterConfig, NodeConfig
+from raftstore.doctor.certificates import check_certificates
+from raftstore.doctor.clock import check_clock
+from raftstore.doctor.deadline import run_within
+from raftstore.doctor.disk import check_disk
+from raftstore.doctor.gateway import hook_jobs, wireguard_jobs
+from raftstore.doctor.names import Names, check_names, listens_at, reached_at
+from raftstore.doctor.own_nodes import find_own_nodes
+from raftstore.doctor.ports import Port, check_port, probing_context
+from raftstore.doctor.report import AS_ROOT, Check, Job, Report, Verdict
+from raftstore.errors import RaftstoreError
+from raftstore.members import WITNESS
+from raftstore.transport.own_address import resolves_to_loopback
+
+TIMEOUT_S = 10.0
+NAMES_SHARE = 0.3  # The name server gets this part of the time at most, because all other checks wait for it.
+
+
+def examine(
+    config: ClusterConfig,
+    node_id: str | None = None,
+    *,
+    gated_devices: Sequence[str] = (),
+    has_gate: bool = True,
+    timeout_s: float = TIMEOUT_S,
+) -> Report:
+    """Examine this machine for the node `node_id`, or for the nodes of `config` that it seems to be.
+
+    `gated_devices` are the devices of `--gate`, and `has_gate` is false for `--no-gate`. This blocks for about
+    `timeout_s` seconds at most. What has not ended by then is reported as unchecked. Raises ConfigError if `config` has
+    no such node.
+    """
+    end_s = time.monotonic() + timeout_s
+    own: tuple[NodeConfig, ...] = () if node_id is None else (config.node(node_id),)
+    names = Names(config, timeout_s * NAMES_SHARE)
+    checks: list[Check] = []
+    if not own:
+        own, how_found = find_own_nodes(config, names)
+        checks.append(how_found)
+    left_s = max(0.0, end_s - time.monotonic())
+    jobs = [
+        Job("address", partial(check_names, config, own, names)),
+        *(Job("certificate", partial(check_certificates, config, node)) for node in own),
+        *(Job("disk", partial(check_disk, config, node)) for node in own),
+        Job("clock", check_clock),
+        *_gateway_jobs(config, own, gated_devices, has_gate=has_gate),
+        *(Job("port", partial(_probe, config, own, port, left_s)) for port in _ports(config, own, names)),
+    ]
+    for job, future in zip(jobs, run_within(left_s, [job.run for job in jobs]), strict=True):
+        checks += _outcome(job, future, timeout_s)
+    return Report(tuple(node.id for node in own), tuple(checks))
+
+
+def _gateway_jobs(
+    config: ClusterConfig, own: Sequence[NodeConfig], gated_devices: Sequence[str], *, has_gate: bool
+) -> Iterator[Job]:
+    gateway = next((node for node in own if node.role != WITNESS), None)
+    if gateway is not None and config.wireguard is not None:
+        yield from wireguard_jobs(config.wireguard, gateway.id, has_gate=has_gate)
+    elif gated_devices and has_gate:
+        yield from hook_jobs(gated_devices)
+
+
+def _ports(config: ClusterConfig, own: Sequence[NodeConfig], names: Names) -> Iterator[Port]:
+    """Return the ports that can be probed. For the others, the check of their address says why not."""
+    for node in config.nodes:
+        if node in own:
+            for key, address in listens_at(config, node).items():
+                if local := names.local(address):
+                    yield Port(node, key, address, local, is_own=True)
+        else:
+            for key, address in reached_at(config, node).items():
+                resolved = names.resolved(address)
+                if resolved and not resolves_to_loopback(address, resolved):
+                    yield Port(node, key, address, resolved, is_own=False)
+
+
+def _probe(config: ClusterConfig, own: Sequence[NodeConfig], port: Port, timeout_s: float) -> Iterator[Check]:
+    return check_port(config.cluster, port, probing_context(config, own), timeout_s)
+
+
+def _outcome(job: Job, future: Future[list[Check]], timeout_s: float) -> list[Check]:
+    if not future.done():
+        detail = f"this check did not end within {timeout_s:g} s"
+        return [Check(job.name, Verdict.UNCHECKED, detail, "Look for what hangs, or raise --timeout.")]
+    try:
+        return future.result()
+    except (RaftstoreError, OSError) as problem:  # A program or a right is missing.
+        is_denied = isinstance(problem, PermissionError) and os.geteuid() != 0
+        return [Check(job.name, Verdict.UNCHECKED, str(problem), AS_ROOT if is_denied else "")]

@@ -1,0 +1,96 @@
+"""Checks the network of a gateway. The findings are those by which a gateway itself decides to start or to warn."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+
+from raftstore.config import WireguardTable
+from raftstore.doctor import kernel
+from raftstore.doctor.report import AS_ROOT, Check, Job, Verdict
+from raftstore.errors import ConfigError
+from raftstore.gate import find_obstacle
+from raftstore.wireguard import inspection
+from raftstore.wireguard.clients import read_key
+from raftstore.wireguard.inspection import Finding, Severity
+
+VERDICTS = {
+    Severity.REFUSES: Verdict.PROBLEM,
+    Severity.WAITS: Verdict.PROBLEM,
+    Severity.UNHEALTHY: Verdict.PROBLEM,
+    Severity.WARNS: Verdict.WARNING,
+    Severity.NOTE: Verdict.WARNING,
+}
+
+
+def wireguard_jobs(settings: WireguardTable, node_id: str, *, has_gate: bool) -> Iterator[Job]:
+    """Return the checks of a WireGuard gateway."""
+
+    def inspect(name: str, look: Callable[[WireguardTable], list[Finding]], all_is_well: str) -> Job:
+        return Job(name, lambda: _checks(name, look(settings), all_is_well))
+
+    programs = ["ip", "wg", *(["tc"] if has_gate else []), *(["ping"] if settings.health_address else [])]
+    yield Job("programs", partial(kernel.check_programs, programs))
+    yield Job("kernel", kernel.check_wireguard)
+    if has_gate:
+        yield Job("eBPF", kernel.check_ebpf)
+        yield inspect("eBPF", inspection.check_filters, "no tc filter is in the way of the gate")
+    yield Job("key", partial(_check_key, settings.key))
+    links = " and ".join(dict.fromkeys((settings.outer, settings.inner)))
+    yield inspect("devices", inspection.check_links, f"there is a link on {links}")
+    check_device = partial(inspection.check_device, node_id=node_id)
+    yield inspect("devices", check_device, f"no other program uses the name {settings.device}")
+    yield inspect("port", inspection.check_port, f"no other program uses UDP port {settings.port}")
+    yield inspect("firewall", inspection.check_firewall, "no rule was found that drops the clients' packets")
+    yield inspect("firewall", inspection.check_forwarding, "the gateway opens no way between outer and inner")
+    yield inspect("routes", inspection.check_routes, f"handshake initiations can leave from {settings.address}")
+    yield inspect(
+        "routes", inspection.check_client_ranges, f"the clients' ranges are in the network of {settings.inner}"
+    )
+
+
+def hook_jobs(devices: Sequence[str]) -> Iterator[Job]:
+    """Return the checks of a gateway with `--hook`, whose gate is on these devices."""
+    yield Job("programs", partial(kernel.check_programs, ["ip", "tc"]))
+    yield Job("eBPF", kernel.check_ebpf)
+    for device in dict.fromkeys(devices):
+        yield Job("devices", partial(_check_gated_device, device))
+
+
+def _checks(name: str, findings: list[Finding], all_is_well: str) -> list[Check]:
+    checks = [Check(name, VERDICTS[found.severity], found.problem, _sentence(found.remedy)) for found in findings]
+    return checks or [Check(name, Verdict.OK, all_is_well)]
+
+
+def _sentence(remedy: str) -> str:
+    return f"{remedy[:1].upper()}{remedy[1:]}."
+
+
+def _check_key(path: str) -> Iterator[Check]:
+    remedy = "Copy it from another gateway, because all have the same one."
+    try:
+        read_key(path)
+    except PermissionError:
+        yield Check("key", Verdict.UNCHECKED, f"this user may not read {path}", AS_ROOT)
+    except OSError as problem:
+        yield Check("key", Verdict.PROBLEM, f"{path}: {problem.strerror}", remedy)
+    except ConfigError:
+        yield Check("key", Verdict.PROBLEM, f"{path} holds no WireGuard key", remedy)
+    else:
+        if os.stat(path).st_mode & 0o077:
+            yield Check("key", Verdict.WARNING, f"other users may read {path}", f"Run `chmod 600 {path}`.")
+        else:
+            yield Check("key", Verdict.OK, f"{path} holds a WireGuard key")
+
+
+def _check_gated_device(device: str) -> Iterator[Check]:
+    if device not in (name for _, name in socket.if_nameindex()):
+        remedy = "Make it before the VPN starts, or correct --gate."
+        yield Check("devices", Verdict.PROBLEM, f"there is no network device {device}", remedy)
+    elif obstacle := find_obstacle(device, ("ingress", "egress")):
+        problem, remedy = obstacle
+        yield Check("devices", Verdict.PROBLEM, problem, _sentence(remedy))
+    else:
+        yield Check("devices", Verdict.OK, f"{device} has room for the gate")

@@ -1,0 +1,89 @@
+"""Looks the host names of cluster.conf up, and checks whether they lead where the nodes need them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+
+from raftstore.config import Address, ClusterConfig, NodeConfig
+from raftstore.doctor.deadline import run_within
+from raftstore.doctor.report import Check, Verdict
+from raftstore.transport import own_address
+from raftstore.transport.sockets import Resolved, in_words, look_up
+
+NAME = "address"
+
+
+class Names:
+    """The IP addresses of all nodes, as this machine's resolver tells them within `timeout_s` seconds."""
+
+    def __init__(self, config: ClusterConfig, timeout_s: float) -> None:
+        named = [address for node in config.nodes for address in (node.peer, node.bind, node.api.address)]
+        addresses = list(dict.fromkeys(address for address in named if address is not None))
+        self._found: dict[Address, list[Resolved]] = {}
+        self._problems: dict[Address, str] = {}
+        answers = run_within(timeout_s, [partial(look_up, address) for address in addresses])
+        for address, answer in zip(addresses, answers, strict=True):
+            try:
+                self._found[address] = answer.result(timeout=0)
+            except OSError as problem:  # TimeoutError is one
+                self._problems[address] = in_words(problem)
+
+    def resolved(self, address: Address) -> list[Resolved]:
+        """Return the IP addresses of an address of cluster.conf. The list is empty if its name does not resolve."""
+        return self._found.get(address, [])
+
+    def local(self, address: Address) -> list[Resolved]:
+        """Return those of them that this machine has."""
+        return [one for one in self.resolved(address) if own_address.is_local(one)]
+
+    def why_unresolved(self, address: Address) -> str | None:
+        """Return why the name does not resolve, or None if it does."""
+        return self._problems.get(address)
+
+
+def listens_at(config: ClusterConfig, node: NodeConfig) -> dict[str, Address]:
+    """Return the TCP addresses on which a node listens, by their keys in cluster.conf."""
+    peer = {} if config.is_sticky else {"peer" if node.bind == node.peer else "bind": node.bind}
+    return peer if node.api.address is None else {**peer, "api": node.api.address}
+
+
+def reached_at(config: ClusterConfig, node: NodeConfig) -> dict[str, Address]:
+    """Return the TCP addresses at which other machines reach a node, by their keys in cluster.conf."""
+    peer = {} if config.is_sticky else {"peer": node.peer}
+    api = node.api.address
+    if api is None or own_address.is_meant_for_loopback(api) or own_address.is_wildcard(api):
+        return peer
+    return {**peer, "api": api}
+
+
+def check_names(config: ClusterConfig, own: Sequence[NodeConfig], names: Names) -> Iterator[Check]:
+    """Check that this machine has the addresses of its own nodes, and that the names of the others lead elsewhere."""
+    for node in config.nodes:
+        is_own = node in own
+        for key, address in (listens_at if is_own else reached_at)(config, node).items():
+            what = f"{key} of {node.id}, {address},"
+            if (why := names.why_unresolved(address)) is not None:
+                remedy = f"Add {address.host} to DNS or /etc/hosts, or start the name server."
+                yield Check(NAME, Verdict.PROBLEM, f"{what} does not resolve: {why}", remedy)
+            elif own_address.resolves_to_loopback(address, names.resolved(address)):
+                yield _loopback(config, what, address, names)
+            elif is_own:
+                yield _own(what, key, address, names)
+
+
+def _loopback(config: ClusterConfig, what: str, address: Address, names: Names) -> Check:
+    """A cluster on one machine works all the same. It has one host, whereas each of several machines has its own."""
+    is_one_machine = len({node.peer.host for node in config.nodes}) == 1
+    hosts = own_address.hosts_in_words(names.resolved(address))
+    detail = f"{what} resolves to the loopback address {hosts}, which does not lead from one machine to another"
+    remedy = f"In /etc/hosts, give {address.host} its network address, or remove the name."
+    return Check(NAME, Verdict.WARNING if is_one_machine else Verdict.PROBLEM, detail, remedy)
+
+
+def _own(what: str, key: str, address: Address, names: Names) -> Check:
+    if names.local(address):
+        return Check(NAME, Verdict.OK, f"{what} is on this machine")
+    hosts = own_address.hosts_in_words(names.resolved(address))
+    remedy = f"Add the address, or correct {key}. Behind NAT, set {'api' if key == 'api' else 'bind'} to a local one."
+    return Check(NAME, Verdict.PROBLEM, f"{what} needs {hosts}, which this machine does not have", remedy)

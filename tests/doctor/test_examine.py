@@ -1,0 +1,229 @@
+"""`examine` and `raftstore doctor` on machines with one fault each. All nodes are on loopback."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import os
+import shutil
+import socket
+import threading
+import time
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from click.testing import CliRunner
+
+from raftstore import ClusterConfig, Node
+from raftstore.cli.main import main
+from raftstore.doctor import Check, Report, Verdict, clock, disk, examine, ports
+from raftstore.local import free_ports, temporary_directory, write_cluster
+from raftstore.ports import OsDisk
+from raftstore.storage.identity import Identity, write_identity
+from raftstore.transport.certs import LEAF_LIFE, Issued, issue_node
+
+
+@pytest.fixture
+def directory() -> Iterator[Path]:
+    made = temporary_directory()
+    yield made
+    shutil.rmtree(made)
+
+
+def cluster(directory: Path, **settings) -> ClusterConfig:
+    numbers = iter(free_ports(6))
+    nodes = {
+        f"vpn-{n}": {"peer": f"127.0.0.1:{next(numbers)}", "api": f"tcp:127.0.0.1:{next(numbers)}"} for n in (1, 2, 3)
+    }
+    return write_cluster(directory, nodes, **settings)
+
+
+def problems(report: Report) -> list[Check]:
+    return [check for check in report.checks if check.verdict is Verdict.PROBLEM]
+
+
+def saying(report: Report, words: str) -> Check:
+    found = [check for check in report.checks if words in check.detail]
+    assert len(found) == 1, report.checks
+    return found[0]
+
+
+def reissue(config: ClusterConfig, days_left: int) -> None:
+    ca, node = Issued.read(config.ca_path, config.base_dir / "ca.key"), config.node("vpn-1")
+    issued_at = datetime.now(UTC) - LEAF_LIFE + timedelta(days=days_left)
+    issue_node(ca, config.cluster, node.id, now=issued_at).write(node.cert, node.key, overwrite=True)
+
+
+def test_a_new_cluster_has_no_problem_and_gets_no_file(directory: Path) -> None:
+    config = cluster(directory)
+    before = {path: path.stat().st_mtime_ns for path in (directory, *directory.rglob("*"))}
+    report = examine(config)
+    assert report.node_ids == config.node_ids and not problems(report)
+    assert {check.name for check in report.checks} == {
+        *("node", "address", "certificate", "key", "disk", "data", "clock", "port")
+    }
+    assert before == {path: path.stat().st_mtime_ns for path in (directory, *directory.rglob("*"))}
+
+
+@pytest.mark.parametrize("has_key", [True, False])
+def test_running_nodes_are_not_disturbed(directory: Path, caplog: pytest.LogCaptureFixture, has_key: bool) -> None:
+    config = cluster(directory)
+
+    async def work() -> Report:
+        nodes = [Node(config, node_id, api=True) for node_id in ("vpn-1", "vpn-2")]
+        for node in nodes:
+            await node.start(wait_ms=None)
+        try:
+            if not has_key:
+                config.node("vpn-3").key.unlink()
+            return await asyncio.to_thread(examine, config, "vpn-3", timeout_s=60)
+        finally:
+            for node in nodes:
+                await node.stop()
+
+    caplog.set_level(logging.INFO)
+    report = asyncio.run(work())
+    assert saying(report, "peer of vpn-2").verdict is Verdict.OK
+    assert ("who answers was not checked" in saying(report, "peer of vpn-2").detail) != has_key
+    about_doctor = [record for record in caplog.records if "connection from" in record.message]
+    assert {record.levelno for record in about_doctor} <= (set() if has_key else {logging.INFO})
+
+
+def test_a_port_tells_who_has_it(directory: Path) -> None:
+    config = cluster(directory)
+    first, second, third = (node.peer for node in config.nodes)
+    path = directory / "mixed.conf"
+    text = Path(config.source).read_text()
+    path.write_text(text.replace(str(second), "SECOND").replace(str(third), str(second)).replace("SECOND", str(third)))
+
+    async def work() -> tuple[Report, Report]:
+        node = Node(config, "vpn-2")
+        await node.start(wait_ms=None)
+        try:
+            async with await asyncio.start_server(lambda _, writer: writer.close(), first.host, first.port):
+                mixed = await asyncio.to_thread(examine, ClusterConfig.load(path), "vpn-1", timeout_s=60)
+                return mixed, await asyncio.to_thread(examine, config, "vpn-2", timeout_s=60)
+        finally:
+            await node.stop()
+
+    mixed, running = asyncio.run(work())
+    assert saying(mixed, f"{first}, is open, but no node of this cluster answers").verdict is Verdict.PROBLEM
+    assert saying(mixed, f"peer of vpn-3, {second}, leads to vpn-2").verdict is Verdict.PROBLEM
+    assert saying(mixed, f"peer of vpn-2, {third}, refuses connections").verdict is Verdict.WARNING
+    assert saying(running, f"peer of vpn-2, {second}, answers").verdict is Verdict.OK
+
+
+@pytest.mark.parametrize(("offset_s", "words"), [(0, "agrees"), (-600, "s ahead of"), (600, "s behind")])
+def test_the_clock_is_compared_with_that_of_other_nodes(directory: Path, monkeypatch, offset_s, words) -> None:
+    config = cluster(directory)
+    other = config.node("vpn-2")
+    assert other.api.address is not None
+    monkeypatch.setattr(ports, "time", SimpleNamespace(time=lambda: time.time() + offset_s))
+
+    async def work() -> list[Check]:
+        node = Node(config, "vpn-2", api=True)
+        await node.start(wait_ms=None)
+        try:
+            port = ports.Port(other, "api", other.api.address, [(socket.AF_INET, other.api.address)], is_own=False)
+            tls = ports.probing_context(config, [config.node("vpn-1")])
+            return await asyncio.to_thread(list, ports.check_port(config.cluster, port, tls, 60))
+        finally:
+            await node.stop()
+
+    _, offset = asyncio.run(work())
+    assert words in offset.detail and (offset.verdict is Verdict.WARNING) == bool(offset_s)
+
+
+@pytest.mark.parametrize(("state", "verdict"), [(0, Verdict.OK), (5, Verdict.WARNING), (-1, Verdict.UNCHECKED)])
+def test_the_kernel_tells_whether_the_clock_is_synchronized(monkeypatch, state: int, verdict: Verdict) -> None:
+    monkeypatch.setattr(clock.ctypes, "CDLL", lambda *_, **__: SimpleNamespace(adjtimex=lambda request: state))
+    assert [check.verdict for check in clock.check_clock()] == [verdict]
+
+
+def test_a_name_that_resolves_to_loopback_is_a_problem(directory: Path, addresses: list[str]) -> None:
+    [port] = free_ports(1)
+    nodes = {"vpn-1": {"peer": f"gateway.example:{port}"}, "vpn-2": {"peer": "127.0.0.2:1"}}
+    config = write_cluster(directory, nodes)
+    assert "does not resolve" in problems(examine(config, "vpn-1"))[0].detail
+    addresses.append("127.0.1.1")
+    [problem] = problems(examine(config, "vpn-1"))
+    assert "loopback address 127.0.1.1" in problem.detail and "/etc/hosts" in problem.remedy
+
+
+@pytest.mark.parametrize(("days_left", "verdict"), [(10, Verdict.WARNING), (-1, Verdict.PROBLEM)])
+def test_a_certificate_that_expires_is_named(directory: Path, days_left: int, verdict: Verdict) -> None:
+    config = cluster(directory)
+    reissue(config, days_left)
+    check = saying(examine(config, "vpn-1"), "expire")
+    assert check.verdict is verdict and "cert renew vpn-1" in check.detail + check.remedy
+
+
+def test_wrong_certificate_files_are_named(directory: Path) -> None:
+    config = cluster(directory)
+    (directory / "revoked").write_text("vpn-1\n")
+    shutil.copy(directory / "vpn-1.key", directory / "vpn-2.key")
+    (directory / "vpn-3.key").chmod(0o644)
+    report = examine(config)
+    assert saying(report, "vpn-1.pem is revoked").verdict is Verdict.PROBLEM
+    assert saying(report, "vpn-2.key: this file must hold the private key").verdict is Verdict.PROBLEM
+    assert saying(report, "other users may read").verdict is Verdict.WARNING
+
+
+def test_a_full_disk_and_the_data_of_another_node_are_problems(directory: Path, monkeypatch) -> None:
+    config = cluster(directory, storage={"disk_free_min_bytes": 1 << 28})
+    data = config.node("vpn-1").data_dir
+    data.mkdir(parents=True)
+    write_identity(OsDisk(), str(data), Identity(config.cluster, "vpn-2", 0, "shared", 7))
+    full = SimpleNamespace(f_flag=0, f_bavail=100, f_frsize=1 << 20)
+    monkeypatch.setattr(os, "statvfs", lambda path: full)
+    space, owner = problems(examine(config, "vpn-1"))
+    assert "has 100 MiB free, and the node needs 256 MiB" in space.detail
+    assert "belongs to node 'vpn-2'" in owner.detail
+
+
+def test_data_in_memory_gets_a_warning(directory: Path, monkeypatch) -> None:
+    config = cluster(directory)
+    (directory / "mounts").write_text(f"/dev/sda1 / ext4 rw 0 0\ntmpfs {directory} tmpfs rw 0 0\n")
+    monkeypatch.setattr(disk, "MOUNTS", directory / "mounts")
+    assert saying(examine(config, "vpn-1"), "is on tmpfs").verdict is Verdict.WARNING
+
+
+def test_what_hangs_is_left_unchecked(directory: Path, monkeypatch) -> None:
+    config, over = cluster(directory), threading.Event()
+
+    def hang(*_: object, **__: object) -> None:
+        over.wait()
+        raise OSError
+
+    monkeypatch.setattr(os, "statvfs", hang)
+    monkeypatch.setattr(socket, "getaddrinfo", hang)
+    try:
+        report = examine(config, "vpn-1", timeout_s=2)
+    finally:
+        over.set()
+    [check] = [check for check in report.checks if check.name == "disk"]
+    assert check.verdict is Verdict.UNCHECKED and "did not end within 2 s" in check.detail
+    assert "no answer in time" in saying(report, "peer of vpn-2").detail
+
+
+def test_the_command_prints_a_line_for_each_check_and_tells_problems_by_its_exit_status(directory: Path) -> None:
+    config = cluster(directory)
+
+    def doctor(*options: str):
+        return CliRunner().invoke(main, ["doctor", "-c", config.source, *options])
+
+    assert doctor().exit_code == 0
+    assert doctor("--node", "vpn-9").exit_code == 2
+    config.node("vpn-2").cert.unlink()
+    for_people, for_programs = doctor(), doctor("-o", "json")
+    assert for_people.exit_code == for_programs.exit_code == 1
+    answer, (*lines, summary) = json.loads(for_programs.stdout), for_people.stdout.splitlines()
+    assert answer["nodes"] == ["vpn-1", "vpn-2", "vpn-3"] and answer["has_problems"]
+    assert [line.split()[:2] for line in lines] == [[check["verdict"], check["name"]] for check in answer["checks"]]
+    [line] = [line for line in lines if line.startswith("problem")]
+    assert "vpn-2.pem: there is no such file" in line and "Copy ca.pem" in line
+    assert summary.startswith("Problems: 1.")

@@ -1,0 +1,124 @@
+"""`examine` on the machine of a gateway, which is a network namespace."""
+
+from __future__ import annotations
+
+import ctypes
+import platform
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from jepsen_like.cluster.namespaces import why_no_namespaces
+from raftstore import ClusterConfig, commands
+from raftstore.demo.devices import why_no_tunnel
+from raftstore.demo.namespace import Namespace
+from raftstore.doctor import Report, Verdict, examine, kernel
+from raftstore.local import temporary_directory, write_cluster
+from raftstore.wireguard.clients import new_key
+from tests.doctor.test_examine import problems, saying
+
+NETWORK = """
+link set lo up
+link add eth0 up type veth peer name eth1
+link set eth1 up
+address add 203.0.113.2/24 dev eth0
+address add 10.20.0.2/16 dev eth1
+route add default via 203.0.113.254
+"""
+STATE = "ip -d link; ip -4 address; ip rule; ip -4 route show table all; tc qdisc; ls -R /sys/fs/bpf; ss -Hlntu"
+
+
+@pytest.fixture
+def host() -> Iterator[Namespace]:
+    if why := why_no_namespaces() or why_no_tunnel():
+        pytest.skip(why)
+    made = Namespace()
+    made.run("ip", "-batch", "-", text=NETWORK)
+    yield made
+    made.kill()
+
+
+@pytest.fixture
+def config() -> Iterator[ClusterConfig]:
+    directory = temporary_directory()
+    (directory / "server.key").write_text(new_key())
+    (directory / "server.key").chmod(0o600)
+    wireguard = {"address": "203.0.113.100", "clients": ["10.20.128.0/24"]}
+    yield write_cluster(directory, {"vpn-2": {"peer": "10.20.0.2:7400"}}, wireguard=wireguard)
+    shutil.rmtree(directory)
+
+
+def examined(host: Namespace, config: ClusterConfig, **options) -> Report:
+    return host.inside(lambda: examine(config, timeout_s=60, **options))
+
+
+def test_a_fit_machine_has_no_problem_and_stays_as_it_is(host: Namespace, config: ClusterConfig) -> None:
+    before = commands.run("sh", "-c", STATE, within=host.enter)
+    report = examined(host, config)
+    assert not problems(report) and not report.count(Verdict.UNCHECKED), report
+    assert {"programs", "kernel", "eBPF", "devices", "firewall", "routes"} <= {check.name for check in report.checks}
+    assert commands.run("sh", "-c", STATE, within=host.enter) == before
+
+
+@pytest.mark.parametrize(
+    ("fault", "name", "words"),
+    [
+        ("ip link del eth0", "devices", "there is no network device eth0"),
+        ("ip link add wg0 type bridge", "devices", "wg0 exists already"),
+        ("umount /sys/fs/bpf; mount -t tmpfs tmpfs /sys/fs/bpf", "eBPF", "is not a bpffs"),
+        ("tc qdisc add dev eth0 ingress", "eBPF", "clsact"),
+        ("ip address del 10.20.0.2/16 dev eth1", "address", "needs 10.20.0.2, which this machine does not have"),
+    ],
+)
+def test_a_fault_is_named_with_its_remedy(host, config: ClusterConfig, fault: str, name: str, words: str) -> None:
+    host.run("sh", "-ec", fault)
+    report = examined(host, config)
+    assert [check for check in problems(report) if check.name == name and words in check.detail and check.remedy], (
+        report
+    )
+
+
+def test_a_missing_program_is_named_with_its_package(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(kernel, "which", lambda program: None if program == "wg" else program)
+    [check] = kernel.check_programs(["ip", "wg"])
+    assert check.verdict is Verdict.PROBLEM and "apt install wireguard-tools" in check.remedy
+
+
+def test_the_devices_of_a_hook_are_checked(host: Namespace, tmp_path: Path) -> None:
+    config = write_cluster(tmp_path, {"vpn-2": {"peer": "10.20.0.2:7400", "api": "tcp:10.20.0.2:7500"}})
+    [problem] = problems(examined(host, config, gated_devices=["eth0", "tun0"]))
+    assert problem.detail == "there is no network device tun0"
+
+
+def test_the_machine_finds_its_node_and_those_that_it_cannot_reach(host: Namespace, tmp_path: Path) -> None:
+    """Hosts of keepalived may bind any address, which must not make them every node."""
+    nodes = {f"vpn-{n}": {"peer": f"10.20.0.{n}:7400", "api": f"tcp:10.20.0.{n}:7500"} for n in (2, 3)}
+    config = write_cluster(tmp_path, nodes)
+    host.run("sh", "-ec", "echo 1 > /proc/sys/net/ipv4/ip_nonlocal_bind; ip route add unreachable 10.20.0.3")
+    report = examined(host, config)
+    assert report.node_ids == ("vpn-2",)
+    assert saying(report, "peer of vpn-3, 10.20.0.3:7400, cannot be reached").verdict is Verdict.PROBLEM
+
+    host.run("ip", "address", "flush", "dev", "eth1")
+    assert "--node" in problems(examined(host, config))[0].remedy
+    config.node("vpn-3").key.unlink()
+    assert examined(host, config).node_ids == ("vpn-2",)
+
+
+def test_a_user_without_rights_learns_what_was_not_checked(host: Namespace, config: ClusterConfig) -> None:
+    config.base_dir.chmod(0o755)
+    examined(host, config)  # This imports all that is needed, from places where that user may not read.
+
+    def as_nobody() -> Report:
+        number = {"x86_64": 117, "aarch64": 147}[platform.machine()]  # setresuid, but for this thread alone
+        if ctypes.CDLL(None).syscall(number, 65534, 65534, 65534):
+            pytest.skip("there is no other user here")
+        return examine(config, timeout_s=60)
+
+    report = host.inside(as_nobody)
+    assert not problems(report), report
+    unchecked = {check.name for check in report.checks if check.verdict is Verdict.UNCHECKED}
+    assert {"key", "eBPF"} <= unchecked
+    assert saying(report, "is valid until").verdict is Verdict.OK
