@@ -26,11 +26,11 @@ from jepsen_like.told import state_told
 from raftstore.audit.lines import parse_line
 from raftstore.audit.read import list_files, open_lines
 from raftstore.audit.verify import verify_files
-from raftstore.errors import RaftstoreError
+from raftstore.errors import RaftstoreError, Rejected
 from raftstore.node.dispatch import RELEASE_MAX_S
 from raftstore.ownership.records import is_lost
 from raftstore.raft.seams import LEADER
-from raftstore.types import Binding, SessionState
+from raftstore.types import Binding, Reason, SessionState
 
 FOR_EVER_NS = 1 << 62
 WAYS = ("dead", "cut", "deaf", "mute", "paused", "hangs")
@@ -268,7 +268,10 @@ class Ending:
                     session = await process.node.create(
                         None if self.world.plan.is_sticky else key, binding=PROBE, timeout_ms=2_000
                     )
-                except RaftstoreError:
+                except RaftstoreError as problem:
+                    if self._is_refused_rightly(problem):
+                        answers[process.node_id] = None
+                        return
                     await asyncio.sleep(0.1)
                     continue
                 key, seen = session.session_id, {"epoch": session.epoch, "state_version": session.state_version}
@@ -279,6 +282,11 @@ class Ending:
                     return
 
         process.loop.run(process.loop.create_task, ask())
+
+    def _is_refused_rightly(self, problem: RaftstoreError) -> bool:
+        """Whether a new session is refused because a lost gateway without a gate may serve any client."""
+        is_conflict = isinstance(problem, Rejected) and problem.reason is Reason.OWNERSHIP_CONFLICT
+        return is_conflict and self._former_gateway() is not None
 
     def _recovery_bound_ms(self) -> int:
         timing = self.world.slowest_timing
