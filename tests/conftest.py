@@ -1,12 +1,13 @@
-"""Settings for all tests: the number of processes, the order, logging that is restored, and a name server."""
+"""Settings for all tests: the number of processes, the order, skips, logging that is restored, and a name server."""
 
 import functools
 import logging
 import multiprocessing.util
 import os
+import re
 import socket
 import sys
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -50,6 +51,27 @@ FIRST = (
 )
 # The tests in these folders never wait, and each of their files is done quickly.
 QUICK = {"codec", "config", "ownership", "raft", "routing", "storage"}
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--fail-skipped",
+        metavar="REGEX",
+        type=re.compile,
+        help="Fail a test that is skipped for such a reason. The reason has 'install' in it if a program is missing.",
+    )
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Turn a skip into a failure if `--fail-skipped` says so."""
+    report = yield
+    pattern = item.config.getoption("fail_skipped")
+    if pattern and report.skipped and isinstance(report.longrepr, tuple):  # An expected failure has no such tuple.
+        _, _, reason = report.longrepr
+        if pattern.search(reason):
+            report.outcome, report.longrepr = "failed", f"This test must run here. {reason}"
+    return report
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:

@@ -182,7 +182,7 @@ async def balancer(program: str, directory: Path, weights: dict[str, int]) -> As
     "program",
     [
         pytest.param(
-            name, marks=pytest.mark.skipif(shutil.which(name, path=SBIN) is None, reason=f"{name} is not here")
+            name, marks=pytest.mark.skipif(shutil.which(name, path=SBIN) is None, reason=f"not installed: {name}")
         )
         for name in PROGRAMS
     ],
