@@ -64,7 +64,7 @@ def run(*command: str, text: str = "", ignore: Sequence[str] = (), within: Seque
             start_new_session=True,  # so that Ctrl-C reaches only this program
         )
     except subprocess.TimeoutExpired:
-        raise CommandError(f"`{shown}` did not end within {COMMAND_TIMEOUT_S:.0f} seconds") from None
+        raise NotReadyYet(f"`{shown}` did not end within {COMMAND_TIMEOUT_S:.0f} seconds") from None
     said = [line for line in done.stderr.splitlines() if line.strip() and not line.startswith("Command failed")]
     problems = [line for line in said if not any(known in line for known in ignore)]
     if done.returncode == 0 or (said and not problems):

@@ -158,6 +158,20 @@ def addresses(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 @pytest.fixture
+def bare_host() -> Iterator[Any]:
+    """A `Namespace` whose network has nothing but loopback."""
+    from jepsen_like.cluster.namespaces import why_no_namespaces  # not at the top, like those of `fast_starts`
+    from raftstore.demo.namespace import Namespace
+
+    if why := why_no_namespaces():
+        pytest.skip(why)
+    made = Namespace()
+    made.run("ip", "link", "set", "lo", "up")
+    yield made
+    made.kill()
+
+
+@pytest.fixture
 def without_tls(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the nodes of `local_cluster` talk without TLS, for tests that do not look at the connections.
 

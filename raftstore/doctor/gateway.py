@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 
+from raftstore.commands import which
 from raftstore.config import WireguardTable
 from raftstore.doctor import kernel
 from raftstore.doctor.report import AS_ROOT, Check, Job, Verdict
@@ -43,7 +44,7 @@ def wireguard_jobs(settings: WireguardTable, node_id: str, *, has_gate: bool) ->
     check_device = partial(inspection.check_device, node_id=node_id)
     yield inspect("devices", check_device, f"no other program uses the name {settings.device}")
     yield inspect("port", inspection.check_port, f"no other program uses UDP port {settings.port}")
-    yield inspect("firewall", inspection.check_firewall, "no rule was found that drops the clients' packets")
+    yield Job("firewall", partial(_check_firewall, settings))
     yield inspect("firewall", inspection.check_forwarding, "the gateway opens no way between outer and inner")
     yield inspect("routes", inspection.check_routes, f"handshake initiations can leave from {settings.address}")
     yield inspect(
@@ -59,8 +60,19 @@ def hook_jobs(devices: Sequence[str]) -> Iterator[Job]:
         yield Job("devices", partial(_check_gated_device, device))
 
 
-def _checks(name: str, findings: list[Finding], all_is_well: str) -> list[Check]:
-    checks = [Check(name, VERDICTS[found.severity], found.problem, _sentence(found.remedy)) for found in findings]
+def _check_firewall(settings: WireguardTable) -> list[Check]:
+    if which("nft") is None and which("iptables-save") is None:
+        detail = "neither nft nor iptables is installed, so the kernel's rules cannot be read"
+        return [Check("firewall", Verdict.UNCHECKED, detail, "If this machine has rules, run `apt install nftables`.")]
+    verdicts = VERDICTS | {Severity.NOTE: Verdict.UNCHECKED}  # Here a note says that the rules cannot be read.
+    findings = inspection.check_firewall(settings)
+    return _checks("firewall", findings, "no rule was found that drops the clients' packets", verdicts)
+
+
+def _checks(
+    name: str, findings: list[Finding], all_is_well: str, verdicts: Mapping[Severity, Verdict] = VERDICTS
+) -> list[Check]:
+    checks = [Check(name, verdicts[found.severity], found.problem, _sentence(found.remedy)) for found in findings]
     return checks or [Check(name, Verdict.OK, all_is_well)]
 
 

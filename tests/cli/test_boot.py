@@ -12,9 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from jepsen_like.cluster.namespaces import why_no_namespaces
 from jepsen_like.tunnel.user import wait_until
-from raftstore import Binding, Node, local
+from raftstore import Binding, Node, commands, local
 from raftstore.cli import boot
 from raftstore.commands import which
 from raftstore.demo.devices import make_device, why_no_tunnel
@@ -63,16 +62,6 @@ class Machine(LocalProcesses):
 
 
 @pytest.fixture
-def host() -> Iterator[Namespace]:
-    if why := why_no_namespaces():
-        pytest.skip(why)
-    made = Namespace()
-    made.run("ip", "link", "set", "lo", "up")
-    yield made
-    made.kill()
-
-
-@pytest.fixture
 def machine() -> Iterator[type[Machine]]:
     made = []
 
@@ -93,11 +82,11 @@ def is_restarted(exit_status: int) -> bool:
     return str(exit_status) in unit["Service"].get("RestartForceExitStatus", "").split()
 
 
-def test_a_node_waits_for_the_addresses_of_its_peer_port_and_its_api(host, machine) -> None:
-    node = machine(host, {"peer": f"{LATE}:7400", "api": f"tcp:{LATE}:7500"})
+def test_a_node_waits_for_the_addresses_of_its_peer_port_and_its_api(bare_host, machine) -> None:
+    node = machine(bare_host, {"peer": f"{LATE}:7400", "api": f"tcp:{LATE}:7500"})
     node.run()
     node.logs("no such address on this machine", times=2)
-    host.run("ip", "address", "add", f"{LATE}/32", "dev", "lo")
+    bare_host.run("ip", "address", "add", f"{LATE}/32", "dev", "lo")
     node.logs(f"vpn-1 listens on {LATE}:7400 now")
     node.logs(f"the API listens on {LATE}:7500 now")
     assert node.log("vpn-1").count("no such address") == 2
@@ -105,8 +94,8 @@ def test_a_node_waits_for_the_addresses_of_its_peer_port_and_its_api(host, machi
 
 
 @pytest.mark.parametrize("keys", [{"peer": f"{LATE}:7400"}, {"peer": "127.0.0.1:7400", "api": f"tcp:{LATE}:7500"}])
-def test_an_embedded_node_waits_for_its_address_only_if_it_asks_to(host, machine, keys: dict[str, str]) -> None:
-    config = machine(host, keys).config
+def test_an_embedded_node_waits_for_its_address_only_if_it_asks_to(bare_host, machine, keys: dict[str, str]) -> None:
+    config = machine(bare_host, keys).config
 
     async def main() -> None:
         with pytest.raises(TransportError, match="no such address on this machine"):
@@ -115,13 +104,13 @@ def test_an_embedded_node_waits_for_its_address_only_if_it_asks_to(host, machine
         await patient.start(wait_ms=None)
         await patient.stop()
 
-    host.inside(lambda: asyncio.run(main()))
+    bare_host.inside(lambda: asyncio.run(main()))
 
 
-def test_a_hook_waits_for_the_devices_of_its_gate(host, machine) -> None:
+def test_a_hook_waits_for_the_devices_of_its_gate(bare_host, machine) -> None:
     if which("tc") is None:
         pytest.skip("tc must be installed")
-    node = machine(host)
+    node = machine(bare_host)
     options = "--hook", "/bin/true", "--gate", "late0:1194/udp"
     node.run(*options)
     node.logs(WAITS)
@@ -130,28 +119,28 @@ def test_a_hook_waits_for_the_devices_of_its_gate(host, machine) -> None:
 
     node.run(*options)
     node.logs(WAITS, times=2)
-    host.run("ip", "link", "add", "late0", "up", "type", "bridge")
+    bare_host.run("ip", "link", "add", "late0", "up", "type", "bridge")
     node.logs("waits no longer")
     asyncio.run(node.bootstrap())
     node.logs("vpn-1 is ready")
     assert node.log("vpn-1").count(WAITS) == 2
 
 
-def test_a_wireguard_gateway_waits_for_its_devices_but_not_for_its_key(host, machine) -> None:
+def test_a_wireguard_gateway_waits_for_its_devices_but_not_for_its_key(bare_host, machine) -> None:
     if why := why_no_tunnel():
         pytest.skip(why)
-    make_device(host)
-    node = machine(host, wireguard={"address": "203.0.113.100", "clients": ["10.20.128.0/24"]})
+    make_device(bare_host)
+    node = machine(bare_host, wireguard={"address": "203.0.113.100", "clients": ["10.20.128.0/24"]})
     node.run()
     assert not is_restarted(node.exit_status()) and "server.key" in node.log("vpn-1")
 
     (node.directory / "server.key").write_text(new_key())
     node.run()
     node.logs(WAITS)
-    host.run("ip", "link", "add", "eth0", "up", "type", "veth", "peer", "name", "eth1")
-    host.run("ip", "link", "set", "eth1", "up")
-    host.run("ip", "address", "add", "203.0.113.1/24", "dev", "eth0")
-    host.run("ip", "address", "add", "10.20.0.1/16", "dev", "eth1")
+    bare_host.run("ip", "link", "add", "eth0", "up", "type", "veth", "peer", "name", "eth1")
+    bare_host.run("ip", "link", "set", "eth1", "up")
+    bare_host.run("ip", "address", "add", "203.0.113.1/24", "dev", "eth0")
+    bare_host.run("ip", "address", "add", "10.20.0.1/16", "dev", "eth1")
     node.logs("waits no longer")
     asyncio.run(node.bootstrap())
     node.logs("vpn-1 is ready")
@@ -185,6 +174,13 @@ def test_attempts_that_fail_alike_are_logged_once_and_come_ever_more_seldom(monk
     asyncio.run(main())
     assert pauses == [1, 2, 4, 8, 16, 30, 30]
     assert caplog.messages == [f"vpn-1 {WAITS}: lo has no address"]
+
+
+def test_a_command_that_hangs_counts_as_a_problem_that_may_pass(monkeypatch) -> None:
+    """A gateway that gave up because its data path hung would otherwise end for good at its next start."""
+    monkeypatch.setattr(commands, "COMMAND_TIMEOUT_S", 0.01)
+    with pytest.raises(commands.NotReadyYet, match="did not end"):
+        commands.run("sleep", "60")
 
 
 def test_a_gateway_that_gives_up_is_restarted(machine) -> None:

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from jepsen_like.cluster.namespaces import why_no_namespaces
 from raftstore import ClusterConfig, commands
 from raftstore.demo.devices import why_no_tunnel
 from raftstore.demo.namespace import Namespace
@@ -20,7 +19,6 @@ from raftstore.wireguard.clients import new_key
 from tests.doctor.test_examine import problems, saying
 
 NETWORK = """
-link set lo up
 link add eth0 up type veth peer name eth1
 link set eth1 up
 address add 203.0.113.2/24 dev eth0
@@ -31,13 +29,11 @@ STATE = "ip -d link; ip -4 address; ip rule; ip -4 route show table all; tc qdis
 
 
 @pytest.fixture
-def host() -> Iterator[Namespace]:
-    if why := why_no_namespaces() or why_no_tunnel():
+def host(bare_host: Namespace) -> Namespace:
+    if why := why_no_tunnel():
         pytest.skip(why)
-    made = Namespace()
-    made.run("ip", "-batch", "-", text=NETWORK)
-    yield made
-    made.kill()
+    bare_host.run("ip", "-batch", "-", text=NETWORK)
+    return bare_host
 
 
 @pytest.fixture
@@ -57,7 +53,8 @@ def examined(host: Namespace, config: ClusterConfig, **options) -> Report:
 def test_a_fit_machine_has_no_problem_and_stays_as_it_is(host: Namespace, config: ClusterConfig) -> None:
     before = commands.run("sh", "-c", STATE, within=host.enter)
     report = examined(host, config)
-    assert not problems(report) and not report.count(Verdict.UNCHECKED), report
+    assert not problems(report), report
+    assert {check.name for check in report.checks if check.verdict is Verdict.UNCHECKED} <= {"firewall"}  # without nft
     assert {"programs", "kernel", "eBPF", "devices", "firewall", "routes"} <= {check.name for check in report.checks}
     assert commands.run("sh", "-c", STATE, within=host.enter) == before
 
@@ -78,6 +75,13 @@ def test_a_fault_is_named_with_its_remedy(host, config: ClusterConfig, fault: st
     assert [check for check in problems(report) if check.name == name and words in check.detail and check.remedy], (
         report
     )
+
+
+def test_a_firewall_that_drops_forwarded_packets_is_a_problem(host: Namespace, config: ClusterConfig) -> None:
+    if commands.which("nft") is None:
+        pytest.skip("nft must be installed")
+    host.run("nft", "-f", "-", text="table inet f { chain c { type filter hook forward priority 0; policy drop; }; }")
+    assert {check.name for check in problems(examined(host, config))} == {"firewall"}
 
 
 def test_a_missing_program_is_named_with_its_package(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -120,5 +124,5 @@ def test_a_user_without_rights_learns_what_was_not_checked(host: Namespace, conf
     report = host.inside(as_nobody)
     assert not problems(report), report
     unchecked = {check.name for check in report.checks if check.verdict is Verdict.UNCHECKED}
-    assert {"key", "eBPF"} <= unchecked
+    assert {"key", "eBPF", "firewall"} <= unchecked
     assert saying(report, "is valid until").verdict is Verdict.OK

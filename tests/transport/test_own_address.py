@@ -5,11 +5,9 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import socket
-from collections.abc import Iterator
 
 import pytest
 
-from jepsen_like.cluster.namespaces import why_no_namespaces
 from raftstore import commands
 from raftstore.demo.namespace import Namespace
 from raftstore.transport.ports import Endpoint
@@ -21,14 +19,9 @@ LIMITS = dataclasses.replace(QUICK, check_address_ms=20)
 
 
 @pytest.fixture
-def host() -> Iterator[Namespace]:
-    if why := why_no_namespaces():
-        pytest.skip(why)
-    made = Namespace()
-    made.run("ip", "link", "set", "lo", "up")
-    made.run("ip", "address", "add", "198.51.100.1/32", "dev", "lo")  # Without any, no name would resolve.
-    yield made
-    made.kill()
+def host(bare_host: Namespace) -> Namespace:
+    bare_host.run("ip", "address", "add", "198.51.100.1/32", "dev", "lo")  # Without any, no name would resolve.
+    return bare_host
 
 
 def address(verb: str, which: str) -> None:
