@@ -100,9 +100,18 @@ class GateKeeper(ABC):
             return why
         return None if is_known_as_well else f"the others do not know yet that it is well{self._why_untold}"
 
+    @property
+    def _upkeep(self) -> Node:
+        """The node for the gateway's own operations, which it takes even while it refuses callers as overloaded."""
+        return self.node._for_upkeep()
+
     def _why_not_well(self) -> str | None:
         """Return why the other gateways should give this one no clients, or None."""
-        return None
+        return self._disk_problem()
+
+    def _disk_problem(self) -> str | None:
+        """Return a problem while the node refuses new sessions because of its disk. It stops if that gets worse."""
+        return None if self._runtime.core.why_storage_refuses() is None else "its disk is short of space, or too slow"
 
     @abstractmethod
     def _why_data_path_fails(self) -> str | None:
@@ -145,7 +154,7 @@ class GateKeeper(ABC):
         The binding names all that have tried, until the client is heard. So nobody gets it twice. This is an ordinary
         move. So the session is released here before anybody else can get it.
         """
-        node, session_id, binding = self.node, session.session_id, session.binding or NOWHERE
+        node, session_id, binding = self._upkeep, session.session_id, session.binding or NOWHERE
         first, *tried = binding.transport_id.split(" ")
         tried = sorted({*tried, node.node_id}) if first == REFUSED_BY else [node.node_id]
         left = {n: w for n, w in self._well_others().weights.items() if n not in tried}
@@ -159,7 +168,7 @@ class GateKeeper(ABC):
 
     async def _tell_others(self) -> None:
         """Tell the other nodes whether this gateway has a gate, and whether it is well, unless they know."""
-        node, is_well, status = self.node, self._why_not_well() is None, self.node.status()
+        node, is_well, status = self._upkeep, self._why_not_well() is None, self.node.status()
         self._run = status["incarnation"]
         for _ in range(REPORT_TRIES):
             former = GatewayReport.read(node.table(), node.node_id)

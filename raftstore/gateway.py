@@ -281,7 +281,7 @@ class Gateway(GateKeeper):
         self._patience -= 1  # This counts looks and not time, because the whole process may have been stopped.
         if self._patience < 0 and self._well_others().weights:
             self._fail("the data path does not answer, and other gateways are well")
-        problem = self.problem()
+        problem = self.problem() or self._disk_problem()
         if problem is None and SystemClock.now_ns() < self._deaf_until_ns:
             problem = "no client answers"
         if problem != self._problem:
@@ -400,26 +400,26 @@ class Gateway(GateKeeper):
                 return None
             version = None if session is None else session.state_version
             at = self._left_at.get(session_id, NOWHERE)
-            return partial(node.create, session_id, binding=at, expected_version=version)
+            return partial(self._upkeep.create, session_id, binding=at, expected_version=version)
         version = session.state_version
         if session.owner != me or self._given_up.get(session_id) == version:
             return None
         if entry is None:
-            return partial(node.terminate, session_id, expected_version=version, reason="REMOVED")
+            return partial(self._upkeep.terminate, session_id, expected_version=version, reason="REMOVED")
         last = session.last_binding or NOWHERE
         if session.state is SessionState.FROZEN:
-            return partial(take_up, node, session, last) if session.target == me else None
+            return partial(take_up, self._upkeep, session, last) if session.target == me else None
         if not node.owns(session_id):
             return partial(self._bind_again, session, last)
         if self._problem is not None and (refuge := self._refuges.preferred_node(session_id)) is not None:
-            return partial(node.migrate, session_id, expected_version=version, to=refuge)
+            return partial(self._upkeep.migrate, session_id, expected_version=version, to=refuge)
         if session_id not in self._inside:
             may_begin = self._is_settled(session_id) and self._is_known()
             return partial(self._begin, session, entry) if may_begin else None
         if (binding := self._binding(session_id, last)) != last:  # The next owner must know where to call the client.
-            return partial(node.reattach, session_id, expected_version=version, binding=binding)
+            return partial(self._upkeep.reattach, session_id, expected_version=version, binding=binding)
         if session.expires_at_ms - self._cluster_ms < node.config.sessions.ttl_default_ms // 2:
-            return partial(node.renew, session_id, expected_version=version)
+            return partial(self._upkeep.renew, session_id, expected_version=version)
         return None
 
     def _binding(self, session_id: str, last: Binding) -> Binding:
@@ -435,7 +435,7 @@ class Gateway(GateKeeper):
         session_id, version = session.session_id, session.state_version
         await asyncio.sleep(GUARD_S)  # The node may be about to give it up. Then `_let_go` is called by now.
         if self._given_up.get(session_id) != version and not self.node.owns(session_id):
-            await self.node.reattach(session_id, expected_version=version, binding=binding)
+            await self._upkeep.reattach(session_id, expected_version=version, binding=binding)
 
     async def _begin(self, session: Session, entry: bytes) -> None:
         """Serve a client. If that fails twice, let another gateway do it."""

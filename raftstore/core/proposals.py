@@ -42,6 +42,7 @@ if TYPE_CHECKING:
 
 GROUPS_IN_FLIGHT_MAX = 4  # With so many groups on their way, operations gather for the next one.
 UNKNOWN_OPS_MAX = 65_536  # how many operations of unknown outcome are remembered. With so many, no new one is taken.
+UPKEEP_OPS_MAX = 8_192  # how many operations of a gateway or a drain are taken beyond the limits for callers
 DECIDED_OPS_MAX = 4_096  # how many results are kept for `outcome`, after their callers had heard "unknown"
 
 SEQ_BITS: Final = 63  # enough for the number of every operation
@@ -106,7 +107,7 @@ class Request:
     This is no dataclass, because what a dataclass generates is not compiled.
     """
 
-    __slots__ = ("asked_by", "binds", "fields", "gives_up", "op", "session_id", "timeout_ms")
+    __slots__ = ("asked_by", "binds", "fields", "gives_up", "is_upkeep", "op", "session_id", "timeout_ms")
 
     def __init__(
         self,
@@ -123,6 +124,7 @@ class Request:
         self.session_id: str | None = fields[0] if op.is_of_session else None
         self.binds = op.binding_at > 0 and self.fields[op.binding_at] is not None  # whether it lets this node act
         self.gives_up = op.gives_up  # whether this node stops acting for the session before it sends the operation
+        self.is_upkeep = False  # whether a gateway or a drain asks, see raftstore/node/upkeep.py
 
 
 class Requests:
@@ -139,12 +141,19 @@ class Requests:
         asked_by: str | None = None,
     ) -> None:
         self.asked_by = asked_by
+        self.is_upkeep = False
         self._config = config
         self._present_map = present_map
         # The bounds of a time to live, and the cluster map from which they are. Any thread may replace both at once.
         first = ops.Number("ttl_ms", 1, config.sessions.ttl_max_ms)
         self._ttl_ms: tuple[ClusterMap | None, ops.Number] = None, first
         self.timeout_ms = ops.Number("timeout_ms", 1, config.timing.op_timeout_max_ms, optional=True)
+
+    def for_upkeep(self) -> Requests:
+        """Return a maker of the same requests, which an overloaded node takes all the same."""
+        requests = Requests(self._config, self._present_map, self.asked_by)
+        requests.is_upkeep = True
+        return requests
 
     def make(self, op: ops.Operation, fields: tuple[Any, ...] = (), timeout_ms: Any = None) -> Request:
         """Return a request for that operation. In place of a time to live or a timeout, None stands for the default.
@@ -165,7 +174,9 @@ class Requests:
             self.check_node(fields[op.target_at])
         op.validate(fields)
         self.timeout_ms.validate(timeout_ms)
-        return Request(op, fields, timeout_ms, self.asked_by)
+        request = Request(op, fields, timeout_ms, self.asked_by)
+        request.is_upkeep = self.is_upkeep
+        return request
 
     def check_node(self, node_id: Any) -> None:
         """Raise InvalidArgument unless the cluster has a node with that id.
@@ -246,6 +257,12 @@ class Proposals:
     def is_full(self) -> bool:
         """Whether so many operations are undecided that the node must refuse new ones."""
         return len(self._pending) >= self._pending_ops_max or len(self._unknown) >= UNKNOWN_OPS_MAX
+
+    @property
+    def has_reserve(self) -> bool:
+        """Whether there is room for one more operation of a gateway or a drain."""
+        beyond = max(len(self._pending) - self._pending_ops_max, len(self._unknown) - UNKNOWN_OPS_MAX)
+        return beyond < UPKEEP_OPS_MAX
 
     @property
     def unsent_count(self) -> int:
@@ -449,7 +466,8 @@ def why_refused(core: Core) -> Unavailable | None:
     """Return why this node would refuse a caller's operation now, or None if it would take it.
 
     If there are several reasons, this gives the one that an operator must deal with first. So it looks at the process,
-    the majority, the lease, the disk and the queue in this order.
+    the majority, the lease, the disk and the queue in this order. raftstore/node/upkeep.py has the exceptions to the
+    last two.
     """
     node_id = core.node_id
     if core.is_stopping and core.stopped is None:

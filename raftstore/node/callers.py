@@ -36,6 +36,7 @@ from raftstore.core.proposals import BEFORE_PROPOSAL, Answer, Request, Ticket, e
 from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
 from raftstore.members import ClusterMap
 from raftstore.node.bridge import settle
+from raftstore.node.upkeep import why_not_taken
 from raftstore.ownership import Machine
 from raftstore.routing import Placement, mint
 from raftstore.types import OpId, Reason
@@ -129,7 +130,7 @@ class Callers:
         """Propose a caller's operation, or answer at once why not. Never raises."""
         request = ticket.request
         rejected = self._why_rejected(request) if self.config.is_sticky else None
-        refusal = rejected or self.core.why_not_taken()
+        refusal = rejected or why_not_taken(self.core, request)
         if refusal is not None:  # It is an answer and no exception, because without a majority every caller comes here.
             self.count_refusal(refusal.reason)
             owner = None if rejected is None else rejected.owner

@@ -7,11 +7,12 @@ logged, and all other callbacks are still called.
 that `owns()` becomes false. So each operation that ends this node's right to a session goes through `Releases.give_up`,
 which does this in order:
 
-1. `owns()` becomes false, so that the data path is not set up again.
-2. The application's `on_release` callbacks run to their end.
-3. The operation is proposed. Only its commit can give the session to another node.
+1. It waits for its turn, if the application can release only so many sessions at once. RELEASE_MAX_S begins after that.
+2. `owns()` becomes false, so that the data path is not set up again.
+3. The application's `on_release` callbacks run to their end.
+4. The operation is proposed. Only its commit can give the session to another node.
 
-If step 2 fails, nothing is proposed, and the session stays. It also stays if the cluster refuses the operation. In both
+If step 3 fails, nothing is proposed, and the session stays. It also stays if the cluster refuses the operation. In both
 cases this node acts for it again, and `on_assigned` tells the application (`Replica.end_giving_up`).
 """
 
@@ -20,13 +21,15 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager, nullcontext
 from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
 from raftstore.core.proposals import Answer, Request
 from raftstore.errors import Unavailable
 from raftstore.node.session_lists import for_each, living_sessions
+from raftstore.node.upkeep import why_not_taken
 from raftstore.ownership import ATTACHED, to_session
 from raftstore.types import OpId, Reason, Session, SessionState, Table
 
@@ -156,6 +159,22 @@ class Releases:
         self._node = node
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._problems: dict[str, str] = {}
+        self._turns: asyncio.Semaphore | None = None
+        self._upkeep_turns: asyncio.Semaphore | None = None
+
+    def limit(self, at_once: int) -> None:
+        """Give up only so many sessions at once, because the application cannot release more. Call this before use."""
+        self._turns, self._upkeep_turns = asyncio.Semaphore(at_once), asyncio.Semaphore(at_once)
+
+    @asynccontextmanager
+    async def _turn(self, request: Request) -> AsyncIterator[None]:
+        """Wait until the application has room for one more release. The session is served until then.
+
+        A drain asks for many releases at once. They queue up apart, so that a caller does not wait behind all of them.
+        """
+        queue = self._upkeep_turns if request.is_upkeep else None
+        async with queue or nullcontext(), self._turns or nullcontext():
+            yield
 
     def unreleased(self) -> list[dict[str, str]]:
         """Return the sessions that stay here because the application could not release them, for the node's status."""
@@ -170,8 +189,8 @@ class Releases:
         """
         node, session_id = self._node, request.session_id
         assert session_id is not None
-        async with self._lock(session_id):  # A second proposal must wait for the release, too.
-            if refusal := node.core.why_not_taken():
+        async with self._turn(request), self._lock(session_id):  # A second proposal must wait for the release, too.
+            if refusal := why_not_taken(node.core, request):
                 raise refusal
             if node.core.replica.will_refuse(request):
                 return await node.execute(request)  # The session stays, so the application need not notice.

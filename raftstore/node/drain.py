@@ -10,18 +10,24 @@ from raftstore.core.proposals import Request, Requests
 from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
 from raftstore.node.migration import migrate
 from raftstore.node.session_lists import (
-    MOVABLE,
     for_each,
+    living,
     living_sessions,
     usable,
 )
 from raftstore.node.successors import successors
-from raftstore.ownership import SessionRecord
+from raftstore.node.upkeep import why_not_taken
+from raftstore.ownership.records import FROZEN, SessionRecord
 from raftstore.types import Reason
 
 if TYPE_CHECKING:
     from raftstore.node.runtime import Runtime
 
+MOVE_TRIES = 8  # how often a drain tries to move one session, while the session or its target changes
+THAW_LOOK_S = 0.05  # how often a drain looks whether a frozen session can be moved
+THAW_GRACE_S = 5.0  # how long it waits for that beyond sessions.freeze_timeout_ms
+CHANGED_MEANWHILE = (Reason.VERSION_MISMATCH, Reason.OWNERSHIP_CONFLICT, Reason.NODE_DRAINING, Reason.NODE_NOT_LIVE)
+ENDED = (Reason.SESSION_EXPIRED, Reason.SESSION_TERMINATED)
 END_AGAIN_S = 1.0  # how long a sticky node waits before it tries again to end the sessions that are left
 
 
@@ -41,20 +47,25 @@ class Drain:
         """Let the node take no new sessions, and move the ones that it has to the live nodes.
 
         Raises Rejected if there is no other live node. A session that cannot be moved is counted as failed.
+
+        The machine gives a draining node no more sessions. So the list is whole if it is made after that commit. It
+        includes sessions that are just arriving from another node.
         """
         node = self._node
         if end_in_ms is not None:
             raise InvalidArgument("end_in_ms", "is for the sticky strategy only, because here the sessions move")
         if self._progress.get("running"):
             raise Rejected(Reason.NODE_DRAINING)
-        if refusal := node.core.why_not_taken():  # Otherwise the missing majority would look like a missing target.
+        requests = requests.for_upkeep()
+        drain = requests.make(ops.drain)
+        if refusal := why_not_taken(node.core, drain):  # Otherwise a missing majority would look like a missing target.
             raise refusal
         if not successors(node, without=node.node_id).weights:
             raise Rejected(Reason.NODE_NOT_LIVE, detail="no other node can take sessions now")
         self._requests = requests
         progress = self._progress = {"running": True, "moved": 0, "failed": 0, "remaining": 0, "last_problem": None}
         try:
-            await node.execute(requests.make(ops.drain))
+            await node.execute(drain)
             mine = [record.session_id async for record in living_sessions(node, node.node_id)]
             progress["remaining"] = len(mine)
             await for_each(mine, self._hand_over)
@@ -64,31 +75,50 @@ class Drain:
 
     async def _hand_over(self, session_id: str) -> bool:
         progress = self._progress
-        record = usable(self._node, session_id)  # It may have changed since the list was made.
-        if record is not None:
-            try:
-                await self._move(record)
+        try:
+            if await self._move_away(session_id):
                 progress["moved"] += 1
-            except RaftstoreError as problem:
-                progress["failed"] += 1
-                progress["last_problem"] = f"{session_id}: {problem}"
+        except RaftstoreError as problem:
+            progress["failed"] += 1
+            progress["last_problem"] = f"{session_id}: {problem}"
         progress["remaining"] -= 1
         return True
 
-    async def _move(self, record: SessionRecord) -> None:
-        node, session_id = self._node, record.session_id
-        target = successors(node).preferred_node(session_id)
-        if target is None:
-            raise Rejected(Reason.NODE_NOT_LIVE)
-        try:
-            await migrate(node, self._requests, session_id, record.state_version, target, "DRAIN", None)
-        except Rejected as refusal:
-            current = refusal.session
-            if refusal.reason is Reason.VERSION_MISMATCH and current is not None and current.state in MOVABLE:
-                # Its client has changed it in the meantime. Try once more with the present version.
-                await migrate(node, self._requests, session_id, current.state_version, target, "DRAIN", None)
-            elif refusal.reason not in (Reason.SESSION_EXPIRED, Reason.SESSION_TERMINATED):
-                raise
+    async def _move_away(self, session_id: str) -> bool:
+        """Return True when the session is moved, or False if it has ended or left by itself. Raises if it stays.
+
+        Its client may change it in the meantime, and its target may begin to drain too. Then this decides anew.
+        """
+        for tries_left in reversed(range(MOVE_TRIES)):
+            record = await self._when_movable(session_id)
+            if record is None:
+                break
+            target = successors(self._node).preferred_node(session_id)
+            if target is None:
+                raise Rejected(Reason.NODE_NOT_LIVE, detail="no other node can take sessions now")
+            try:
+                await migrate(self._node, self._requests, session_id, record.state_version, target, "DRAIN", None)
+                return True
+            except Rejected as refusal:
+                if refusal.reason in ENDED:
+                    break
+                if refusal.reason not in CHANGED_MEANWHILE or not tries_left:
+                    raise
+        return False
+
+    async def _when_movable(self, session_id: str) -> SessionRecord | None:
+        """Return the session as soon as it is not frozen, or None if this node does not have it any more.
+
+        A frozen session is resumed here, or transferred, or it thaws when its freeze timeout ends.
+        """
+        node = self._node
+        wait_s = int(node.machine.params["freeze_timeout_ms"]) / 1_000 + THAW_GRACE_S
+        for _ in range(round(wait_s / THAW_LOOK_S)):
+            record = living(node, session_id, node.node_id)
+            if record is None or record.state != FROZEN:
+                return record
+            await asyncio.sleep(THAW_LOOK_S)
+        raise Rejected(Reason.SESSION_FROZEN, detail="it is still frozen for another move")
 
 
 class Emptying:

@@ -167,6 +167,12 @@ class Node(SessionOps):
         same._requests = Requests(self.config, self._runtime.present_map, name)
         return same
 
+    def _for_upkeep(self) -> Self:
+        """Return this running node for its gateway, whose operations it takes even while it is overloaded."""
+        same = copy.copy(self)
+        same._requests = self._requests.for_upkeep()
+        return same
+
     async def wait_ready(self, wait_ms: int) -> None:
         """Return when this node can serve. After `wait_ms` milliseconds raise Unavailable, which says why it cannot."""
         await self._bridge.run(self._opened().wait_ready(wait_ms))

@@ -354,7 +354,7 @@ class DiskWatch:
         found = f"{self._directory}: {free_bytes} bytes free"
         if self._is_short and not was_short:
             limit = f"but storage.disk_free_min_bytes asks for {self._free_bytes_min}"
-            self._report("DISK_SHORT", f"{found}, {limit}; this node refuses new operations until you make room")
+            self._report("DISK_SHORT", f"{found}, {limit}; this node refuses new sessions until you make room")
         elif was_short and not self._is_short:
             self._report("DISK_SHORT_OVER", f"{found}, so this node takes operations again")
 
@@ -371,7 +371,7 @@ class DiskWatch:
         if not self._is_stalled:
             if worker.is_full or self._idle_looks >= STALLED_AFTER_S * LOOKS_PER_S:
                 self._is_stalled = True
-                self._report("DISK_STALLED", f"this node refuses new operations, because {self.why_refused()}")
+                self._report("DISK_STALLED", f"this node refuses new sessions, because {self.why_refused()}")
         elif not stands_still and worker.backlog_bytes <= worker.backlog_bytes_max // 2:
             self._is_stalled = False
             detail = f"{self._directory}: the disk answers, so this node takes operations again"

@@ -285,7 +285,7 @@ def test_a_later_step_of_a_procedure_never_ends_with_no_effect(tmp_path: Path) -
         async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True, own_thread=False) as node:
             session = await node.create("s", binding=BINDING)
             runtime = node._runtime
-            runtime.core.why_storage_refuses = lambda: "no space"
+            runtime.core.proposals._pending_ops_max = 0
             runtime.core.ask_step()
             await asyncio.sleep(0)
             detach = runtime.requests.make(ops.detach, ("s", session.state_version, "STEP"))
@@ -395,12 +395,10 @@ def test_a_sticky_node_goes_on_after_a_drain_that_was_refused(tmp_path: Path) ->
         config = replace(config_in(tmp_path), strategy="sticky")
         async with LocalNode(config, "vpn-1", insecure=True, own_thread=False) as node:
             core, session = node._runtime.core, await node.create(binding=BINDING)
-            core.why_storage_refuses = lambda: "no space"
-            core.ask_step()  # After the next step the node checks again whether it can store anything.
-            await asyncio.sleep(0)
-            with pytest.raises(Unavailable, match="no space"):
+            core.proposals._pending_ops_max = 0
+            with pytest.raises(Unavailable, match="too many operations"):
                 await node.drain()
-            core.why_storage_refuses = lambda: None
+            core.proposals._pending_ops_max = 100
             assert (await node.renew(session.session_id, expected_version=1)).state_version == 2
             await node.drain()
             with pytest.raises(Rejected) as refused:

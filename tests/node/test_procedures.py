@@ -9,11 +9,12 @@ from virtual_cluster import BINDING
 
 from raftstore import ops
 from raftstore.core.proposals import Answer, Request, error_of
-from raftstore.errors import Rejected
+from raftstore.errors import Rejected, Unavailable
 from raftstore.members import Member
+from raftstore.node import drain
 from raftstore.node.drain import Drain, Emptying
 from raftstore.node.migration import migrate
-from raftstore.node.session_lists import SESSIONS_AT_ONCE, usable
+from raftstore.node.session_lists import SESSIONS_AT_ONCE
 from raftstore.node.successors import successors
 from raftstore.ownership import Machine
 from raftstore.types import OpId, Reason, SessionState
@@ -131,13 +132,52 @@ def test_a_drain_moves_a_session_that_changed_meanwhile() -> None:
     """The drain tries again with the new version."""
     node = OneNode()
     node.create("s")
-    drain = Drain(node)
-    record = usable(node, "s")
-    assert record is not None
-    assert node.rig.do(REQUESTS.reattach("s", 1, BINDING, None, None)).reason is None
     node.dead = {"vpn-2"}
-    asyncio.run(drain._move(record))
-    assert node.rig.record("s").owner == "vpn-3"
+
+    async def give_up(request: Request) -> Answer:
+        node.give_up = node.execute
+        assert node.rig.do(REQUESTS.reattach("s", 1, BINDING, None, None)).reason is None
+        return await node.execute(request)
+
+    node.give_up = give_up
+    asyncio.run(Drain(node).run(node.requests, None))
+    assert node.kinds.count("freeze") == 2 and node.rig.record("s").owner == "vpn-3"
+
+
+@pytest.mark.parametrize("step", ["freeze", "transfer"])
+def test_a_drain_chooses_another_target_if_the_first_begins_to_drain(step: str) -> None:
+    node = OneNode()
+    node.create("a", "b")
+    node.before[step] = [("vpn-2", ops.drain)]
+    progress = asyncio.run(Drain(node).run(node.requests, None))
+    assert (progress["moved"], progress["failed"]) == (2, 0)
+    assert {node.rig.record(s).owner for s in "ab"} == {"vpn-3"}
+
+
+@pytest.mark.parametrize("is_resumed", [True, False])
+def test_a_drain_waits_for_a_session_that_is_just_arriving(is_resumed: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another node is drained at the same time. If the session stays frozen, it counts as failed."""
+    node = OneNode()
+    node.create("s")
+    asyncio.run(migrate(node, node.requests, "s", 1, "vpn-2", "MIGRATION", None))
+    node.rig.by("vpn-2", ops.resume, "s", 3, BINDING)
+    node.rig.by("vpn-2", ops.freeze, "s", 4, "DRAIN", ME)
+    node.rig.by("vpn-2", ops.transfer, "s", 5)
+    assert node.rig.record("s").owner == ME
+    if not is_resumed:
+        monkeypatch.setattr(drain, "THAW_GRACE_S", 0.2 - node.machine.params["freeze_timeout_ms"] / 1_000)
+
+    async def main() -> dict[str, object]:
+        running = asyncio.create_task(Drain(node).run(node.requests, None))
+        for _ in range(20):
+            await asyncio.sleep(0)
+        if is_resumed:
+            await node.execute(node.requests.make(ops.resume, ("s", 6, BINDING)))
+        return await running
+
+    progress = asyncio.run(main())
+    assert (progress["moved"], progress["failed"]) == (is_resumed, not is_resumed)
+    assert (node.rig.record("s").owner != ME) == is_resumed
 
 
 def test_a_drain_needs_a_live_target() -> None:
@@ -154,10 +194,16 @@ def test_what_a_drain_could_not_move_is_counted_and_named() -> None:
     """The other sessions move. The progress shows the last problem."""
     node = OneNode()
     node.create("a", "b")
-    node.before["freeze"] = [("vpn-2", ops.drain)]
+
+    async def give_up(request: Request) -> Answer:
+        if request.session_id == "a":
+            raise Unavailable(Reason.NOT_RELEASED)
+        return await node.execute(request)
+
+    node.give_up = give_up
     progress = asyncio.run(Drain(node).run(node.requests, None))
     assert progress["failed"] == 1 and progress["moved"] == 1
-    assert progress["last_problem"] == "a: NODE_DRAINING"
+    assert progress["last_problem"] == "a: NOT_RELEASED"
 
 
 def test_sessions_that_cannot_move_keep_their_time() -> None:

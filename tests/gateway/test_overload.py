@@ -1,0 +1,91 @@
+"""A node that refuses callers as overloaded still does the work that goes with its lease."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftstore import Node, Reason, Unavailable, gatekeeper, local_cluster
+from raftstore.core import proposals
+from tests.gateway.data_path import carrier, gateways, is_well, names_for, serve, until, until_session
+
+
+async def fill_disk(node: Node) -> None:
+    node._runtime.persistence.watch._free_bytes_min = 1 << 62
+    node._call(lambda runtime: runtime.persistence.watch.on_space(1_000))
+    await until(lambda: "disk space is short" in str(node.status()["not_ready"]))
+
+
+async def fill_queue(node: Node) -> None:
+    node._runtime.core.proposals._pending_ops_max = 0
+    await until(lambda: "too many operations" in str(node.status()["not_ready"]))
+
+
+def test_clients_leave_a_gateway_that_is_short_of_space_and_no_new_ones_come(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gatekeeper, "WELL_FOR_MS", 0)
+
+    async def main() -> None:
+        async with gateways(3) as paths:
+            short = paths[2]
+            old, new = names_for(paths, "vpn-3", 2)
+            await serve(paths, old)
+            await fill_disk(short.node)
+            await until(lambda: carrier(paths, old) in paths[:2])
+            await until(lambda: not any(is_well(path, short) for path in paths))
+            await serve(paths, new)
+            await until(lambda: carrier(paths, new) in paths[:2])
+            assert not short.has_given_up
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("fill", [fill_disk, fill_queue])
+def test_an_overloaded_gateway_renews_its_sessions_and_can_be_drained(fill, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gatekeeper, "WELL_FOR_MS", 3_600_000)  # The client does not leave by itself.
+
+    async def main() -> None:
+        async with gateways(3, sessions={"ttl_default_ms": 4_000}) as paths:
+            (name,) = names_for(paths, "vpn-3")
+            await serve(paths, name)
+            owner = carrier(paths, name)
+            await fill(owner.node)
+            before = await until_session(owner, name, lambda session: True)
+            await until_session(owner, name, lambda session: session.expires_at_ms > before.expires_at_ms)
+            with pytest.raises(Unavailable) as refusal:
+                await owner.node.create("stranger")
+            assert refusal.value.reason is Reason.OVERLOADED
+            assert (await owner.node.drain())["failed"] == 0
+            await until(lambda: carrier(paths, name) not in (None, owner))
+
+    asyncio.run(main())
+
+
+def test_a_program_can_keep_and_end_its_sessions_on_a_short_disk() -> None:
+    async def main() -> None:
+        async with local_cluster(1) as nodes:
+            node = nodes["vpn-1"]
+            await node.create("alice")
+            await fill_disk(node)
+            await node.reattach("alice", expected_version=1, binding=gatekeeper.NOWHERE)
+            await node.renew("alice", expected_version=2)
+            await node.detach("alice", expected_version=3)
+            await node.terminate("alice", expected_version=4)
+            with pytest.raises(Unavailable, match="disk space is short"):
+                await node.create("alice", expected_version=5)
+            with pytest.raises(Unavailable, match="disk space is short"):
+                await node.change_table(node.table().version, {"name": b"value"})
+
+    asyncio.run(main())
+
+
+def test_the_reserve_has_a_limit_too() -> None:
+    async def main() -> None:
+        async with local_cluster(1) as nodes:
+            node = nodes["vpn-1"]
+            await fill_queue(node)
+            node._runtime.core.proposals._pending_ops_max = -proposals.UPKEEP_OPS_MAX
+            with pytest.raises(Unavailable, match="too many operations"):
+                await node._for_upkeep().create("alice")
+
+    asyncio.run(main())
