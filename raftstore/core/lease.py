@@ -116,8 +116,8 @@ class ClusterClock:
 class Owned:
     """The list of the sessions for which this process may act, with their epochs, and the end of the lease.
 
-    Any thread may call `owns` and `epoch`. The watchdog's thread may call `fence`. Everything else is for the node's
-    event loop.
+    Any thread may call `owns`, `epoch` and `expiring`. The watchdog's thread may call `fence`. Everything else is for
+    the node's event loop.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -231,6 +231,11 @@ class Owned:
     def held(self) -> list[tuple[str, int]]:
         """Return all sessions on the list with their epochs, whether or not the lease still runs."""
         return [(session_id, held & EPOCH_MASK) for session_id, held in self._held.copy().items()]
+
+    def expiring(self, within_ms: int) -> list[str]:
+        """Return the sessions on the list whose time to live ends within so long. Any thread may call this."""
+        limit = (self._now_ns() + within_ms * 1_000_000) << EPOCH_BITS
+        return [session_id for session_id, held in self._held.copy().items() if held < limit]
 
     def carried_epoch(self, session_id: str) -> int | None:
         """Return the epoch under which the application may carry the session, because it has not released it yet."""

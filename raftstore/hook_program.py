@@ -1,0 +1,57 @@
+"""Runs the program that `raftstore run --hook` names. `raftstore/hook.py` decides when."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import tempfile
+from typing import Any
+
+import orjson
+
+from raftstore.errors import RaftstoreError
+from raftstore.node.dispatch import RELEASE_MAX_S
+
+
+class HookError(RaftstoreError):
+    """The program has failed, or has taken too long."""
+
+
+class HookMissingError(HookError):
+    """The program cannot be started at all."""
+
+
+class HookProgram:
+    """A program that takes one word as its argument, and a session as JSON on its standard input."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        # To start a process blocks the event loop, on which the node may run too. So the loop turns between two starts.
+        self._starting = asyncio.Lock()
+
+    async def call(self, what: str, session: dict[str, Any] | None = None) -> None:
+        """Return when the program has done this. Raises HookError if it fails or takes longer than RELEASE_MAX_S."""
+        async with self._starting:
+            process = await self._start(what, b"" if session is None else orjson.dumps(session) + b"\n")
+        try:
+            async with asyncio.timeout(RELEASE_MAX_S):
+                await process.wait()
+        except TimeoutError:
+            raise HookError(f"`{self._path} {what}` did not end within {RELEASE_MAX_S:g} s") from None
+        finally:
+            if process.returncode is None:
+                with contextlib.suppress(ProcessLookupError):  # It has just ended.
+                    os.killpg(process.pid, signal.SIGKILL)
+        if process.returncode:
+            raise HookError(f"`{self._path} {what}` failed with exit status {process.returncode}")
+
+    async def _start(self, what: str, text: bytes) -> asyncio.subprocess.Process:
+        try:
+            with tempfile.TemporaryFile(buffering=0) as stdin:  # A pipe would break if the program does not read it.
+                stdin.write(text)
+                stdin.seek(0)
+                return await asyncio.create_subprocess_exec(self._path, what, stdin=stdin, start_new_session=True)
+        except OSError as problem:
+            raise HookMissingError(f"{self._path} cannot be started: {problem}") from None
