@@ -6,8 +6,8 @@ of these words, and with the session as JSON on its standard input:
 - `acquire`: the session has come from another node, or it stays here after a release. Let its client pass. If that
   fails, the session goes to the other gateways, to each one once.
 - `release`: end with status 0 when no packet of this client passes any more, and none of an attempt to connect.
-- `reset`: do the same for all clients. There is no session then. It also stands in for the releases of many sessions, if
-  no client may stay.
+- `reset`: do the same for all clients. There is no session then. It also stands in for the releases of many sessions,
+  if no client may stay.
 
 **Why no other gateway carries a client while this one does.** Others may begin in four cases:
 
