@@ -7,146 +7,29 @@ gateway calls them, and no test needs to measure how long that takes.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
 import socket
-import threading
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
 from jepsen_like.tunnel.user import (
-    ARRIVES_S,
-    SERVER,
-    SlowPath,
-    User,
     behind_nat,
     plug,
     received,
     udp,
     wait_until,
-    why_no_laboratory,
 )
-from raftstore import Binding, Node, Session, SessionState
 from raftstore.commands import CommandError, run, which
-from raftstore.config import WireguardTable
-from raftstore.demo.devices import make_device
-from raftstore.demo.network import INSIDE, PORT, SERVER_KEY, SHARED, Namespace, Network
-from raftstore.gateway import Inside
-from raftstore.local import loopback_nodes, write_config
+from raftstore.demo.network import INSIDE, PORT, SERVER_KEY, SHARED, Namespace
 from raftstore.wireguard import clients
-from raftstore.wireguard.device import AT_ONCE, ClientAddresses, Device, Peer, SharedAddress, has_link
-from raftstore.wireguard.gateway import PINGS, WireguardGateway
-
-T = TypeVar("T")
-Part = TypeVar("Part", "Gateway", "User", "SlowPath")
-
-
-class Loop:
-    """An event loop in a thread of its own, in the network namespace of a host."""
-
-    def __init__(self, host: Namespace) -> None:
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
-        host.inside(self._thread.start)  # A new thread stays in the namespace of the thread that starts it.
-
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result(ARRIVES_S)
-
-    def close(self) -> None:
-        self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join()
-        self._loop.close()
-
-
-class Gateway(Loop):
-    """The data path of one gateway. Its node never runs, so the tests say whom it serves."""
-
-    def __init__(self, host: Namespace, directory: Path) -> None:
-        super().__init__(host)
-        self.host = host
-        self._directory = directory
-        self.device = make_device(host)
-        self.run(self.open())
-
-    async def open(self) -> None:
-        """Do what a new process of the gateway does. This one also has an IPv6 address that clients call."""
-        (self._directory / "server.key").write_text(SERVER_KEY)
-        config = write_config(self._directory / "cluster.conf", loopback_nodes(["vpn-1"]))
-        key = str(self._directory / "server.key")
-        settings = WireguardTable(address=SHARED[0], key=key, outer="outer", inner="inner")
-        self.path = WireguardGateway(Node(config, "vpn-1"), settings, gate=None)
-        await self.path.prepare()
-        second = SharedAddress("outer", SHARED[1], PORT)
-        asyncio.get_running_loop().add_reader(second.socket, second.answer)
-        self.path._sockets.append(second.socket)
-
-    def peers(self) -> dict[str, Peer]:
-        return self.host.inside(self.path._device.peers)
-
-    def take(self, user: User, endpoint: str | None = None) -> None:
-        self.run(self.carry(user.key, user.addresses, endpoint))
-
-    async def carry(self, key: str, addresses: tuple[str, ...] = (), endpoint: str | None = None) -> None:
-        """Serve a client. The id of its session is its key."""
-        entry = clients.ClientEntry(key, addresses, SERVER).pack()
-        self.path.clients = {**self.path.clients, key: entry}
-        self.path._inside[key] = Inside(entry)
-        binding = Binding("gateway", "udp", endpoint or "none")
-        await self.path.carry(Session(key, SessionState.ATTACHED, "vpn-1", 1, 1, binding, 0, 0), entry)
-
-    def give_up(self, user: User) -> str | None:
-        """Return from where the client sent last."""
-        endpoint = self.peers()[user.key].endpoint
-        self.run(self.path.release(user.key))
-        return endpoint
-
-    def end_process(self) -> None:
-        """Close everything, as if the process had ended. Only the kernel and `wireguard-go` go on."""
-        self.run(self.path.close())
-
-    def close(self) -> None:
-        self.end_process()
-        self.device.remove()
-        super().close()
-
-
-class Site:
-    """Two gateways in their network, and what a test adds to it."""
-
-    def __init__(self, stack: contextlib.ExitStack, directory: Path) -> None:
-        self.net = Network()
-        stack.callback(self.net.close)
-        self.first, self.second = (self.add(stack, Gateway(host, directory)) for host in self.net.gateways)
-        self._stack = stack
-
-    @staticmethod
-    def add(stack: contextlib.ExitStack, part: Part) -> Part:
-        stack.callback(part.close)
-        return part
-
-    def user(self, host: Namespace, endpoint: str = f"{SHARED[0]}:{PORT}") -> User:
-        """Return a client that has connected through the first gateway, and may begin no handshake any more."""
-        user = self.add(self._stack, User(self.net, host))
-        self.first.take(user)
-        user.connect(endpoint)
-        user.mute()
-        return user
-
-    def slow_path(self) -> str:
-        return self.add(self._stack, SlowPath(self.net.near, rtt_ms=700)).endpoint
-
-
-@pytest.fixture
-def site(tmp_path: Path) -> Iterator[Site]:
-    if why := why_no_laboratory():
-        pytest.skip(why)
-    with contextlib.ExitStack() as stack:
-        yield Site(stack, tmp_path)
-
+from raftstore.wireguard.device import AT_ONCE, Device, Peer
+from raftstore.wireguard.gateway import PINGS
+from raftstore.wireguard.kernel import has_link, links
+from tests.wireguard.rig import Site
 
 # --- clients that move -----------------------------------------------------------------------------------------------
 
@@ -167,7 +50,7 @@ def test_a_client_follows_its_peer_from_gateway_to_gateway(site: Site, place: st
         new.take(user, old.give_up(user))
         user.talk()
         assert user.key not in old.peers()
-        assert old.host.inside(old.path._addresses.claimed) == set()
+        assert old.claimed() == set()
 
 
 def test_a_gateway_with_the_wrong_key_refuses_the_client(site: Site, tmp_path: Path) -> None:
@@ -211,10 +94,10 @@ def test_a_client_that_was_removed_or_set_anew_is_not_called_again(site: Site) -
     before = Peer(key, frozenset({"10.20.128.1"}), first)
     for address, endpoint in (("10.20.128.1", second), ("10.20.128.2", first)):
         gateway.run(gateway.carry(key, (address,), endpoint))
-        gateway.host.inside(lambda: gateway.path._insist([before]))
+        gateway.host.inside(lambda: gateway.path._path.insist([before]))
         assert gateway.peers() == {key: Peer(key, frozenset({address}), endpoint)}
     gateway.run(gateway.path.release(key))
-    gateway.host.inside(lambda: gateway.path._insist([before]))
+    gateway.host.inside(lambda: gateway.path._path.insist([before]))
     assert gateway.peers() == {}
 
 
@@ -252,7 +135,7 @@ def test_a_new_process_finds_what_the_device_does(site: Site) -> None:
     gateway.path.clients = known
     endpoint = gateway.run(gateway.path.endpoints())[user.key]
     assert endpoint is not None and endpoint.startswith("203.0.113.201:")
-    assert gateway.host.inside(gateway.path._addresses.claimed) == set(user.addresses)
+    assert gateway.claimed() == set(user.addresses)
     user.talk()
 
 
@@ -262,6 +145,7 @@ def test_a_device_is_made_if_there_is_none(site: Site) -> None:
     for _ in range(2):
         device = gateway.host.inside(lambda: Device("wg1", key=SERVER_KEY, port=PORT + 1))
         assert gateway.host.inside(device.peers) == {}
+    gateway.host.inside(lambda: device.restore_service(links()["wg1"]))
     assert gateway.host.inside(lambda: has_link("wg1"))
     gateway.host.run("ip", "link", "del", "wg1")  # This ends wireguard-go, which may take a moment.
 
@@ -299,7 +183,7 @@ def test_a_client_keeps_its_addresses_when_a_device_is_switched_off_and_on(site:
     lines = [f"link set {device} down", f"link set {device} up", "address replace fd02::1/64 dev inner nodad"]
     gateway.host.run("ip", "-batch", "-", text="\n".join(lines))
     gateway.run(gateway.path.endpoints())
-    assert gateway.host.inside(gateway.path._addresses.claimed) == set(user.addresses)
+    assert gateway.claimed() == set(user.addresses)
     user.talk()
 
 
@@ -311,7 +195,7 @@ def test_a_released_client_does_not_take_the_address_from_its_successor(site: Si
         gateway.run(gateway.carry(key, (address,)))
     gateway.run(gateway.path.release(former))
     gateway.run(gateway.path.endpoints())
-    assert gateway.host.inside(gateway.path._addresses.claimed) == {address}
+    assert gateway.claimed() == {address}
 
 
 def test_calls_follow_the_routes_of_the_outer_device(site: Site) -> None:
@@ -320,14 +204,13 @@ def test_calls_follow_the_routes_of_the_outer_device(site: Site) -> None:
 
     def way() -> tuple[str, str]:
         """Return the router and the source address of what WireGuard sends to a client."""
-        asked = ("ip", "-json", "route", "get", far, "ipproto", "udp", "sport", str(PORT))
+        asked = ("ip", "-json", "route", "get", far, "ipproto", "17", "sport", str(PORT))
         (found,) = json.loads(gateway.host.inside(lambda: run(*asked)))
         return found["gateway"], found["prefsrc"]
 
     for router in ("203.0.113.201", "203.0.113.202"):
         gateway.host.run("ip", "route", "replace", "default", "via", router)
-        gateway.path._restore_at_s = 0.0  # The next look comes at once, and not some seconds later.
-        gateway.run(gateway.path.endpoints())
+        gateway.restore()
         assert way() == (router, SHARED[0])
 
 
@@ -367,5 +250,3 @@ def test_a_cut_cable_is_noticed(site: Site) -> None:
     plug(site.net, site.first.host, "outer", "down")
     wait_until(lambda: not link())
     assert not has_link("no-such-device")
-    with pytest.raises(CommandError, match="check the name of the network device"):
-        site.first.host.inside(lambda: ClientAddresses("no-such-device", "wg0"))

@@ -1,0 +1,225 @@
+"""All that a WireGuard gateway sets up in its kernel, and the order in which it does so.
+
+Each part has a method that compares the kernel with what it should be and mends the difference. The same methods set
+the data path up and restore it later, so nothing is made once and then forgotten.
+
+All methods block, except `findings`. `WireguardGateway` calls them in one thread, so that they take effect in the order
+of the calls.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable, Collection, Iterable, Mapping
+from ipaddress import ip_address, ip_network
+
+from raftstore.commands import NotReadyYet, run
+from raftstore.config import WireguardTable
+from raftstore.gate import Gate
+from raftstore.wireguard import inspection, kernel
+from raftstore.wireguard.answers import AnswerWatch
+from raftstore.wireguard.client_addresses import ClientAddresses
+from raftstore.wireguard.clients import read_key
+from raftstore.wireguard.device import Device, Peer, tunnel_mtu
+from raftstore.wireguard.findings import Finding
+from raftstore.wireguard.forwarding import restore_forwarding
+from raftstore.wireguard.source_routes import SourceRoutes
+from raftstore.wireguard.virtual_ip import VirtualIp
+
+
+class DataPath:
+    """The device, the addresses on the inside and the outside, and the forwarding between them."""
+
+    def __init__(self, settings: WireguardTable, node_id: str) -> None:
+        self._settings, self._node_id = settings, node_id
+        self.device: Device
+        self.addresses: ClientAddresses
+        self.virtual_ip: VirtualIp
+        self.sockets: list[socket.socket] = []
+        self._source_routes = SourceRoutes(settings.outer, settings.device, settings.address, settings.port)
+        self._answers: AnswerWatch | None = None
+        self._ranges = {ip_network(text) for text in settings.clients}  # and the clients that are outside of them
+        self._numbers: dict[str, int] = {}  # of the devices. Without them nobody may be let in.
+        self._route_findings: list[Finding] = []
+        self._have_sessions_ended = False  # whether all peers need a new handshake
+        self._called: set[str] = set()  # the peers that were called since the source routes were last compared
+        self._miscalled: set[str] = set()  # those whose call may have had a wrong source
+
+    # --- life ---------------------------------------------------------------------------------------------------------
+    def open(self, gate: Gate | None) -> None:
+        """Refuse a machine on which the gateway would do harm or cannot work. Otherwise set everything up."""
+        settings = self._settings
+        if settings.health_address:
+            run("ping", "-V")  # If the command is missing, say so before anybody is served.
+        key = read_key(settings.key)
+        findings = inspection.check_device(settings, self._node_id) + inspection.check_links(settings)
+        findings += inspection.check_port(settings) + (inspection.check_filters(settings) if gate else [])
+        inspection.raise_if_unable(findings)
+
+        self.device = Device(settings.device, key=key, port=settings.port)
+        if gate is not None:  # before the device gets its first peer
+            gate.attach_tunnel(settings.device)
+            gate.attach_port(settings.outer, settings.port)
+            for clients in settings.clients:
+                gate.attach_addresses(settings.inner, clients)
+        has_peers = self._clear_up()
+        self.virtual_ip = VirtualIp(settings.outer, settings.address)
+        self.sockets.append(self.virtual_ip.socket)
+        numbers = _device_numbers(settings)
+        for step in self._steps():
+            step()
+        self._have_sessions_ended &= has_peers
+        self._answers = AnswerWatch(settings)
+        self._numbers = numbers
+
+    def _clear_up(self) -> bool:
+        """Remove the clients that an earlier process has left half done, and return whether others stay."""
+        is_unmarked = not kernel.links()[self.device.name].alias and self.device.has_key()
+        is_of_former_release = is_unmarked or self._source_routes.is_of_former_release()
+        peers = self.device.peers()
+        of_peers = {address for peer in peers.values() for address in peer.addresses}
+        addresses = ClientAddresses(self._settings.inner, self.device.name)
+        self.sockets.append(addresses.socket)
+        claimed = addresses.adopt(of_peers, self._ranges if is_of_former_release else ())
+        self.addresses = addresses  # Until now, only the former object knew what it may release.
+        whole = {peer.key: peer.addresses for peer in peers.values() if claimed >= peer.addresses}
+        self.device.remove(peers.keys() - whole.keys())
+        self.addresses.release((claimed | of_peers).difference(*whole.values()))
+        self._widen_ranges(address for of_peer in whole.values() for address in of_peer)
+        return bool(whole)
+
+    def close(self) -> None:
+        """Let nobody in any more. The kernel stays as it is."""
+        self._numbers = {}
+        while self.sockets:
+            self.sockets.pop().close()
+        if self._answers is not None:
+            self._answers.close()
+
+    def check_devices(self) -> None:
+        """Raise NotReadyYet if a device was made anew since `open`. It has no gate, and may be somebody else's."""
+        now = _device_numbers(self._settings)
+        for name in (self._settings.device, self._settings.outer, self._settings.inner):
+            if name not in now or now[name] != self._numbers.get(name):
+                raise NotReadyYet(f"{name} has gone or was made anew, and is not ready yet")
+
+    # --- clients ------------------------------------------------------------------------------------------------------
+    def let_in(self, peers: list[Peer]) -> None:
+        """Set the peers, which calls them, and then announce their addresses."""
+        self.check_devices()
+        addresses = [address for peer in peers for address in peer.addresses]
+        if self._widen_ranges(addresses):
+            self._restore_forwarding()
+        self.call(peers)
+        self.addresses.claim(addresses)
+
+    def _widen_ranges(self, addresses: Iterable[str]) -> bool:
+        """Forward also for clients that were added while `clients` had other ranges. Returns whether there are any."""
+        outside = {ip_network(a) for a in addresses if not any(ip_address(a) in known for known in self._ranges)}
+        self._ranges |= outside
+        return bool(outside)
+
+    def call(self, peers: list[Peer]) -> None:
+        """Set the peers. Those with an endpoint get a handshake initiation."""
+        self.check_devices()
+        self._called.update(peer.key for peer in peers if peer.endpoint)
+        self.device.set(peers)
+
+    def insist(self, peers: list[Peer]) -> None:
+        """Call those that have not answered, and announce them again, because each packet can get lost.
+
+        Those that were removed or set anew meanwhile stay as they are, and so do those that have answered. All others
+        stay in the list for the next call. Each call breaks off the handshake before it. So the pauses between them
+        grow, or a client whose round trip is longer than the pause could never answer.
+        """
+        if peers and self._numbers:
+            there = self.device.peers()
+            self.addresses.announce(a for p in peers if p.key in there for a in p.addresses & there[p.key].addresses)
+            peers[:] = (peer for peer in peers if peer.endpoint and there.get(peer.key) == peer)
+            self.call(peers)
+
+    def let_out(self, peers: Mapping[str, frozenset[str]]) -> None:
+        """Remove these peers and their addresses. A device that has gone has taken its peers along."""
+        has_tunnel = self.device.exists()
+        self.addresses.release((a for addresses in peers.values() for a in addresses), has_tunnel=has_tunnel)
+        if has_tunnel:
+            self.device.remove(peers)
+
+    def look(self) -> dict[str, Peer]:
+        """Return the peers of the device, and note whether inside hosts answer them."""
+        self.check_devices()
+        if self._answers is not None:
+            self._answers.look()
+        return self.device.peers()
+
+    def findings(self) -> list[Finding]:
+        """Return what was found wrong with the routes to clients, outside and inside. Any thread may ask."""
+        return self._route_findings + (self._answers.findings() if self._answers else [])
+
+    # --- comparing and restoring --------------------------------------------------------------------------------------
+    def machine_steps(self) -> list[Callable[[], list[str]]]:
+        """Return the steps that restore all but the clients. Each one returns what it had to change."""
+
+        def checked(step: Callable[[], list[str]]) -> Callable[[], list[str]]:
+            def checked_step() -> list[str]:
+                self.check_devices()
+                return step()
+
+            return checked_step
+
+        return [checked(step) for step in self._steps()]
+
+    def _steps(self) -> Collection[Callable[[], list[str]]]:
+        return (self._restore_device, self._restore_forwarding, self.virtual_ip.restore, self._restore_source_routes)
+
+    def _restore_device(self) -> list[str]:
+        settings, links = self._settings, kernel.links()
+        if not links.keys() >= {settings.device, settings.outer}:
+            raise NotReadyYet(f"{settings.device} or {settings.outer} has gone")
+        link, mtu = links[settings.device], tunnel_mtu(settings, links[settings.outer].mtu)
+        changed = self.device.restore_link(link, alias=inspection.ALIAS + self._node_id, mtu=mtu)
+        interruptions = self.device.restore_service(link)
+        self._have_sessions_ended |= bool(interruptions)
+        return changed + interruptions
+
+    def _restore_forwarding(self) -> list[str]:
+        changed = self.addresses.restore_settings({clients.version for clients in self._ranges})
+        return changed + restore_forwarding(self._settings, self._ranges)
+
+    def _restore_source_routes(self) -> list[str]:
+        changed = self._source_routes.restore()
+        if changed:  # A client that was called from another address has not heard it, or sends there now.
+            self._miscalled |= self._called
+        self._called = set()
+        self._route_findings = self._source_routes.findings() + inspection.check_links(self._settings)
+        return changed
+
+    def restore_clients(self, served: Mapping[str, frozenset[str]]) -> tuple[list[str], list[str]]:
+        """Restore the addresses of those peers in `served` that are in the device, so that no removed one comes back.
+
+        This also helps a client whose address belonged to one that was released late. Returns what had to be changed,
+        and the keys of the peers that need a new handshake. The kernel's WireGuard forgets its sessions when the device
+        is switched off, and the lost routes are the only trace of that.
+        """
+        self.check_devices()
+        there = self.device.peers()
+        wanted = {key: addresses for key, addresses in served.items() if key in there}
+        altered = [Peer(key, addresses) for key, addresses in wanted.items() if there[key].addresses != addresses]
+        for peer in altered:
+            self.device.set([peer])
+        routed = self.addresses.routed()
+        lost = {a for addresses in wanted.values() for a in addresses} - (routed & self.addresses.claimed())
+        if lost:
+            self.addresses.claim(lost)
+        to_call = [key for key, addresses in wanted.items() if key in self._miscalled or not addresses <= routed]
+        if self._have_sessions_ended:
+            to_call = list(wanted)
+        if wanted or not there:  # At its first look, a new process does not know yet whom it serves.
+            self._have_sessions_ended, self._miscalled = False, set()
+        count = len(lost.union(*(peer.addresses for peer in altered)))
+        return [f"{count} of the clients' addresses"] if count else [], to_call
+
+
+def _device_numbers(settings: WireguardTable) -> dict[str, int]:
+    names = (settings.device, settings.outer, settings.inner)
+    return {name: number for number, name in socket.if_nameindex() if name in names}

@@ -1,0 +1,79 @@
+"""The virtual IP, to which clients send. All gateways have it at the same time."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import struct
+from ipaddress import ip_address
+
+from raftstore.commands import run
+from raftstore.wireguard import kernel
+from raftstore.wireguard.neighbours import (
+    ANSWERS,
+    ARP,
+    ARP_LAYOUT,
+    ASKS,
+    OVERRIDE,
+    SOLICITED,
+    advertisement,
+    arp,
+    ndp_socket,
+)
+
+
+class VirtualIp:
+    """The virtual IP on the device `outer`. Call `restore` to set it up.
+
+    Each gateway answers ARP or NDP for it with the same multicast MAC address, to which all their network cards listen.
+    So each gateway hears all packets, and WireGuard completes a handshake only with its own peers.
+
+    Some routers refuse such an answer, because RFC 1812 tells them to. They need a fixed entry with this MAC address,
+    which depends only on the virtual IP itself.
+    """
+
+    def __init__(self, outer: str, address: str) -> None:
+        self._outer, self._address = outer, ip_address(address)
+        # Microsoft's load balancing uses 03:bf as well. Switches flood it, while they may filter the multicast of IP.
+        self._mac = b"\x03\xbf" + self._address.packed[-4:]
+        if self._address.version == 6:
+            self.socket = ndp_socket(outer, self._address)
+        else:
+            self.socket = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+            self.socket.bind((outer, ARP))
+
+    def restore(self) -> list[str]:
+        """Make sure that the machine takes packets for the address, and return what had to be changed."""
+        changed = []
+        if self._address.version == 4:  # The kernel must neither answer for the address nor ask in its name.
+            changed += kernel.ensure_setting(f"ipv4/conf/{self._outer}/arp_ignore", 1, or_one_of=(2, 8))  # stricter
+            changed += kernel.ensure_setting(f"ipv4/conf/{self._outer}/arp_announce", 2)
+        if self._address not in (address.ip for address in kernel.links()["lo"].addresses):
+            # Without "nodad", an IPv6 address can be no source of a route until the kernel has looked for duplicates.
+            flags = ["nodad"] if self._address.version == 6 else []
+            run("ip", "address", "add", str(self._address), "dev", "lo", *flags, ignore=["File exists", "assigned"])
+            changed.append(f"the virtual IP {self._address}")
+        if not self._listens():
+            # A driver without a multicast filter, such as Xen's, calls this invalid. It passes everything on anyway.
+            run("ip", "maddress", "add", self._mac.hex(":"), "dev", self._outer, ignore=["exists", "Invalid argument"])
+            changed += [f"the multicast address {self._mac.hex(':')}"] if self._listens() else []
+        return changed
+
+    def _listens(self) -> bool:
+        entries = [line.split() for line in (kernel.TABLES / "dev_mcast").read_text(errors="replace").splitlines()]
+        return any((entry[1], entry[-1]) == (self._outer, self._mac.hex()) for entry in entries)
+
+    def answer(self) -> None:
+        """Answer one question for the address. Call this whenever `socket` has something to read."""
+        with contextlib.suppress(OSError):  # The device is down, or busy. Whoever asks will ask again.
+            question, sender = self.socket.recvfrom(2048)
+            if self._address.version == 4 and len(question) >= 28:
+                *_, operation, mac, address, _, wanted = struct.unpack(ARP_LAYOUT, question[:28])
+                if operation == ASKS and wanted == self._address.packed:
+                    answer = arp(ANSWERS, self._mac, wanted, mac, address)
+                    self.socket.sendto(answer, (self._outer, ARP, 0, 0, mac))
+            elif self._address.version == 6 and question[8:24] == self._address.packed and sender[0] != "::":
+                self.socket.sendto(
+                    advertisement(self._address, self._mac, SOLICITED | OVERRIDE),
+                    sender,
+                )

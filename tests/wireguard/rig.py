@@ -1,0 +1,159 @@
+"""Gateways whose nodes never run, in network namespaces that vanish with this process."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from collections.abc import Coroutine
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, TypeVar
+
+from jepsen_like.tunnel.user import (
+    ARRIVES_S,
+    SERVER,
+    SlowPath,
+    User,
+)
+from raftstore import Binding, Node, Session, SessionState
+from raftstore.commands import run
+from raftstore.config import WireguardTable
+from raftstore.demo.devices import make_device
+from raftstore.demo.network import CLIENTS, PORT, SERVER_KEY, SHARED, Namespace, Network
+from raftstore.gateway import Inside
+from raftstore.local import loopback_nodes, write_config
+from raftstore.wireguard import clients
+from raftstore.wireguard.device import Peer
+from raftstore.wireguard.gateway import WireguardGateway
+from raftstore.wireguard.source_routes import SourceRoutes
+from raftstore.wireguard.virtual_ip import VirtualIp
+
+T = TypeVar("T")
+Part = TypeVar("Part", "Gateway", "User", "SlowPath")
+
+
+def sh(host: Namespace, script: str) -> str:
+    """Run a script on a host, and return what it prints."""
+    return run("sh", "-ec", script, within=host.enter)
+
+
+class Loop:
+    """An event loop in a thread of its own, in the network namespace of a host."""
+
+    def __init__(self, host: Namespace) -> None:
+        self._loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
+        host.inside(self._thread.start)  # A new thread stays in the namespace of the thread that starts it.
+
+    def run(self, work: Coroutine[Any, Any, T]) -> T:
+        return asyncio.run_coroutine_threadsafe(work, self._loop).result(ARRIVES_S)
+
+    def close(self) -> None:
+        self._loop.call_soon_threadsafe(self._loop.stop)
+        self._thread.join()
+        self._loop.close()
+
+
+class Gateway(Loop):
+    """The data path of one gateway. Its node never runs, so the tests say whom it serves."""
+
+    def __init__(self, host: Namespace, directory: Path) -> None:
+        super().__init__(host)
+        self.path: WireguardGateway | None = None
+        self.host = host
+        self._directory = directory
+        self.device = make_device(host)
+        key = directory / "server.key"
+        key.write_text(SERVER_KEY)
+        self.settings = WireguardTable(address=SHARED[0], key=str(key), outer="outer", inner="inner", clients=CLIENTS)
+
+    def start(self, **keys: Any) -> None:
+        """Begin a new process of the gateway, with these changes to the table [wireguard]."""
+        self.end_process()
+        self.settings = replace(self.settings, **keys)
+        self.run(self.open())
+
+    def sh(self, script: str) -> str:
+        return sh(self.host, script)
+
+    def restore(self) -> None:
+        """Let the gateway compare the kernel with what it should be now, and not some seconds later."""
+        self.path._restore_at_s = 0.0
+        self.run(self.path.endpoints())
+
+    def problem(self) -> str | None:
+        return self.host.inside(self.path.problem)
+
+    def claimed(self) -> set[str]:
+        return self.host.inside(self.path._path.addresses.claimed)
+
+    async def open(self) -> None:
+        config = write_config(self._directory / "cluster.conf", loopback_nodes(["vpn-1"]))
+        self.path = WireguardGateway(Node(config, "vpn-1"), self.settings, gate=None)
+        await self.path.prepare()
+
+    async def add_ipv6(self) -> None:
+        """Give the gateway a second virtual IP, so that one site serves for both kinds."""
+        second = VirtualIp("outer", SHARED[1])
+        self.path._path.sockets.append(second.socket)
+        second.restore()
+        SourceRoutes("outer", "wg0", SHARED[1], PORT).restore()
+        asyncio.get_running_loop().add_reader(second.socket, second.answer)
+
+    def peers(self) -> dict[str, Peer]:
+        return self.host.inside(self.path._path.device.peers)
+
+    def take(self, user: User, endpoint: str | None = None) -> None:
+        self.run(self.carry(user.key, user.addresses, endpoint))
+
+    async def carry(self, key: str, addresses: tuple[str, ...] = (), endpoint: str | None = None) -> None:
+        """Serve a client. The id of its session is its key."""
+        entry = clients.ClientEntry(key, addresses, SERVER).pack()
+        self.path.clients = {**self.path.clients, key: entry}
+        self.path._inside[key] = Inside(entry)
+        binding = Binding("gateway", "udp", endpoint or "none")
+        await self.path.carry(Session(key, SessionState.ATTACHED, "vpn-1", 1, 1, binding, 0, 0), entry)
+
+    def give_up(self, user: User) -> str | None:
+        """Return from where the client sent last."""
+        endpoint = self.peers()[user.key].endpoint
+        self.run(self.path.release(user.key))
+        return endpoint
+
+    def end_process(self) -> None:
+        """Close everything, as if the process had ended. Only the kernel and `wireguard-go` go on."""
+        if self.path is not None:
+            self.run(self.path.close())
+
+    def close(self) -> None:
+        self.end_process()
+        self.device.remove()
+        super().close()
+
+
+class Site:
+    """Gateways in their network, which have not been started, and what a test adds to it."""
+
+    def __init__(self, stack: contextlib.ExitStack, directory: Path, gateways: int) -> None:
+        self.net = Network(gateways)
+        stack.callback(self.net.close)
+        self.gateways = [self.add(stack, Gateway(host, directory)) for host in self.net.gateways]
+        self.first, self.second = self.gateways[0], self.gateways[-1]
+        self._stack = stack
+
+    @staticmethod
+    def add(stack: contextlib.ExitStack, part: Part) -> Part:
+        stack.callback(part.close)
+        return part
+
+    def user(self, host: Namespace, endpoint: str = f"{SHARED[0]}:{PORT}") -> User:
+        """Return a client that has connected through the first gateway, and may begin no handshake any more."""
+        user = self.add(self._stack, User(self.net, host))
+        self.first.take(user)
+        user.connect(endpoint)
+        user.mute()
+        return user
+
+    def slow_path(self) -> str:
+        return self.add(self._stack, SlowPath(self.net.near, rtt_ms=700)).endpoint

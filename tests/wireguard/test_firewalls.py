@@ -1,0 +1,137 @@
+"""A gateway notices a firewall that drops its clients' packets, and the rules of docs/firewalls.md mend it."""
+
+import contextlib
+import re
+import socket
+from pathlib import Path
+
+import pytest
+
+from jepsen_like.tunnel.user import ARRIVES_S
+from raftstore.commands import which
+from raftstore.config import WireguardTable
+from raftstore.demo.network import INSIDE
+from raftstore.wireguard import inspection
+from raftstore.wireguard.findings import Severity
+from raftstore.wireguard.firewall.checks import findings_in
+from raftstore.wireguard.firewall.iptables import parse_table
+
+PAGE = Path(__file__).parents[2] / "docs" / "firewalls.md"
+# Each host has its own mounts, so ufw works on a copy of its files.
+UFW = "cp -a /etc/ufw /run/wireguard/ufw; mount --bind /run/wireguard/ufw /etc/ufw; ufw --force enable"
+DOCKER = """
+    echo 1 > /proc/sys/net/ipv4/ip_forward
+    iptables -P FORWARD DROP; iptables -N DOCKER-USER; iptables -A DOCKER-USER -j RETURN
+    iptables -A FORWARD -j DOCKER-USER
+    iptables -A FORWARD -o docker0 -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT
+    iptables -A FORWARD -i docker0 ! -o docker0 -j ACCEPT
+"""
+NFTABLES = "nft 'table inet filter { chain forward { type filter hook forward priority 0; policy drop; }; }'"
+FIREWALLS = {"nftables": ("nft", NFTABLES), "ufw": ("ufw", UFW), "Docker hosts": ("iptables", DOCKER)}
+
+
+@pytest.fixture(autouse=True)
+def no_second_thoughts(monkeypatch):
+    monkeypatch.setattr("raftstore.wireguard.gateway.CONFIRM_AFTER_S", 0)
+
+
+def switch_on(gateway, firewall):
+    program, script = FIREWALLS[firewall]
+    if which(program) is None:
+        pytest.skip(f"not installed: {program}")
+    gateway.sh(script)
+
+
+def inspect(gateway):
+    gateway.run(gateway.path._inspect())
+    return gateway.problem(), gateway.path.warnings()
+
+
+def rules_of_the_page(firewall):
+    section = PAGE.read_text().split(f"\n## {firewall}\n")[1]
+    rules = re.search(r"```text\n(.*?)```", section, re.DOTALL)[1].replace("eth0", "outer").replace("eth1", "inner")
+    return f"nft -f - <<'END'\n{rules}END" if firewall == "nftables" else rules
+
+
+@pytest.mark.parametrize("firewall", FIREWALLS)
+def test_a_download_survives_a_move_with_the_rules_of_the_guide(site, firewall):
+    """The client is silent after the move, so the first packet that the next gateway sees is the server's."""
+    for gateway in site.gateways:
+        switch_on(gateway, firewall)
+        gateway.sh(rules_of_the_page(firewall))
+        assert inspect(gateway) == (None, [])
+    user = site.user(site.net.near)
+    with contextlib.ExitStack() as stack:
+        listener = stack.enter_context(site.net.inside.inside(lambda: socket.create_server((INSIDE[0], 0))))
+        reader = stack.enter_context(
+            site.net.near.inside(lambda: socket.create_connection(listener.getsockname(), ARRIVES_S))
+        )
+        writer = stack.enter_context(listener.accept()[0])
+        site.second.take(user, site.first.give_up(user))
+        writer.sendall(bytes(20_000))
+        with reader.makefile("rb") as download:
+            assert download.read(20_000) == bytes(20_000)
+
+
+@pytest.mark.parametrize("firewall", FIREWALLS)
+def test_a_gateway_that_forwards_nothing_is_unhealthy_until_its_advice_is_followed(lone, firewall):
+    gateway = lone.first
+    gateway.start()
+    assert inspect(gateway) == (None, [])
+    switch_on(gateway, firewall)
+    for _ in range(2 if firewall == "ufw" else 1):  # ufw also drops what comes to the port.
+        problem, _ = inspect(gateway)
+        assert "the firewall" in problem
+        gateway.sh("\n".join(re.findall("`(.*?)`", problem)))
+    assert inspect(gateway) == (None, [])
+    lone.user(lone.net.near).talk()
+
+
+ANSWERS = "ct state established,related accept"
+BOTH = "iifname wg0 accept; oifname wg0 accept"
+CHAINS = {
+    f"policy drop; {ANSWERS}; iifname wg0 accept": "download stalls",
+    'policy drop; ct state vmap { established : accept, invalid : drop }; iifname "wg*" accept': "download stalls",
+    f"policy drop; {ANSWERS}; iifname wg0 oifname outer accept": "lets no client",
+    "policy drop; iifname wg0 accept": "drops the packets",
+    f"policy drop; {ANSWERS}; meta l4proto 1 accept; ip saddr 172.17.0.0/16 accept": "drops the packets",
+    "policy accept; jump other; counter reject": "drops the packets",
+    "policy drop; goto other; accept": "drops the packets",
+    f"policy drop; jump other; {BOTH}": None,
+    "policy drop; ip saddr 10.20.0.0/16 accept": None,
+    "policy drop; iifname wg0 tcp dport 443 accept; oifname wg0 tcp sport 443 accept": None,
+    "policy drop; ip saddr @friends accept": None,
+    "policy drop; meta mark 7 accept": None,
+    "policy accept; ip6 saddr != fd00::/8 drop; ip saddr 10.20.128.7 drop; limit rate over 9/second drop": None,
+}
+
+
+def test_only_what_nftables_certainly_drops_is_reported(lone):
+    gateway = lone.first
+    gateway.start(clients=("10.20.128.0/17",))
+    for chain, expected in CHAINS.items():
+        others = "set friends { type ipv4_addr; }; chain other { iifname eth9 accept; }"
+        table = f"table inet t {{ {others}; chain c {{ type filter hook forward priority 0; {chain}; }}; }}"
+        gateway.host.run("nft", "-f", "-", text=f"flush ruleset\n{table}")
+        found = gateway.host.inside(lambda: inspection.check_firewall(gateway.settings))
+        assert len(found) == (expected is not None), chain
+        assert all(expected in finding.problem for finding in found), chain
+        assert all((f.severity is Severity.UNHEALTHY) == (expected == "drops the packets") for f in found), chain
+
+
+@pytest.mark.parametrize(
+    ("version", "rules", "severity"),
+    [
+        (4, "-A FORWARD ! -i wg0 -j ACCEPT", Severity.UNHEALTHY),
+        (4, '-A FORWARD -i eth9 -m comment --comment "-j ACCEPT" -j ACCEPT', Severity.UNHEALTHY),
+        (4, "-A FORWARD -j LOG\n-A FORWARD -s 192.0.2.0/24 -d 192.0.2.0/24 -j ACCEPT", Severity.UNHEALTHY),
+        (4, "-A FORWARD -i wg+ -j ACCEPT\n-A FORWARD -d 10.0.0.0/8 -j ACCEPT", None),
+        (4, "-A FORWARD -m set --match-set friends src -j ACCEPT", None),
+        (6, "", Severity.WARNS),
+    ],
+)
+def test_only_what_iptables_certainly_drops_is_reported(version, rules, severity):
+    settings = WireguardTable(address="198.51.100.10", clients=("10.0.0.128/25", "fd00::/112"))
+    table = parse_table("iptables", version, f":INPUT ACCEPT [0:0]\n:FORWARD DROP [0:0]\n{rules}")
+    found = findings_in([table], settings, ["eth1", "eth0"])
+    assert [finding.severity for finding in found] == ([] if severity is None else [severity])
