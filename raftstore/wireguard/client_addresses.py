@@ -2,6 +2,8 @@
 
 The gateway that serves a client has a route to it through the tunnel, and a proxy entry by which the kernel answers the
 inside hosts that look for it, by ARP for IPv4 and by NDP for IPv6. Its proxy entries have the protocol `MARK`.
+
+So each client is a neighbour of the inside hosts, and counts towards their limit `gc_thresh3`.
 """
 
 from __future__ import annotations

@@ -94,7 +94,8 @@ CHAINS = {
     'policy drop; ct state vmap { established : accept, invalid : drop }; iifname "wg*" accept': "download stalls",
     f"policy drop; {ANSWERS}; iifname wg0 oifname outer accept": "lets no client",
     "policy drop; iifname wg0 accept": "drops the packets",
-    f"policy drop; {ANSWERS}; meta l4proto 1 accept; ip saddr 172.17.0.0/16 accept": "drops the packets",
+    f"policy drop; {ANSWERS}; meta l4proto 1 accept; iifname docker0 accept": "drops the packets",
+    f"policy drop; {ANSWERS}; ip saddr 172.17.0.0/16 accept": "lets no client",  # Such a host could reach clients.
     "policy accept; jump other; counter reject": "drops the packets",
     "policy drop; goto other; accept": "drops the packets",
     f"policy drop; jump other; {BOTH}": None,
