@@ -47,7 +47,7 @@ class BlockingNode:
     """`Node` for programs with threads. Any thread may call it, and each call blocks until it is done.
 
     Callbacks run one after the other on a thread of their own. A callback must not call a method that blocks. Let it
-    pass the work to another thread.
+    pass the work to another thread. An `async def` runs as a task on the event loop of that same thread.
     """
 
     def __init__(

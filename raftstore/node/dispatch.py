@@ -1,7 +1,9 @@
 """Calls the application's callbacks, and lets it release a session before this node gives the session up.
 
 The callbacks run on the application's own event loop, and never on the node's. If a callback raises an error, that is
-logged, and all other callbacks are still called.
+logged, and all other callbacks are still called. They begin in the order of the news. An `async def` goes on as a task
+(callbacks.py), and the node waits for it where a promise rests on it: before its goodbye for `on_fenced`, and before it
+acts for a session for `on_late_commit`.
 
 **Release.** The data path of a gateway is often outside this process, for example in the kernel. Then it is not enough
 that `owns()` becomes false. So each operation that ends this node's right to a session goes through `Releases.give_up`,
@@ -21,13 +23,15 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, nullcontext
+from functools import partial
 from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
 from raftstore.core.proposals import Answer, Request
 from raftstore.errors import Unavailable
+from raftstore.node.callbacks import Calls
 from raftstore.node.session_lists import for_each, living_sessions
 from raftstore.node.upkeep import why_not_taken
 from raftstore.ownership import ATTACHED, to_session
@@ -41,11 +45,13 @@ log = logging.getLogger("raftstore.callbacks")
 FencedCallback = Callable[[str, int, str], object]  # session id, epoch, reason
 AssignedCallback = Callable[[Session], object]
 NodeCallback = Callable[[str], object]  # node id
-LateCommitCallback = Callable[[OpId, Session], bool]
+LateCommitCallback = Callable[[OpId, Session], bool | Awaitable[bool]]
 TableCallback = Callable[[Table], object]
 ReleaseCallback = Callable[[Session], object]  # a plain function, or one that returns something to await
+News = Iterable[tuple[Any, ...]]  # the arguments of each call
 
 RELEASE_MAX_S = 3.0  # how long the application may take to release a session
+LATE_ANSWER_MAX_S = 3.0  # how long an `on_late_commit` that must be awaited may take. After that its answer is no.
 UNRELEASED_SHOWN_MAX = 256  # how many sessions that could not be released the status names
 
 
@@ -62,10 +68,20 @@ class Dispatcher:
         self._table = Table(-1)  # the newest; older ones must not wait in memory
         self.on_release: list[ReleaseCallback] = []
         self.loop: asyncio.AbstractEventLoop | None = None  # the one that has started the node. Callbacks run there.
+        self._calls = Calls()
+        self._fenced_calls = Calls()
 
     def fenced(self, lost: Sequence[tuple[str, int]], reason: str) -> None:
         """Tell the application that this node may not act for these (session id, epoch) any more."""
-        self._tell(self.on_fenced, ((session_id, epoch, reason) for session_id, epoch in lost))
+        news = [(session_id, epoch, reason) for session_id, epoch in lost]
+        self._tell(self.on_fenced, lambda: news, self._fenced_calls)
+
+    def after_fenced(self, then: Callable[[], object]) -> bool:
+        """Call `then` on the application's loop when all calls of `on_fenced` that are due have run to their end.
+
+        Returns False if that loop is closed.
+        """
+        return self.post(lambda: self._fenced_calls.after_all(then))
 
     def assigned(self, session: Session, *, taken_over: bool = False) -> None:
         """Tell the application that a session waits for it here.
@@ -73,16 +89,23 @@ class Dispatcher:
         An application that releases no sessions hears only of those that came here from another node.
         """
         if self.on_release or taken_over or session.state is SessionState.FROZEN:
-            self._tell(self.on_assigned, [(session,)])
+            self._tell(self.on_assigned, lambda: [(session,)], self._calls)
 
     def node_seen(self, node_id: str, is_gone: bool) -> None:
         """Tell the application that another node is gone or back."""
-        self._tell(self.on_node_gone if is_gone else self.on_node_back, [(node_id,)])
+        self._tell(self.on_node_gone if is_gone else self.on_node_back, lambda: [(node_id,)], self._calls)
 
-    def _tell(self, callbacks: Sequence[Callable[..., object]], news: Iterable[tuple[Any, ...]]) -> None:
+    def _tell(self, callbacks: Sequence[Callable[..., object]], news: Callable[[], News], calls: Calls) -> None:
         """Call all callbacks with the arguments in each of the news."""
-        if callbacks:
-            self.post(lambda: [_guarded(callback, *one) for one in news for callback in list(callbacks)])
+
+        def tell(is_async: bool) -> None:
+            chosen = [callback for callback in callbacks if inspect.iscoroutinefunction(callback) == is_async]
+            for arguments in news():
+                for callback in chosen:
+                    calls.call(callback, *arguments)
+
+        for is_async in sorted({inspect.iscoroutinefunction(callback) for callback in callbacks}):
+            self._post(partial(tell, is_async), makes_task=is_async)
 
     async def release(self, session: Session | None) -> None:
         """Return when the application has released the session, and has heard everything that it was told before.
@@ -118,14 +141,25 @@ class Dispatcher:
         `decide` gets the answer, once. It is called on the application's loop, or at once if there is nobody to ask.
         """
         callback = self.on_late_commit
-        if callback is None or not self.post(lambda: decide(_guarded(callback, op_id, session) is True)):
+        if callback is None:
+            decide(False)
+            return
+
+        def ask() -> None:
+            answer = self._calls.call(callback, op_id, session)
+            if asyncio.isfuture(answer):
+                _decide_when_done(answer, decide)
+            else:
+                decide(answer is True)
+
+        if not self._post(ask, makes_task=inspect.iscoroutinefunction(callback)):
             decide(False)
 
     def table_changed(self, table: Table) -> None:
         """Tell the application that the table has changed. If it is slow, it gets a newer table than this one."""
         if table.version != self._table.version:
             self._table = table
-            self.post(lambda: [_guarded(callback, self._table) for callback in list(self.on_table_changed)])
+            self._tell(self.on_table_changed, lambda: [(self._table,)], self._calls)
 
     def post(self, task: Callable[[], object]) -> bool:
         """Call `task` on the application's loop, after all callbacks that are due there.
@@ -134,22 +168,40 @@ class Dispatcher:
         that loop whose answer has just arrived goes on first. It can note that it has a session before a callback says
         that the session is lost.
         """
+        return self._post(task, makes_task=False)
+
+    def _post(self, task: Callable[[], object], *, makes_task: bool) -> bool:
+        """Do what `post` does. An asyncio task takes one turn to begin, so what makes one goes without the delay."""
         loop = self.loop
         if loop is None:
             return False
         try:
-            loop.call_soon_threadsafe(loop.call_soon, task)
+            if makes_task:
+                loop.call_soon_threadsafe(task)
+            else:
+                loop.call_soon_threadsafe(loop.call_soon, task)
         except RuntimeError:  # The loop is closed, so nobody is left there to be told.
             return False
         return True
 
 
-def _guarded(callback: Callable[..., object], *arguments: Any) -> object:
-    try:
-        return callback(*arguments)
-    except Exception:  # Whatever this callback does, the others must be called.
-        log.exception("A callback of your program has raised an error. The node goes on.")
-        return None
+def _decide_when_done(answer: asyncio.Future[object], decide: Callable[[bool], None]) -> None:
+    """Pass on whether the answer is True. One that fails or takes longer than LATE_ANSWER_MAX_S counts as no."""
+
+    def give_up() -> None:
+        if answer.done():
+            return  # `answered` is about to be called.
+        log.warning("on_late_commit did not answer within %g s, so the session is detached", LATE_ANSWER_MAX_S)
+        answer.remove_done_callback(answered)
+        answer.cancel()
+        decide(False)
+
+    def answered(_: object) -> None:
+        timer.cancel()
+        decide(not answer.cancelled() and answer.exception() is None and answer.result() is True)
+
+    timer = answer.get_loop().call_later(LATE_ANSWER_MAX_S, give_up)
+    answer.add_done_callback(answered)
 
 
 class Releases:

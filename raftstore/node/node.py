@@ -28,6 +28,7 @@ from raftstore.members import ClusterMap
 from raftstore.node import cluster_changes, status
 from raftstore.node.attach import Attachment
 from raftstore.node.bridge import INBOX_MAX, Bridge
+from raftstore.node.callbacks import checked
 from raftstore.node.dispatch import (
     AssignedCallback,
     FencedCallback,
@@ -494,8 +495,11 @@ class Node(SessionOps):
         `owns` is false already. The callback runs on the loop that started the node. A task there that waits for a
         binding hears of the binding first, and then the callback says that it is over. If the node's event loop has
         stood still, the callback may come twice for one session.
+
+        Like every callback, it may be an `async def`, which runs as a task. A node that stops says goodbye only when
+        these tasks have ended.
         """
-        self._runtime.dispatcher.on_fenced.append(callback)
+        self._runtime.dispatcher.on_fenced.append(checked(callback))
 
     def on_assigned(self, callback: AssignedCallback) -> None:
         """Call `callback(session)` when a session waits here for your program.
@@ -509,7 +513,7 @@ class Node(SessionOps):
         it, and the node acts for it again. If it is RECOVERING, it has lost its binding, but not by its client. So
         reattach it.
         """
-        self._runtime.dispatcher.on_assigned.append(callback)
+        self._runtime.dispatcher.on_assigned.append(checked(callback))
 
     def on_release(self, callback: ReleaseCallback) -> None:
         """Call `callback(session)`, and await what it returns, before this node gives a session up.
@@ -518,29 +522,30 @@ class Node(SessionOps):
         false already. Nobody else can act for the session before the callback has ended. If it raises an error or takes
         longer than three seconds, the session stays with this node.
         """
-        self._runtime.dispatcher.on_release.append(callback)
+        self._runtime.dispatcher.on_release.append(checked(callback))
 
     def on_node_gone(self, callback: NodeCallback) -> None:
         """Call `callback(node_id)` when another node has left or its lease has ended, so that it acts for no session.
 
         At its start this node also tells which nodes are gone already.
         """
-        self._runtime.dispatcher.on_node_gone.append(callback)
+        self._runtime.dispatcher.on_node_gone.append(checked(callback))
 
     def on_node_back(self, callback: NodeCallback) -> None:
         """Call `callback(node_id)` when a node that was gone holds a lease again."""
-        self._runtime.dispatcher.on_node_back.append(callback)
+        self._runtime.dispatcher.on_node_back.append(checked(callback))
 
-    def on_late_commit(self, callback: LateCommitCallback) -> None:
+    def on_late_commit(self, callback: LateCommitCallback | None) -> None:
         """Call `callback(op_id, session)` when a session was bound after its caller had given up.
 
-        If the callback returns True, the node acts for the session after all. Otherwise the node detaches it.
+        If the callback returns True, the node acts for the session after all. Otherwise the node detaches it. An
+        `async def` has three seconds for its answer, and the node does not act for the session in the meantime.
         """
-        self._runtime.dispatcher.on_late_commit = callback
+        self._runtime.dispatcher.on_late_commit = None if callback is None else checked(callback)
 
     def on_table_changed(self, callback: TableCallback) -> None:
         """Call `callback(table)` with the newest table when this node has caught up, and after each change."""
-        self._runtime.dispatcher.on_table_changed.append(callback)
+        self._runtime.dispatcher.on_table_changed.append(checked(callback))
 
     # --- deprecated --------------------------------------------------------------------------------------------------
     mapping = compat.mapping

@@ -240,21 +240,21 @@ class Runtime(Callers):
         await self._close_files()
 
     async def _embedder_has_heard(self) -> bool:
-        """Return whether `on_fenced` has been called for every session that was owned here.
+        """Return whether `on_fenced` has run to its end for every session that was owned here.
 
         The application may use the callback to stop the session's traffic. If its event loop hangs, the traffic may go
         on. Then the node says no goodbye, and the others wait until its lease has ended.
         """
         heard = asyncio.Event()
-        if not self.dispatcher.post(lambda: self.post(heard.set)):
+        if not self.dispatcher.after_fenced(lambda: self.post(heard.set)):
             return True
         try:
             async with asyncio.timeout(STOP_STEP_MS / 1_000):
                 await heard.wait()
         except TimeoutError:
             log.warning(
-                "%s stops, but the event loop that started it does not answer, so other nodes can take its sessions "
-                "over only when its lease has ended",
+                "%s stops, but on_fenced does not end, or the event loop that started it does not answer, so other "
+                "nodes can take its sessions over only when its lease has ended",
                 self.node_id,
             )
             return False
