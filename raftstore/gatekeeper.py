@@ -13,12 +13,10 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from weakref import WeakValueDictionary
 
-import orjson
-
 from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
 from raftstore.gate import FOR_GOOD, Gate, GateError
 from raftstore.node.dispatch import RELEASE_MAX_S
-from raftstore.node.gateway_reports import GATEWAYS, GatewayReport
+from raftstore.node.gateway_reports import GatewayReport, Reporter
 from raftstore.node.node import Node
 from raftstore.ops import BINDING_TEXT_CHARS_MAX, is_id
 from raftstore.routing import Placement
@@ -43,7 +41,16 @@ async def take_up(node: Node, session: Session, binding: Binding | None) -> Sess
 
     A leader that is drained and then stopped causes an election just when its sessions arrive. A refused attempt has no
     effect, and each one names the same version. So the session is resumed only if nothing has happened to it since.
+    If `attach` is under way for it here, that goes first, and this returns the session as `attach` has left it.
     """
+    async with node._runtime.turns.take(session.session_id):
+        now = await node.get(session.session_id, consistency="local")
+        if now.epoch == session.epoch and now.state_version > session.state_version:
+            return now
+        return await _resume(node, session, binding)
+
+
+async def _resume(node: Node, session: Session, binding: Binding | None) -> Session:
     resume = partial(node.resume, session.session_id, expected_version=session.state_version, binding=binding)
     for pause_s in RESUME_PAUSES_S:
         with contextlib.suppress(Unavailable):
@@ -71,6 +78,7 @@ class GateKeeper(ABC):
         self._has_failed = asyncio.Event()
         self._run = ""  # the incarnation of the node, as soon as this gateway has reported
         self._clients_done = ""  # see `GatewayReport.clients`
+        self._reporter = Reporter(node)
         self._why_untold = ""  # why the last report did not reach the others
         self._loops: list[asyncio.Task[None]] = []
         self._complaints: dict[str, str] = {}
@@ -84,6 +92,7 @@ class GateKeeper(ABC):
         node_id = self.node.node_id
         self.node.table()  # raises Unavailable if the node does not run
         if self._open_gate is None:
+            self._reporter.lacks_gate()
             return
         try:
             self.gate = await asyncio.to_thread(self._open_gate, node_id)
@@ -132,7 +141,7 @@ class GateKeeper(ABC):
 
         They forget that when an operator orders a failover.
         """
-        run, since_ms, had_gate, _ = GatewayReport.read(self.node.table(), self.node.node_id)
+        run, since_ms, had_gate, *_ = GatewayReport.read(self.node.table(), self.node.node_id)
         return (run, had_gate) == (self._run, self.gate is not None) and is_well in (None, since_ms > 0)
 
     def _well_others(self) -> Placement:
@@ -173,15 +182,13 @@ class GateKeeper(ABC):
         for _ in range(REPORT_TRIES):
             former = GatewayReport.read(node.table(), node.node_id)
             since_ms = former.well_since_ms if self._is_known(is_well=True) else status["cluster_time_ms"]
-            has_gate = self.gate is not None
-            report = GatewayReport(
-                self._run, since_ms if is_well else 0, has_gate, "" if has_gate else self._clients_done
-            )
+            report = GatewayReport(self._run, since_ms if is_well else 0, has_gate=self.gate is not None)
+            if not report.has_gate:
+                report = report._replace(clients=self._clients_done, released_ms=self._reporter.released_ms(former))
             if report == former:
                 return
             try:
-                entry = {GATEWAYS + node.node_id: orjson.dumps(report._asdict())}
-                await node.change_table(node.table().version, entry)
+                await self._reporter.write(report)
             except RaftstoreError as problem:  # Another gateway may be faster.
                 self._why_untold = f" ({problem})"
 
@@ -194,7 +201,9 @@ class GateKeeper(ABC):
         """
         if self.gate is not None:
             self.gate.open_until(max(until_ns, self.gate.deadline_ns), version)
-        elif self.old_gate is not None and self._is_known() and until_ns:
+            return
+        self._reporter.note_clean(until_ns)
+        if self.old_gate is not None and self._is_known() and until_ns:
             self.old_gate.open_until(FOR_GOOD)
             self.old_gate = None
 

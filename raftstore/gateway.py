@@ -325,7 +325,7 @@ class Gateway(GateKeeper):
 
     def _note_arrival(self, session: Session) -> None:
         if session.state is SessionState.ATTACHED and session.session_id not in self._given_up:
-            self._silent_ns[session.session_id] = self._loss_ns
+            self._silent_ns[session.session_id] = self._loss_ns or SystemClock.now_ns()
             if (client := self._inside.get(session.session_id)) is not None:
                 client.entry = None  # Others have served it since it came, so it has to come anew and be called.
         self._decided(session.session_id)
@@ -340,12 +340,13 @@ class Gateway(GateKeeper):
             return
         # Whoever gets a longer lease than these has seen this table. A former process of this very node may run on
         # another machine. Two clocks may drift in opposite directions.
-        leases_ms = [row["may_act_ms"] for row in self.node.status()["nodes"]]
+        nodes = self.node.status()["nodes"]
+        leases_ms = [row["may_act_ms"] for row in nodes]
         cluster_map = self.node.cluster_map()
         drift_ppm = int(dict(cluster_map.settings)[DRIFT]) if cluster_map is not None else 0  # There is no lease yet.
         settled_ns = SystemClock.now_ns() + max(leases_ms, default=0) * (1_000_000 + 2 * drift_ppm)
         is_first, former, self._table = self._table.version < 0, self.clients, table
-        self._without_gate = GatewayReport.without_gate(table)
+        self._without_gate = GatewayReport.without_gate(table, [row["node"] for row in nodes])
         self.clients = {
             name.removeprefix(self.prefix): entry
             for name, entry in table.entries.items()

@@ -80,7 +80,9 @@ class SessionOps(ABC):
         five seconds ago stays there. Otherwise a client whom two nodes hear would go back and forth.
 
         If the session stays elsewhere, this raises `Rejected`. Its `owner` names that node, and its `retry_after_ms`
-        says when it makes sense to try again.
+        says when it makes sense to try again. If the session may still come here, for example because its owner has
+        not answered, this raises `OutcomeUnknown`. Then call it again, or `get` the session. `outcome` knows only an
+        `attach` that was one operation. Choose a timeout that is longer than the owner's `on_release` takes.
         """
         return await self._do(ops.attach, (session_id, binding, nonce), timeout_ms)
 
@@ -161,6 +163,9 @@ class SessionOps(ABC):
 
         The lost node may act for the session until its lease has ended, so until then the cluster answers
         OWNER_STILL_LIVE. With `automatic` the audit trail says that no person has asked for this.
+
+        The VPN of a gateway without a gate outlives the lease. So for its sessions the answer is OWNERSHIP_CONFLICT,
+        whoever asks, until an operator has stopped that VPN and has ordered the takeover with `failover_all`.
         """
         return await self._do(ops.failover, (session_id, expected_version, binding, automatic), timeout_ms)
 

@@ -180,3 +180,30 @@ def without_tls(monkeypatch: pytest.MonkeyPatch) -> None:
     from raftstore.local import LocalNode  # not at the top, because aiohttp needs the settings above
 
     monkeypatch.setattr("raftstore.local.LocalNode", functools.partial(LocalNode, insecure=True))
+
+
+def _speak_up_to(level: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the nodes of this process say that they speak no higher protocol level. So their clusters begin at it."""
+    from raftstore.node.runtime import Runtime  # not at the top, because aiohttp needs the settings above
+
+    make_links = Runtime._make_links
+
+    def with_level(self: Runtime, core: Any) -> Any:
+        core.levels[core.node_id] = (1, level)
+        return make_links(self, core)
+
+    monkeypatch.setattr(Runtime, "_make_links", with_level)
+
+
+@pytest.fixture(params=[1, 2], ids="level-{}".format)
+def level(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> int:
+    """Run the test once for each protocol level at which a `local_cluster` can begin."""
+    _speak_up_to(request.param, monkeypatch)
+    return int(request.param)
+
+
+@pytest.fixture
+def forgetful_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the cluster forget ended sessions of a gateway without a gate, as under a leader of protocol level 1."""
+    _speak_up_to(1, monkeypatch)
+    monkeypatch.setattr("raftstore.ownership.sweep.is_held", lambda machine, record: False)

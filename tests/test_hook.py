@@ -16,8 +16,8 @@ from raftstore import Binding, Node, Reason, Rejected, SessionState, Unavailable
 from raftstore.gate import Gate
 from raftstore.hook import GatedPlace, Hook, HookError
 from raftstore.node import dispatch
-from raftstore.node.gateway_reports import GATEWAYS, GatewayReport
-from tests.gateway.data_path import TIMING, FakeGate, end, now, remove_member, until
+from raftstore.node.gateway_reports import GatewayReport
+from tests.gateway.data_path import TIMING, FakeGate, end, now, remove_member, until, write_reserved
 
 PHONE = Binding("t1", "udp", "198.51.100.7:1194")
 SCRIPT = """#!/bin/sh
@@ -275,6 +275,7 @@ def test_others_know_that_a_node_has_no_gate(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("forgotten", ["nothing", "session", "node"])
+@pytest.mark.usefixtures("forgetful_leader")
 def test_a_client_of_a_lost_node_without_a_gate_waits_for_an_operator(forgotten: str) -> None:
     """Its VPN may go on for ever. So no other gateway lets the client in, even if the client comes by itself.
 
@@ -287,9 +288,7 @@ def test_a_client_of_a_lost_node_without_a_gate_waits_for_an_operator(forgotten:
         async with local_cluster(3, **short) as nodes:
             leader = nodes["vpn-1"].status()["leader"]
             lost, other = (node for node in nodes.values() if node.node_id != leader)
-            await other.change_table(
-                other.table().version, {GATEWAYS + lost.node_id: b'{"run": "", "well_since_ms": 0, "has_gate": false}'}
-            )
+            await write_reserved(other, lost.node_id, b'{"run": "", "well_since_ms": 0, "has_gate": false}')
             await lost.create("alice", binding=PHONE)
             gone: list[str] = []
             other.on_node_gone(gone.append)

@@ -117,6 +117,8 @@ def _failure_of(problem: Failure | RaftstoreError | OSError) -> Failure:
         case OutcomeUnknown():
             look = "" if problem.session_id is None else f" or `raftstore session get {problem.session_id}`"
             ask = f"Ask a little later with `raftstore outcome {problem.op_id}`{look}"
+            if not problem.op_id.seq and problem.session_id is not None:  # It took several operations.
+                ask = f"Look with `raftstore session get {problem.session_id}`, or run this again"
             text = _sentences(f"outcome unknown: {problem.reason}", "The operation may have happened", ask)
             return Failure(text, UNKNOWN, problem.as_dict())
         case ChangeUnknown():

@@ -422,9 +422,10 @@ class Core:
             # This node must stop acting before anybody can learn of the operation, because another node may act as soon
             # as it is committed.
             self.owned.begin_giving_up(request.session_id)
+        deadline_ms = self.cluster_clock.at_ms(now) + timeout
         self.proposals.submit(
             ticket,
-            deadline_ms=self.cluster_clock.at_ms(now) + timeout,
+            deadline_ms=deadline_ms if request.deadline_ms is None else min(deadline_ms, request.deadline_ms),
             patience_ns=now + (timeout + PATIENCE_GRACE_MS) * 1_000_000,
             begun_ns=now,
         )

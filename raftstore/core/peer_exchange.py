@@ -9,7 +9,8 @@ replica has applied the log up to that index. Reads that arrive together share o
 changes nothing, so giving up on it is always safe.
 
 **Requests for a session.** A node where a client has arrived asks the owner of the client's session to hand it over.
-The owner decides that and does it. So the message does no harm if it is late or comes twice.
+The owner decides that and does it. So the message makes no second owner if it is late or comes twice. From protocol
+level 2 on it has a deadline, after which it has no effect at all.
 
 **Sums.** All nodes tell each other sums over their states, to find a replica that is wrong (agreement.py).
 """
@@ -25,11 +26,14 @@ from raftstore.codec import MessageCodec, Schemas, is_bytes
 from raftstore.config import Address
 from raftstore.core.agreement import StateSum
 from raftstore.ownership.batches import pack_group
+from raftstore.types import Reason
 
 if TYPE_CHECKING:
     from raftstore.core.core import Core
 
 log = logging.getLogger("raftstore.node")
+
+HAND_OVER_DEADLINE_LEVEL = 2
 
 _SCHEMAS: Schemas = {  # To change a message, add its new form, as raftstore/codec.py explains.
     "forward": (32, "group"),  # a packed group of operations for the leader
@@ -45,6 +49,8 @@ _SCHEMAS: Schemas = {  # To change a message, add its new form, as raftstore/cod
     "map_response": (39, "number refusal"),  # An empty refusal means that it was proposed.
     # Hand this session over to me. The nonce is one greater than the client's, and 0 if there is none.
     "hand_over": (40, "number session_id nonce"),
+    # The deadline is in cluster time, and 0 if there is none.
+    ("hand_over", HAND_OVER_DEADLINE_LEVEL): (43, "number session_id nonce deadline_ms"),
     # An empty reason means that the session was handed over.
     "hand_over_response": (41, "number reason detail retry_after_ms"),
 }
@@ -148,16 +154,39 @@ class ReadRequests:
             waiter(good)
 
 
+class HandOverRequest(NamedTuple):
+    """What a node asks of the owner of a session whose client has arrived there."""
+
+    session_id: str
+    nonce: int | None
+    deadline_ms: int | None = None  # the cluster time after which the move must not begin
+
+
 class HandOverAnswer(NamedTuple):
-    """What an owner answers to a node that asks for a session. An empty reason means that it has handed it over."""
+    """What an owner answers to a node that asks for a session. An empty reason means that it has handed it over.
+
+    The form of a refusal tells how far the owner has come, and all releases keep to it. What the owner refuses by
+    itself has a detail, unless it is a replay. A refusal of the machine has only a time to ask again. A bare reason is
+    that of an OutcomeUnknown.
+    """
 
     reason: str
     detail: str = ""
     retry_after_ms: int = 0  # when it makes sense to ask again; 0 if that never does
 
+    @property
+    def may_have_frozen(self) -> bool:
+        """Whether the owner may have frozen the session before it met this refusal."""
+        return not self.detail and self.reason != Reason.REPLAY_DETECTED
+
+    @property
+    def is_undecided(self) -> bool:
+        """Whether the move may still happen."""
+        return self.may_have_frozen and not self.retry_after_ms
+
 
 HandOverWaiter = Callable[[HandOverAnswer | None], object]
-HandOver = Callable[[str, str, int | None, Callable[[HandOverAnswer], None]], None]  # peer, session, nonce, answer
+HandOver = Callable[[str, HandOverRequest, Callable[[HandOverAnswer], None]], None]  # peer, request, answer
 
 
 class Links(Protocol):
@@ -200,7 +229,7 @@ class PeerExchange:
         self._peers: dict[str, tuple[int, int]] = {}  # for each connected peer its incarnation, and `_generation` then
         self._generation = 0  # how many connections have been made or lost so far
         self._asked_of: tuple[str | None, int, int] | None = None  # leader, term and generation at the last look
-        self.on_hand_over: HandOver = lambda peer_id, session_id, nonce, answer: answer(HandOverAnswer("NODE_STOPPING"))
+        self.on_hand_over: HandOver = lambda peer_id, request, answer: answer(HandOverAnswer("NODE_STOPPING"))
         self._hand_overs: dict[int, tuple[str, HandOverWaiter]] = {}  # the owner that was asked, and who waits
         self._hand_over_number = 0
         self.on_take_over: Callable[[str, str], object] = lambda node_id, asked_by: None
@@ -305,19 +334,22 @@ class PeerExchange:
             answer(None)
 
     # --- sessions --------------------------------------------------------------------------------------------
-    def ask_hand_over(self, owner: str, session_id: str, nonce: int | None, deliver: HandOverWaiter) -> None:
-        """Ask the owner of a session to hand it over to this node. `deliver` gets None if no answer can come."""
+    def ask_hand_over(self, owner: str, request: HandOverRequest, deliver: HandOverWaiter) -> None:
+        """Ask the owner of a session to hand it over to this node.
+
+        `deliver` gets None if the request has left and no answer can come.
+        """
         if owner not in self._peers:
-            deliver(None)
+            deliver(HandOverAnswer("OWNER_STILL_LIVE", f"{owner} cannot be reached, and its lease has not ended"))
         elif len(self._hand_overs) >= HAND_OVERS_MAX:
             deliver(HandOverAnswer("OVERLOADED", "too many sessions are being fetched", HAND_OVER_AGAIN_MS))
         else:
             self._hand_over_number += 1
             number = self._hand_over_number
             self._hand_overs[number] = owner, deliver
-            wire_nonce = 0 if nonce is None else nonce + 1
-            message = {"type": "hand_over", "number": number, "session_id": session_id.encode(), "nonce": wire_nonce}
-            self.send(owner, message)
+            nonce = 0 if request.nonce is None else request.nonce + 1
+            asked = {"session_id": request.session_id.encode(), "nonce": nonce, "deadline_ms": request.deadline_ms or 0}
+            self.send(owner, {"type": "hand_over", "number": number, **asked})
 
     def _on_hand_over(self, peer_id: str, message: Mapping[str, Any]) -> None:
         link = self._peers.get(peer_id)
@@ -329,7 +361,8 @@ class PeerExchange:
                 self.send(peer_id, {"type": "hand_over_response", "number": message["number"], **told})
 
         session_id, nonce = bytes(message["session_id"]).decode("ascii", "replace"), message["nonce"]
-        self.on_hand_over(peer_id, session_id, nonce - 1 if nonce else None, answer)
+        request = HandOverRequest(session_id, nonce - 1 if nonce else None, message.get("deadline_ms") or None)
+        self.on_hand_over(peer_id, request, answer)
 
     def _on_hand_over_response(self, peer_id: str, message: Mapping[str, Any]) -> None:
         owner, deliver = self._hand_overs.get(message["number"], (None, None))

@@ -107,7 +107,17 @@ class Request:
     This is no dataclass, because what a dataclass generates is not compiled.
     """
 
-    __slots__ = ("asked_by", "binds", "fields", "gives_up", "is_upkeep", "op", "session_id", "timeout_ms")
+    __slots__ = (
+        "asked_by",
+        "binds",
+        "deadline_ms",
+        "fields",
+        "gives_up",
+        "is_upkeep",
+        "op",
+        "session_id",
+        "timeout_ms",
+    )
 
     def __init__(
         self,
@@ -121,6 +131,7 @@ class Request:
         left_out = len(op.fields) - len(fields)
         self.fields = fields + (None,) * left_out if left_out else fields
         self.timeout_ms = timeout_ms  # None stands for `timing.op_timeout_ms` of cluster.conf.
+        self.deadline_ms: int | None = None  # a cluster time after which it must not count, whatever the timeout is
         self.session_id: str | None = fields[0] if op.is_of_session else None
         self.binds = op.binding_at > 0 and self.fields[op.binding_at] is not None  # whether it lets this node act
         self.gives_up = op.gives_up  # whether this node stops acting for the session before it sends the operation

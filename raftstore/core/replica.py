@@ -33,7 +33,15 @@ from raftstore.core.lease import OWN_TIMEOUT_MS, AnyCore, ClusterClock, Owned
 from raftstore.core.proposals import Answer, Proposals, Request, Ticket, committed_or_rejected
 from raftstore.ownership.events import RecentEvents
 from raftstore.ownership.machine import Machine, Step
-from raftstore.ownership.records import ATTACHED, FROZEN, RECOVERING, SessionRecord, is_lost
+from raftstore.ownership.records import (
+    ATTACHED,
+    FROZEN,
+    RECOVERING,
+    SessionRecord,
+    acts_until_ms,
+    is_lost,
+    lease_length_ms,
+)
 from raftstore.ownership.sweep import LEFT_OVER, DueIndex
 
 COMPARE_EVERY_MS = 60_000  # of cluster time. So often the nodes compare their states, and after each join.
@@ -109,6 +117,7 @@ class Replica:
         self._lease_terms = NO_LEASE  # length in ms and drift in ppm of a lease that the present entry grants
         self.late: deque[SessionRecord] = deque(maxlen=LATE_BINDINGS_MAX)  # those that `detach_again` looks at
         self._lost: dict[str, dict[tuple[str, int], None]] = {}  # by reason, until the application is told
+        self.last_fence_ms = _last_fence_ms(machine)  # No tombstone of this node has a later fence.
 
     # --- one entry -----------------------------------------------------------------------------------------
     def apply(self, index: int, term: int, payload: bytes) -> None:
@@ -238,10 +247,12 @@ class Replica:
                 self._observer.assigned(record)
 
     def will_refuse(self, request: Request) -> bool:
-        """Return whether the operation names a version that the session has left behind.
+        """Return whether the operation names a version that the session has left behind, or a deadline that is over.
 
-        Versions only grow, so the machine refuses it whenever it comes. This node need not stop acting for it.
+        Versions and time only grow, so the machine refuses it whenever it comes. This node need not stop acting for it.
         """
+        if request.deadline_ms is not None and request.deadline_ms < self.machine.clock_ms:
+            return True
         record = None if request.session_id is None else self.machine.sessions.get(request.session_id)
         return record is not None and bool(record.state_version > request.fields[1])
 
@@ -286,6 +297,8 @@ class Replica:
         epoch = self._owned.carried_epoch(session_id)
         if epoch is None and not mine:
             return  # Most changes concern sessions of other nodes.
+        if mine and record.fence_until_ms > self.last_fence_ms:
+            self.last_fence_ms = record.fence_until_ms
         if epoch is not None and self._is_taken_away(session_id, epoch):
             self._owned.strike(session_id)
             self._lose(session_id, epoch)
@@ -380,6 +393,7 @@ class Replica:
         """
         self.machine = machine
         self.due = DueIndex(machine) if due is None else due
+        self.last_fence_ms = _last_fence_ms(machine)
         self.recent_events = RecentEvents()  # The numbers jump here, and readers rely on there being no gap.
         self._agreement.loaded(machine)
         self._lease_terms = NO_LEASE  # Nobody knows which parameters a renewal got that the snapshot covers.
@@ -437,6 +451,14 @@ class Replica:
             return machine.remembered[self.node_id].low_seq
         # If this process had joined and is gone from the state, another one has taken its place.
         return self._proposals.next_seq if self.is_joined else 0
+
+
+def _last_fence_ms(machine: Machine) -> int:
+    """Return a time that no fence of a tombstone in this state exceeds, without looking at each one."""
+    if not machine.tally.ended:
+        return 0
+    leases_ms = [acts_until_ms(node) for node in machine.nodes.values()]
+    return max([machine.clock_ms + lease_length_ms(machine.params), *leases_ms]) - machine.jumped_ms
 
 
 class Histogram:

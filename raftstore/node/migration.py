@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftstore import ops
-from raftstore.core.proposals import Requests
+from raftstore.core.proposals import Request, Requests
 from raftstore.errors import Rejected
 from raftstore.ownership import to_session
 from raftstore.types import Session
@@ -32,8 +32,13 @@ async def migrate(
     Unavailable can only come before the freeze, so it means that nothing has happened. After that an interruption
     raises OutcomeUnknown.
     """
-    frozen = await node.give_up(requests.make(ops.freeze, (session_id, version, reason, to), timeout_ms))
-    step = (session_id, frozen.record.state_version)
+    return await move(node, requests, requests.make(ops.freeze, (session_id, version, reason, to), timeout_ms))
+
+
+async def move(node: Runtime, requests: Requests, freeze: Request) -> Session:
+    """Do what `migrate` does, beginning with this freeze."""
+    frozen = await node.give_up(freeze)
+    step, timeout_ms = (freeze.session_id, frozen.record.state_version), freeze.timeout_ms
     try:
         moved = await node.execute(requests.make(ops.transfer, step, timeout_ms), begun=True)
     except Rejected as refusal:

@@ -38,6 +38,7 @@ from raftstore.node.dispatch import (
     TableCallback,
 )
 from raftstore.node.environment import PRODUCTION, Environment
+from raftstore.node.gateway_reports import check_names
 from raftstore.node.migration import migrate
 from raftstore.node.runtime import Runtime
 from raftstore.node.successors import placement_of, successors
@@ -415,9 +416,13 @@ class Node(SessionOps):
 
         Name the version of the table on which you have based the change. If somebody else was faster, you get Rejected
         with the reason VERSION_MISMATCH. Then read the table and decide again. The sticky strategy has no table.
+
+        Names that begin with "gateway/" are reserved, because gateways report about themselves there.
         """
         request = self._requests.make(ops.change_table, (expected_version, list(changes.items())))
-        await self._propose(self._opened(), request)
+        runtime = self._opened()
+        check_names(runtime.machine, changes)
+        await self._propose(runtime, request)
         return expected_version + 1
 
     # --- steering ----------------------------------------------------------------------------------------------------
@@ -436,6 +441,9 @@ class Node(SessionOps):
 
         Returns how many each node has taken, how many were refused, and the last problem. With `takeover = "auto"` the
         nodes do this by themselves. Raises Rejected with OWNER_STILL_LIVE until the lease of `owner` has ended.
+
+        This is the operator's order that a gateway without a gate needs. So call it for such a gateway only when you
+        know that its VPN has stopped.
         """
         return await self._bridge.run(self._opened().takeovers.order(owner, self._requests.asked_by))
 
@@ -504,7 +512,8 @@ class Node(SessionOps):
     def on_assigned(self, callback: AssignedCallback) -> None:
         """Call `callback(session)` when a session waits here for your program.
 
-        If it is FROZEN, another node has moved it here. Resume it before `freeze_by_ms`.
+        If it is FROZEN, another node has moved it here. Resume it before `freeze_by_ms`. If `attach` has asked for the
+        move, you hear of the session when that call has ended, and so usually as ATTACHED.
 
         If its owner is gone and this node has taken it over, it is ATTACHED with the binding that it had, and this node
         acts for it. If it had none, it is RECOVERING and waits for its client.

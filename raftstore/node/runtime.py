@@ -17,6 +17,7 @@ import os
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from random import Random
 from typing import Any
 from weakref import WeakSet
@@ -27,21 +28,26 @@ from raftstore.config import ClusterConfig
 from raftstore.converted import FormerMapping, is_converted
 from raftstore.core.core import INCARNATION_BITS, Core
 from raftstore.core.lease import Owned
-from raftstore.core.peer_exchange import HAND_OVERS_MAX, HandOverAnswer
+from raftstore.core.peer_exchange import HAND_OVERS_MAX, HandOverAnswer, HandOverRequest
 from raftstore.core.proposals import Requests, Ticket
 from raftstore.core.replica import LATE_COMMIT
 from raftstore.errors import RaftstoreError, StorageError, Unavailable
 from raftstore.node import cluster_changes, waiting
-from raftstore.node.attach import hand_over
 from raftstore.node.callers import Callers
 from raftstore.node.dispatch import Dispatcher, Releases
 from raftstore.node.drain import Drain, Emptying
 from raftstore.node.environment import Environment
 from raftstore.node.first_start import begin_if_marked
+from raftstore.node.hand_over import hand_over
+from raftstore.node.holds import TAKES, why_held
 from raftstore.node.listing import EventStream, Listings
 from raftstore.node.persistence import LOOKS_PER_S, Persistence
+from raftstore.node.session_lists import living
+from raftstore.node.session_turns import SessionTurns
 from raftstore.node.takeover import Takeovers
-from raftstore.ownership import Machine, SessionRecord, to_session
+from raftstore.node.upkeep import why_not_taken
+from raftstore.ownership import ATTACHED, Machine, SessionRecord, to_session
+from raftstore.ownership.records import FROZEN
 from raftstore.ports import Clock
 from raftstore.storage.worker import CLOSE_MAX_S
 from raftstore.transport.links import PeerLinks
@@ -72,9 +78,11 @@ class Runtime(Callers):
         self.answers_ready: Callable[[], None] = lambda: None  # sends the answers that have gathered to the callers
         self._handing_over: set[asyncio.Task[None]] = set()
         self._insecure = insecure
+        self.lacks_gate = False  # whether a gateway without a gate serves the sessions of this node
         self.dispatcher = Dispatcher()
         self.releases = Releases(self)
         self.give_up = self.releases.give_up
+        self.turns = SessionTurns()
         self.takeovers = Takeovers(self)
         self.drain = Emptying(self) if config.is_sticky else Drain(self)
         self._opening = asyncio.Lock()
@@ -285,6 +293,21 @@ class Runtime(Callers):
             self.core.forget_after_fork()
 
     # --- steering --------------------------------------------------------------------------------------------------
+    def submit(self, ticket: Ticket) -> None:
+        """Propose a caller's operation, unless it would take a client from a gateway without a gate. Never raises."""
+        is_taking = ticket.request.op in TAKES and why_not_taken(self.core, ticket.request) is None
+        refusal = why_held(self, ticket.request) if is_taking else None
+        if refusal is None:
+            super().submit(ticket)
+        else:
+            assert refusal.reason is not None
+            self.count_refusal(refusal.reason)
+            ticket.answered(refusal)
+
+    def submit_ordered(self, ticket: Ticket) -> None:
+        """Propose a failover that an operator has ordered. The order is committed, but this replica may lack it yet."""
+        super().submit(ticket)
+
     def is_node_live(self, node_id: str) -> bool:
         """Return whether that node can be given sessions: it has joined, holds its lease and is not being emptied."""
         machine = self.machine
@@ -293,11 +316,11 @@ class Runtime(Callers):
             return False
         return bool(node.lease_until_ms > self.core.cluster_clock.now_ms())
 
-    def _hand_over(self, to: str, session_id: str, nonce: int | None, answer: Callable[[HandOverAnswer], None]) -> None:
+    def _hand_over(self, to: str, request: HandOverRequest, answer: Callable[[HandOverAnswer], None]) -> None:
         """Hand a session over to another node, because that has asked for it."""
 
         async def work() -> None:
-            refusal = await hand_over(self, session_id, to, nonce)
+            refusal = await hand_over(self, to, request)
             self.core.speak(lambda: answer(refusal))
 
         if len(self._handing_over) >= HAND_OVERS_MAX:
@@ -337,8 +360,24 @@ class Runtime(Callers):
         self.dispatcher.fenced([(s, epoch) for s, epoch in lost if held(s) != epoch], "LOOP_STALLED")
 
     def assigned(self, record: SessionRecord) -> None:
-        """Tell the application that a session waits for it here."""
-        self.dispatcher.assigned(to_session(record))
+        """Tell the application that a session waits for it here.
+
+        If `attach` is fetching the session, it resumes it too. So the application hears of it after that.
+        """
+        later = partial(self.post, partial(self._arrived, record))
+        if record.state != FROZEN or not self.turns.defer(record.session_id, later):
+            self.dispatcher.assigned(to_session(record))
+
+    def _arrived(self, moved: SessionRecord) -> None:
+        """Tell the application of a session that was moved here, as it is now, unless it has gone on since."""
+        record = living(self, moved.session_id, self.node_id) if self.is_open else None
+        if record is None or record.epoch != moved.epoch:
+            return
+        if record.state == FROZEN:
+            if record.transferred:
+                self.assigned(record)
+        elif record.state != ATTACHED or self.owned.owns(record.session_id, record.epoch):
+            self.dispatcher.assigned(to_session(record), taken_over=True)
 
     def node_seen(self, node_id: str, is_gone: bool) -> None:
         """Tell the application that another node is gone or back, and take over from it if that is wanted."""
@@ -385,6 +424,7 @@ class Runtime(Callers):
         self.answers_ready()  # This comes first, because the callers' threads take a while to wake up.
         self.audit.append(index, first_number, events, head)
         self.events_stream.wake()
+        self.takeovers.note_lease()
         if self.core.replica.is_joined:  # Before that, this node goes through old entries and shows old tables.
             self.dispatcher.table_changed(self.machine.table)
 

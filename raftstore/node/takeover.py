@@ -1,10 +1,11 @@
 """Takes over the sessions of a node that is gone.
 
-`Takeovers` leaves nobody behind when a gateway dies. With `takeover = "auto"` every node begins by itself as soon
-as another one is gone. With "manual" an operator orders it (`raftstore failover`). Both do the same, and it is nothing
-but many failovers at once. All nodes compute the same successor for each session, and each proposes the failovers of
-its own share. If nobody makes progress for a while, a successor may hang. Then every node takes what is left. No two
-nodes ever act for a session because of this (`_successor` in `raftstore/ownership/transitions.py`):
+`Takeovers` leaves nobody behind when a gateway dies. With `takeover = "auto"` every node begins by itself as soon as
+another one is gone, unless an outage may be the cause (`outages.py`). With "manual" an operator orders it (`raftstore
+failover`). Both do the same, and it is nothing but many failovers at once. All nodes compute the same successor for
+each session, and each proposes the failovers of its own share. If nobody makes progress for a while, a successor may
+hang. Then every node takes what is left. No two nodes ever act for a session because of this (`_successor` in
+`raftstore/ownership/transitions.py`):
 
 - **The former owner** has stopped. The machine refuses the failover unless, at the time of its entry, all leases of all
   processes of that node have ended (`is_lost`). `raftstore/core/lease.py` explains why the node noticed that earlier.
@@ -26,6 +27,7 @@ from raftstore.core.proposals import BEFORE_PROPOSAL, Answer, Ticket
 from raftstore.errors import InvalidArgument, Rejected
 from raftstore.node.bridge import settle
 from raftstore.node.gateway_reports import GATEWAYS, GatewayReport
+from raftstore.node.outages import Outages
 from raftstore.node.session_lists import (
     for_each,
     living,
@@ -33,12 +35,14 @@ from raftstore.node.session_lists import (
 )
 from raftstore.node.successors import successors
 from raftstore.ownership import ATTACHED, SessionRecord, to_session
+from raftstore.ownership.ungated import may_serve
 from raftstore.types import Reason
 
 if TYPE_CHECKING:
     from raftstore.node.runtime import Runtime
 
 PATIENCE_S = 1.0  # When nobody has taken a session for so long, any node takes what is left.
+LOOK_AGAIN_S = 0.1  # how often a node that waits after an outage looks whether it may begin
 TABLE_TRIES = 20  # how often an order changes the shared table at most, because others may change it each time
 
 
@@ -50,24 +54,37 @@ class Takeovers:
         self._under_way: dict[str, asyncio.Task[None]] = {}
         self._asked_by: dict[str, str | None] = {}  # who has ordered the last takeover from each node
         self._last_problem: str | None = None
+        self._outages = Outages()
+        self._next_tick: asyncio.TimerHandle | None = None
+
+    def note_lease(self) -> None:
+        """Take note of this node's lease, because a late renewal tells of an outage. Call this after each entry."""
+        node = self._node
+        self._outages.note_lease(node.owned.lease_until_ns // 10**6, node.clock.now_ns() // 10**6, node.core.config)
 
     def tick(self) -> None:
         """Begin what is to be done automatically. Call this when a node is gone, and now and then."""
-        core = self._node.core
-        if core.config.takeover == "auto":
-            for node_id in sorted(core.replica.gone):
-                if self.has_stopped_serving(node_id):
-                    self.begin(node_id, automatic=True)
+        core, machine = self._node.core, self._node.machine
+        if core.config.takeover != "auto" or core.stopped is not None:
+            return
+        self.note_lease()
+        wait_ms = self._outages.wait_ms(self._node.clock.now_ns() // 10**6)
+        for node_id in sorted(core.replica.gone):
+            if not self._left(node_id) or may_serve(machine, node_id):
+                continue
+            if wait_ms and not machine.nodes[node_id].left:  # It may be healthy, and about to renew its lease.
+                self._tick_in(min(wait_ms / 1_000, LOOK_AGAIN_S))
+            else:
+                self.begin(node_id, automatic=True)
+
+    def _tick_in(self, delay_s: float) -> None:
+        if self._next_tick is not None:
+            self._next_tick.cancel()
+        self._next_tick = asyncio.get_running_loop().call_later(delay_s, self.tick)
 
     def is_gone(self, node_id: str) -> bool:
         """Return whether all leases of that node have ended. The cluster forgets a removed node only after that."""
         return node_id in self._node.core.replica.gone or node_id not in self._node.machine.nodes
-
-    def has_stopped_serving(self, gone: str) -> bool:
-        """Return whether the data path of that node has certainly stopped. If not, only an operator can know that."""
-        machine = self._node.machine
-        node = machine.nodes.get(gone)  # None if an operator has removed it.
-        return (node is not None and node.left) or GatewayReport.read(machine.table, gone).has_gate
 
     def begin(self, gone: str, *, automatic: bool, asked_by: str | None = None) -> asyncio.Task[None] | None:
         """Take over from this node, unless that is under way. Returns None if nothing can be taken now."""
@@ -145,10 +162,11 @@ class Takeovers:
         await for_each(found, partial(self._take_one, gone, automatic))
 
     async def _take_one(self, gone: str, automatic: bool, session_id: str) -> bool:
-        record = living(self._node, session_id, gone)  # Somebody may have taken it since the list was made.
-        if record is None:
-            return True
-        answer = await self._failover(record, automatic)
+        async with self._node.turns.take(session_id):
+            record = living(self._node, session_id, gone)  # Somebody may have taken it since the list was made.
+            if record is None:
+                return True
+            answer = await self._failover(record, automatic)
         if not answer.decided or answer.reason is not None:
             self._last_problem = f"{session_id}: {answer.reason} {answer.detail}".rstrip()
         # Otherwise this node takes no operations now, or the other one is back. So the rest would fail too.
@@ -175,5 +193,9 @@ class Takeovers:
         timeout_ms = self._node.config.timing.op_timeout_max_ms
         request = self._node.requests.make(ops.failover, fields, timeout_ms)
         request.asked_by = self._asked_by.get(record.owner)
-        self._node.submit(Ticket(request, deliver))
+        ticket = Ticket(request, deliver)
+        if automatic:
+            self._node.submit(ticket)
+        else:
+            self._node.submit_ordered(ticket)
         return future

@@ -20,7 +20,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from raftstore import ops
-from raftstore.members import ClusterMap, MapEntry, difference, read_map_entry
+from raftstore.members import LEVEL_MIN, ClusterMap, MapEntry, difference, read_map_entry
 from raftstore.ops import is_well_formed, readable_id
 from raftstore.ownership import batches, nodes
 from raftstore.ownership.events import EVENT_CODES, GENESIS_HEAD, Event, Kind, chain_next, pack_events
@@ -44,6 +44,7 @@ from raftstore.ownership.records import (
 from raftstore.ownership.sessions import Sessions
 from raftstore.ownership.sweep import sweep
 from raftstore.ownership.transitions import TABLE, change, create, revive, why_refused
+from raftstore.ownership.ungated import UngatedEntries
 from raftstore.types import Reason, Table
 
 STAMP_LEAP_MAX_MS: Final = 365 * 86_400_000  # Cluster time never advances by more than this from one entry to the next.
@@ -221,7 +222,13 @@ class Machine:
         self.nodes: dict[str, NodeRecord] = {}
         self.remembered: dict[str, Remembered] = {}  # the answers to the current process of each node
         self.tally = Tally()
+        self.ungated = UngatedEntries()
         self.origin = 0  # The data directory whose node has computed this state. Copies of a state keep this number.
+
+    @property
+    def level(self) -> int:
+        """The protocol level by whose rules the machine decides."""
+        return LEVEL_MIN if self.cluster_map is None else self.cluster_map.level
 
     # -- applying ------------------------------------------------------------------------------------------------
 
@@ -311,7 +318,7 @@ class Machine:
             memory = self.remembered[node_id]
             memory.forget_below(low_seq)
             memory.make_room()
-        level = 1 if self.cluster_map is None else self.cluster_map.level
+        level = self.level
         results: list[tuple[int, Result]] = []
         for found in ops:
             step.asked_by, asked = batches.who_asked(found)

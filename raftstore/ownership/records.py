@@ -41,6 +41,8 @@ STATE_NAMES: Final[tuple[str | None, ...]] = (None, *(state.name for state in Se
 
 _new: Final = tuple.__new__  # makes a NamedTuple faster than its own constructor does
 
+REATTACH_WINDOW: Final = "REATTACH_WINDOW"  # why a session has ended whose client did not come back in time
+
 REMEMBERED_OPS_MAX = 131_072  # answers that are remembered for each node
 
 

@@ -26,6 +26,7 @@ from raftstore.ownership.records import (
     lease_length_ms,
     params_of,
 )
+from raftstore.ownership.ungated import UNGATED_LEVEL
 
 RESTORED = "RESTORED"  # the reason in the record of each session
 
@@ -59,6 +60,9 @@ def begin_again(
     reattach_by_ms = machine.clock_ms + lease_ms + int(machine.params["reattach_window_ms"])
     for record in former.sessions.values():
         new = _without_owner(record, number, None if end_sessions else reattach_by_ms)
+        is_unreleased = record.state != TERMINATED or record.fence_until_ms > 0
+        if new.state == TERMINATED and is_unreleased and machine.level >= UNGATED_LEVEL:
+            new = new._replace(fence_until_ms=machine.clock_ms)  # A gateway without a gate may still serve its client.
         machine.sessions.add((new,))
         machine.tally.add(new, 1)
     return machine

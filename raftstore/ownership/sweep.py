@@ -26,6 +26,7 @@ from raftstore.ownership.nodes import forget_removed
 from raftstore.ownership.records import (
     ATTACHED,
     FROZEN,
+    REATTACH_WINDOW,
     RECOVERING,
     TERMINATED,
     NodeRecord,
@@ -36,12 +37,12 @@ from raftstore.ownership.records import (
     is_lost,
     recovering,
 )
+from raftstore.ownership.ungated import UNGATED_LEVEL, is_held
 
 if TYPE_CHECKING:
     from raftstore.ownership.machine import Machine, Step
 
 TTL_EXPIRED = "TTL_EXPIRED"
-REATTACH_WINDOW = "REATTACH_WINDOW"
 FREEZE_TIMEOUT = "FREEZE_TIMEOUT"
 RESUME_TIMEOUT = "RESUME_TIMEOUT"
 OWNER_RESTARTED = "OWNER_RESTARTED"
@@ -52,6 +53,7 @@ LEFT_OVER = frozenset((FREEZE_TIMEOUT, RESUME_TIMEOUT, OWNER_RESTARTED, MOVE_REF
 
 SLOT_MS = 500  # how exactly the index knows the time of a session; it offers the session up to this much late
 RETRY_SLOTS = 2  # A session that was offered is offered again after so many slots, in case its sweep was lost.
+HELD_SLOTS = 20  # A tombstone that a gateway without a gate holds is looked at again after so many slots.
 PAGE_SESSIONS = 512  # how many ids of a slot lie in one tuple
 VISITS_MAX = 2_048  # how many records one call of `due` looks at, so that it never holds the event loop up
 
@@ -127,6 +129,8 @@ def sweep(step: Step, _actor: NodeRecord, op: Op) -> Result:
 def _may_forget(step: Step, record: SessionRecord) -> bool:
     if not has_stopped(record, step.now_ms, step.machine.jumped_ms):
         return False
+    if step.machine.level >= UNGATED_LEVEL and is_held(step.machine, record):
+        return False
     return step.now_ms >= record.expires_at_ms or is_crowded(step.machine)
 
 
@@ -147,8 +151,14 @@ def terminated(step: Step, old: SessionRecord, reason: str, owner_has_stopped: b
 
     The owner may be cut off. It then does not know of the end, and acts for the session until its lease ends. The
     tombstone remembers that time, unless `owner_has_stopped`.
+
+    From protocol level 2 on, that time is never before the end. So a gateway without a gate can say with one number
+    which of its ended sessions it has released.
     """
-    fence_ms = 0 if owner_has_stopped else acts_until_ms(step.nodes.get(old.owner)) - step.machine.jumped_ms
+    until_ms = acts_until_ms(step.nodes.get(old.owner))
+    if step.machine.level >= UNGATED_LEVEL:
+        until_ms = max(until_ms, step.now_ms)
+    fence_ms = 0 if owner_has_stopped else until_ms - step.machine.jumped_ms
     return old._replace(
         state=TERMINATED,
         state_version=old.state_version + 1,
@@ -299,6 +309,8 @@ class DueIndex:
             record = self._machine.sessions.get(session_id)
             if record is None:  # A sweep has forgotten it.
                 del self._filed[session_id]
+            elif record.state == TERMINATED and is_held(self._machine, record):
+                self._file(record, until_ms // SLOT_MS + HELD_SLOTS)
             elif record.state == TERMINATED:
                 if has_stopped(record, now_ms, self._machine.jumped_ms):
                     found[session_id] = record.state_version
@@ -308,12 +320,20 @@ class DueIndex:
         return visits
 
     def _offer(self, record: SessionRecord, now_ms: int, found: dict[str, int]) -> bool:
-        """Add a session to `found` if it is overdue, and file it for the next look. Returns whether it is overdue."""
-        is_due = overdue(record, self._machine.nodes, now_ms) is not None
-        if is_due:
-            found[record.session_id] = record.state_version
-            self._file(record, now_ms // SLOT_MS + RETRY_SLOTS)
-        return is_due
+        """Add a session to `found` if it is overdue, and file it for the next look. Returns whether it was added.
+
+        A frozen session of a lost owner stays frozen. Nobody could reattach it there, so the reattach window that
+        begins with the thaw would end it, while the other sessions of that owner wait for a takeover.
+        """
+        nodes = self._machine.nodes
+        due = overdue(record, nodes, now_ms)
+        if due is None:
+            return False
+        if record.state == FROZEN and due[0] != TERMINATED and is_lost(nodes.get(record.owner), now_ms):
+            return False
+        found[record.session_id] = record.state_version
+        self._file(record, now_ms // SLOT_MS + RETRY_SLOTS)
+        return True
 
     def _visit_scan(self, now_ms: int, limit: int, found: dict[str, int], visits: int) -> int:
         """Go on through all sessions, if a node has restarted or was lost. Returns what `_visit` does."""

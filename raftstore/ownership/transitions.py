@@ -10,7 +10,8 @@ what its sections ask for, and comments elsewhere refer to these sections.
 owner, and the old one has stopped acting by then. Before a transfer, the owner stopped before it asked for the freeze.
 Before a failover, the owner's lease has ended, or its process has left. The same must be true before a session that has
 ended is revived or forgotten, because others can end the session of a node that is cut off and does not know of it.
-Every replacement adds one to `epoch`, so that others can refuse what a former owner still sends.
+Every replacement adds one to `epoch`, so that others can refuse what a former owner still sends. The VPN of a gateway
+without a gate outlives its lease, so `failover`, `revive` and `create` also obey `ungated.py`.
 
 Every change adds one to `state_version`, and an operation names the version that it expects. So if two nodes ask for a
 change of the same session at once, the first one in the log succeeds, and the other one is refused. All replicas decide
@@ -47,7 +48,8 @@ SESSION_TERMINATED, SESSION_EXPIRED or SESSION_EXISTS. `revive` wants the opposi
     `_operator`   As `_owner`. But if an operator asks, any node may pass the request on, and only the version counts.
     `_successor`  Any node but the owner, which gets INVALID_TRANSITION. While the owner may still act, the answer is
                   OWNER_STILL_LIVE, or OWNERSHIP_CONFLICT if the version is wrong too, because then somebody else was
-                  faster. After that, a wrong version gets VERSION_MISMATCH.
+                  faster. After that, a wrong version gets VERSION_MISMATCH. If the owner has no gate, the answer is
+                  OWNERSHIP_CONFLICT until an operator has ordered the takeover.
 
 **Where the specification is met.**
 
@@ -84,6 +86,7 @@ from raftstore.ownership.records import (
     recovering,
 )
 from raftstore.ownership.sweep import MOVE_REFUSED, has_stopped, terminated
+from raftstore.ownership.ungated import UNGATED_LEVEL, hold_of
 from raftstore.types import POLICIES, Reason
 
 if TYPE_CHECKING:
@@ -115,10 +118,10 @@ def _owner(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Reas
         return Reason.OWNERSHIP_CONFLICT
     if record.state_version != op[4]:
         return Reason.VERSION_MISMATCH
-    return _succession(actor, record, step.now_ms)
+    return succession(actor, record, step.now_ms)
 
 
-def _succession(owner: NodeRecord, record: SessionRecord, now_ms: int) -> Reason | None:
+def succession(owner: NodeRecord, record: SessionRecord, now_ms: int) -> Reason | None:
     """Refuse a new process of the owner while an older process may still act for the session.
 
     That a newer process has joined does not prove that the older one is dead. Only the end of the older one's lease
@@ -143,7 +146,15 @@ def _successor(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> 
     # With a wrong version and a live owner, another node has most likely taken the session over a moment ago.
     if record.state_version != op[4]:
         return Reason.VERSION_MISMATCH if lost else Reason.OWNERSHIP_CONFLICT
-    return None if lost else Reason.OWNER_STILL_LIVE
+    return _still_served(step, actor, record) if lost else Reason.OWNER_STILL_LIVE
+
+
+def _still_served(step: Step, actor: NodeRecord, record: SessionRecord | None) -> Reason | None:
+    """Refuse a session whose client a gateway without a gate may still serve. None stands for a new session."""
+    if step.machine.level < UNGATED_LEVEL:
+        return None
+    hold = hold_of(step.machine, actor.node_id, record, step.now_ms)
+    return None if hold is None else hold.reason
 
 
 # -- check 13, and the record that each operation leads to -----------------------------------------------------------
@@ -356,6 +367,9 @@ def create(step: Step, actor: NodeRecord, op: Op) -> Result:
         return step.refuse(op, standing(record, step.now_ms) or Reason.SESSION_EXISTS, record)
     if len(step.sessions) >= int(step.machine.params["sessions_max"]):
         return step.refuse(op, Reason.LIMIT_EXCEEDED, None, op[3])
+    refusal = _still_served(step, actor, None)
+    if refusal:
+        return step.refuse(op, refusal, None, op[3])
     return _begin(step, actor, op, None, step.machine.floor + 1, step.machine.floor + 1)
 
 
@@ -371,6 +385,8 @@ def revive(step: Step, actor: NodeRecord, op: Op) -> Result:
         refusal = Reason.VERSION_MISMATCH
     elif not has_stopped(record, step.now_ms, step.machine.jumped_ms):
         refusal = Reason.OWNER_STILL_LIVE
+    else:
+        refusal = _still_served(step, actor, record)
     if refusal:
         return step.refuse(op, refusal, record)
     return _begin(step, actor, op, record, record.epoch + 1, record.state_version + 1)

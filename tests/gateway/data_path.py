@@ -14,7 +14,7 @@ from itertools import count as count_up
 from itertools import islice
 from typing import Any, cast
 
-from raftstore import Node, Rejected, Session, SessionState, Unavailable, gatekeeper, local_cluster
+from raftstore import Node, Rejected, Session, SessionState, Unavailable, gatekeeper, local_cluster, ops
 from raftstore.gate import Gate
 from raftstore.gateway import Gateway
 from raftstore.node.gateway_reports import GATEWAYS, GatewayReport
@@ -147,6 +147,16 @@ async def change(node: Node, changes: Mapping[str, bytes | None]) -> None:
         with contextlib.suppress(Rejected, Unavailable):
             await node.change_table(node.table().version, changes)
             return
+
+
+async def write_reserved(node: Node, node_id: str, entry: bytes) -> None:
+    """Write an entry among the reports of gateways, as earlier releases let every caller do."""
+    while True:
+        with contextlib.suppress(Rejected, Unavailable):
+            request = node._requests.make(ops.change_table, (node.table().version, [(GATEWAYS + node_id, entry)]))
+            await node._propose(node._runtime, request)
+            return
+        await asyncio.sleep(POLL_S)
 
 
 async def end(node: Node, session_id: str) -> None:

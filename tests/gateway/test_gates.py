@@ -264,6 +264,7 @@ def test_nobody_follows_a_lost_gateway_that_has_no_gate() -> None:
 
 
 @pytest.mark.parametrize("change_of", ["name", "memory", "members"])
+@pytest.mark.usefixtures("forgetful_leader")
 def test_a_client_that_a_lost_gateway_without_a_gate_may_serve_begins_only_by_order(change_of: str) -> None:
     """The client gets another name, or the cluster forgets its ended session. So nobody knows its former gateway.
 

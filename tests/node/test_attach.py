@@ -1,14 +1,22 @@
 """`attach` brings a session to the node where its client is, whatever has happened to the session before."""
 
 import asyncio
+from contextlib import AsyncExitStack
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
+from one_node import until
 
-from raftstore import Binding, Node, OutcomeUnknown, Reason, Rejected, Session, SessionState, local_cluster
+from raftstore import Binding, Node, OpId, OutcomeUnknown, Reason, Rejected, Session, SessionState, local_cluster, ops
+from raftstore.cli.run import Resumer
 from raftstore.client.reading import raise_outcome
 from raftstore.core import core
-from raftstore.node.attach import hand_over
+from raftstore.core.peer_exchange import HandOverRequest
+from raftstore.node.hand_over import hand_over
+from tests import test_hook
+from tests.gateway import data_path
 
 HOME, AWAY = Binding("t1", "udp", "198.51.100.7:51820"), Binding("t2", "udp", "203.0.113.9:4500")
 PATIENCE_MS = 20_000
@@ -109,7 +117,7 @@ def test_what_speaks_against_a_move_is_found_before_the_release() -> None:
             assert recent.retry_after_ms is not None and 0 < recent.retry_after_ms <= core.STAYS_MS
             assert (await refusal(nodes["vpn-2"], nonce=5)).reason is Reason.REPLAY_DETECTED
             runtime = nodes["vpn-1"]._runtime
-            asked = await nodes["vpn-1"]._bridge.run(hand_over(runtime, "s", "vpn-2", 5))
+            asked = await nodes["vpn-1"]._bridge.run(hand_over(runtime, "vpn-2", HandOverRequest("s", 5)))
             assert asked.reason == Reason.REPLAY_DETECTED  # The node that asks may not know the newest nonce yet.
             while [row["live"] for row in nodes["vpn-2"].status()["nodes"]] != [True] * 3:  # noqa: ASYNC110 - no event
                 await asyncio.sleep(0.005)
@@ -203,3 +211,121 @@ def test_a_client_of_the_api_hears_when_to_try_again() -> None:
     with pytest.raises(Rejected) as heard:
         raise_outcome("unix:api.sock", 409, told.as_dict())
     assert (heard.value.owner, heard.value.retry_after_ms) == ("vpn-1", 1_500)
+
+
+async def refusals_in_trail(node: Node) -> list[dict[str, Any]]:
+    await node.get("s")
+    found, end = [], node.audit_end()
+    async for event in node.events():
+        found += [event] if event["event"] == "Refused" and event["session_id"] else []
+        if event["number"] >= end:
+            break
+    return found
+
+
+def test_a_slow_owner_does_not_move_a_session_after_attach_was_refused(level: int) -> None:
+    """At level 1 nothing stops the owner, so the caller hears that the session may still come."""
+
+    async def main() -> None:
+        async with local_cluster(3) as nodes:
+            owner, other, _ = nodes.values()
+            before = await owner.attach("s", binding=HOME)
+            may_release = asyncio.Event()
+            owner.on_release(lambda session: may_release.wait())
+            with pytest.raises(Rejected if level == 2 else OutcomeUnknown):
+                await other.attach("s", binding=AWAY, nonce=1, timeout_ms=500)
+            assert owner._runtime._handing_over
+            may_release.set()
+            await until(lambda: not owner._runtime._handing_over)
+            if level == 2:
+                assert await other.get("s") == before and owner.owns("s")
+            else:
+                assert (await other.get("s")).owner == other.node_id
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("failure", [OutcomeUnknown(OpId("vpn-1", 1, 1), Reason.NO_QUORUM), None])
+@pytest.mark.usefixtures("level")
+def test_a_move_that_has_stopped_after_the_freeze_is_no_refusal(
+    failure: Exception | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The owner does not learn what became of the transfer, or the cluster refuses it."""
+
+    async def main() -> None:
+        async with local_cluster(3) as nodes:
+            owner, other, _ = nodes.values()
+            await owner.attach("s", binding=HOME)
+            execute = owner._runtime.execute
+
+            async def without_transfer(request: Any, **options: Any) -> Any:
+                if request.op is ops.transfer:
+                    raise failure or Rejected(Reason.NODE_DRAINING)
+                return await execute(request, **options)
+
+            monkeypatch.setattr(owner._runtime, "execute", without_transfer)
+            with pytest.raises(OutcomeUnknown):
+                await other.attach("s", binding=AWAY, nonce=1, timeout_ms=500)
+            assert (await other.get("s")).state is not SessionState.ATTACHED
+
+    asyncio.run(main())
+
+
+def test_no_reason_is_a_refusal_after_the_session_has_come(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def expire(*arguments: Any, **more: Any) -> Session:
+        raise Rejected(Reason.REQUEST_EXPIRED)
+
+    async def main() -> None:
+        async with local_cluster(3) as nodes:
+            await nodes["vpn-1"].attach("s", binding=HOME)
+            monkeypatch.setattr(nodes["vpn-2"], "resume", expire)
+            with pytest.raises(OutcomeUnknown) as unknown:
+                await nodes["vpn-2"].attach("s", binding=AWAY, nonce=1, timeout_ms=PATIENCE_MS)
+            assert unknown.value.reason is Reason.REQUEST_EXPIRED
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("resumer", ["run", "gateway", "hook", "program"])
+def test_a_move_leaves_no_refusal_although_the_node_resumes_sessions_itself(resumer: str, tmp_path: Path) -> None:
+    async def resume(node: Node, session: Session) -> None:
+        if session.state is SessionState.FROZEN:
+            await node.resume("s", expected_version=session.state_version)
+
+    async def main() -> None:
+        async with AsyncExitStack() as stack:
+            if resumer == "gateway":
+                paths = await stack.enter_async_context(data_path.gateways(3))
+                await data_path.serve(paths, "s")
+                nodes = [path.node for path in paths]
+            elif resumer == "hook":
+                nodes = [vpn.node for vpn in await stack.enter_async_context(test_hook.gateways(tmp_path))]
+            else:
+                nodes = list((await stack.enter_async_context(local_cluster(3))).values())
+                tasks = await stack.enter_async_context(asyncio.TaskGroup())
+                for node in nodes:
+                    program = partial(lambda node, session: tasks.create_task(resume(node, session)), node)
+                    node.on_assigned(Resumer(node) if resumer == "run" else program)
+            await nodes[0].attach("s", binding=HOME, nonce=1, timeout_ms=PATIENCE_MS)
+            before = await refusals_in_trail(nodes[0])
+            for turn in range(1, 7):
+                session = await nodes[turn % 3].attach("s", binding=AWAY, nonce=turn + 1, timeout_ms=PATIENCE_MS)
+                assert session.binding == AWAY
+            # A gateway may note where the client is at the moment at which the next move begins.
+            ours = [event for event in await refusals_in_trail(nodes[0]) if event["op"] == "resume"]
+            assert ours == [] and (resumer == "gateway" or await refusals_in_trail(nodes[0]) == before)
+
+    asyncio.run(main())
+
+
+def test_waiting_for_the_lease_of_the_last_owner_leaves_no_refusal() -> None:
+    """An operator has ended the session, so it may begin again only when the lease of that moment has ended."""
+
+    async def main() -> None:
+        async with local_cluster(3, timing={"lease_ttl_ms": 1_200}) as nodes:
+            await nodes["vpn-1"].attach("s", binding=HOME)
+            await nodes["vpn-2"].terminate("s", expected_version=1, operator=True)
+            await nodes["vpn-2"].attach("s", binding=AWAY, timeout_ms=PATIENCE_MS)
+            assert await refusals_in_trail(nodes["vpn-2"]) == []
+
+    asyncio.run(main())

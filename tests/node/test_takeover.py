@@ -13,6 +13,7 @@ from raftstore.core.replica import Replica
 from raftstore.errors import InvalidArgument
 from raftstore.node.gateway_reports import GATEWAYS
 from raftstore.node.takeover import Takeovers
+from tests.gateway.data_path import write_reserved
 
 TIMING = {"lease_ttl_ms": 1_200}  # The tests wait until a lost node may not act any more.
 NAMES = [f"s{i}" for i in range(12)]
@@ -103,7 +104,7 @@ def test_an_order_needs_no_second_try_because_somebody_has_changed_the_table() -
     async def main() -> None:
         async with local_cluster(3, timing={"lease_ttl_ms": 1_200}) as nodes:
             first, second, gone = nodes.values()
-            await first.change_table(0, {GATEWAYS + "vpn-3": b'{"has_gate": false}'})
+            await write_reserved(first, "vpn-3", b'{"has_gate": false}')
             await gone.create("alice", binding=BINDING)
             gone.may_say_goodbye = False
             await gone.stop()

@@ -289,3 +289,21 @@ def test_ids_that_wait_to_be_looked_at_are_forgotten_by_the_garbage_collector(dr
     assert len(index._filed) == 1
     [ids] = [found for found in gc.get_referents(index._scan) if type(found) is tuple]
     assert not gc.is_tracked(ids)
+
+
+@pytest.mark.parametrize(("state", "owner"), [("frozen", "a"), ("transferred", "b")])
+def test_a_frozen_session_is_not_thawed_while_its_owner_is_lost(driver, state, owner):
+    """Its reattach window would end it, while the other sessions of that owner wait for a takeover."""
+    driver.session(state)
+    index = DueIndex(driver.machine)
+    driver.pass_ms(30_000, alive="c")
+    assert index.due(driver.now_ms, 10) == []
+    driver.pass_ms(1_000, alive=owner)
+    assert index.due(driver.now_ms, 10) == [("s", driver.version())]
+
+
+def test_a_frozen_session_of_a_lost_owner_still_ends_with_its_ttl(driver):
+    driver.session("transferred")
+    index = DueIndex(driver.machine)
+    driver.pass_ms(600_000)
+    assert index.due(driver.now_ms, 10) == [("s", driver.version())]

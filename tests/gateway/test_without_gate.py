@@ -1,0 +1,105 @@
+"""No caller gets a client whom a gateway without a gate may still serve, at either protocol level."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from raftstore import InvalidArgument, Node, Reason, Rejected, local_cluster
+from raftstore.node.gateway_reports import GATEWAYS, GatewayReport
+from tests.gateway.data_path import end, order_failover, until, write_reserved
+from tests.test_hook import PHONE, Vpn
+
+PATIENCE_MS = 20_000
+TIMING = {"lease_ttl_ms": 1_200}
+
+pytestmark = pytest.mark.usefixtures("without_tls")
+
+
+@asynccontextmanager
+async def ungated(directory: Path) -> AsyncIterator[tuple[Vpn, Node]]:
+    """A gateway without a gate that serves alice and bob, and the leader, which is no gateway."""
+    async with local_cluster(3, timing=TIMING, takeover="manual") as nodes:
+        leader = nodes[nodes["vpn-1"].status()["leader"]]
+        vpn = Vpn(next(node for node in nodes.values() if node is not leader), directory, has_gate=False)
+        await vpn.hook.start()
+        for name in ("alice", "bob"):
+            await vpn.node.attach(name, binding=PHONE, timeout_ms=PATIENCE_MS)
+            assert not GatewayReport.read(vpn.node.table(), vpn.node.node_id).has_gate
+        yield vpn, leader
+        await vpn.hook.stop()
+
+
+async def outlive_fence(node: Node, session_id: str) -> None:
+    """Return when the lease has ended that the owner had at the end of the session."""
+    fence_ms = node._runtime.machine.sessions[session_id].fence_until_ms
+    await until(lambda: node._runtime.machine.clock_ms - node._runtime.machine.jumped_ms > fence_ms)
+
+
+@pytest.mark.usefixtures("level")
+def test_every_way_to_the_clients_of_a_lost_gateway_needs_the_order(tmp_path: Path) -> None:
+    """An operator has ended the session of bob, and the gateway is lost before it has released him."""
+
+    async def main() -> None:
+        async with ungated(tmp_path) as (vpn, other):
+            lost = vpn.node.node_id
+            for loop in vpn.hook._loops:
+                loop.cancel()
+            await end(other, "bob")
+            await outlive_fence(other, "bob")
+            alice, bob = await other.get("alice"), await other.get("bob")
+            with pytest.raises(Rejected, match="does not know yet that it has released"):
+                await other.attach("bob", binding=PHONE, timeout_ms=300)
+            # The lease could end between this look and the commit.
+            with pytest.raises(Rejected, match="has no gate"):
+                await other.failover("alice", expected_version=alice.state_version)
+            vpn.node.isolate(set(other.config.node_ids) - {lost})
+            await until(lambda: lost in other._runtime.core.replica.gone)
+            for caller in (other, other.asked_by("radius")):
+                for work in (
+                    caller.attach("alice", binding=PHONE),
+                    caller.attach("bob", binding=PHONE),
+                    caller.failover("alice", expected_version=alice.state_version, automatic=True),
+                    caller.create("bob", expected_version=bob.state_version),
+                    caller.create("carol"),
+                ):
+                    with pytest.raises(Rejected, match=f"`raftstore failover --from {lost}`") as refused:
+                        await work
+                    assert (refused.value.reason, refused.value.owner) == (Reason.OWNERSHIP_CONFLICT, lost)
+            with pytest.raises(InvalidArgument, match="is the report of a gateway"):
+                await other.change_table(other.table().version, {GATEWAYS + lost: None})
+            await order_failover(other, lost)
+            assert (await other.get("alice")).owner != lost
+            for name in ("bob", "carol"):
+                assert (await other.attach(name, binding=PHONE)).owner == other.node_id
+
+    asyncio.run(main())
+
+
+def test_an_ended_session_begins_elsewhere_when_its_living_gateway_has_released_it(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with ungated(tmp_path) as (vpn, other):
+            with vpn.when("release-waits"):
+                await end(other, "alice")
+                arrival = asyncio.create_task(other.attach("alice", binding=PHONE, timeout_ms=PATIENCE_MS))
+                await outlive_fence(other, "alice")
+            assert (await arrival).owner == other.node_id
+            assert "release alice" in vpn.calls() and vpn.node.owns("bob")
+
+    asyncio.run(main())
+
+
+def test_callers_cannot_write_under_the_names_of_gateways_but_can_delete_a_stray_entry() -> None:
+    async def main() -> None:
+        async with local_cluster(1) as nodes:
+            node = nodes["vpn-1"]
+            with pytest.raises(InvalidArgument, match="reserved for gateways"):
+                await node.change_table(0, {GATEWAYS + "dns": b"10.0.0.53"})
+            await write_reserved(node, "dns", b"10.0.0.53")
+            await node.attach("alice", binding=PHONE)
+            await node.change_table(1, {GATEWAYS + "dns": None})
+            assert not node.table().entries
+
+    asyncio.run(main())
