@@ -285,6 +285,10 @@ class Gateway(GateKeeper):
         if problem is None and SystemClock.now_ns() < self._deaf_until_ns:
             problem = "no client answers"
         if problem != self._problem:
+            if problem is None:
+                log.info("%s is healthy again", self.node.node_id)
+            else:
+                log.warning("%s is unhealthy: %s", self.node.node_id, problem)
             self._problem, self._refuges = problem, self._well_others()
             for session_id in islice(self.clients, LOOKS_AT_ONCE):
                 self._look_at(session_id)

@@ -188,7 +188,7 @@ def _text_of(config: ClusterConfig) -> str:
             "",
             "[wireguard]",
             f'address = "{gateways.address}"  # Clients call it. All gateways have it.',
-            f'device = "{gateways.device}"  # the WireGuard device that the gateway makes. Its name must be free.',
+            f'# device = "{gateways.device}"  # the WireGuard device that the gateway makes. Its name must be free.',
             f'outer = "{gateways.outer}"  # the network device that clients can reach',
             f'inner = "{gateways.inner}"  # the network device to the inside',
             f"clients = {json.dumps(gateways.clients)}  # a free part of the inner network",

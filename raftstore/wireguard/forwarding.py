@@ -19,7 +19,7 @@ from ipaddress import ip_network
 from raftstore.config import WireguardTable
 from raftstore.wireguard import kernel
 from raftstore.wireguard.inspection import ALIAS, exits
-from raftstore.wireguard.kernel import KEPT, LOCAL_TABLE, MAIN_TABLE, MARK, Network, Rule
+from raftstore.wireguard.kernel import KEPT, LOCAL_TABLE, MAIN_TABLE, MARK, Link, Network, Rule
 
 ALLOW_PRIORITY, DENY_PRIORITY = MARK, MARK + 1
 
@@ -32,13 +32,17 @@ def restore_forwarding(settings: WireguardTable, clients: Collection[Network]) -
 
     The rules come before the switches, so that the machine is no open router for a moment.
     """
-    tunnel, links = settings.device, kernel.links().values()
-    # The packets of a VRF's own programs come in through its device.
-    devices = [n.name for n in links if n.name not in (tunnel, "lo") and n.kind != "vrf" and ALIAS not in n.alias]
+    tunnel = settings.device
+    devices = [link.name for link in kernel.links().values() if link.name != tunnel and _leads_to_a_network(link)]
     changed = _restore_ipv4(tunnel, devices, exits(settings), [network for network in clients if network.version == 4])
     if 6 in kernel.ip_versions():
         changed += _restore_ipv6(settings.inner, devices, [network for network in clients if network.version == 6])
     return changed
+
+
+def _leads_to_a_network(link: Link) -> bool:
+    """The machine's own packets come in through `lo` or a VRF, and those of clients through a gateway's device."""
+    return not (link.name == "lo" or link.kind == "vrf" or link.is_port or link.alias.startswith(ALIAS))
 
 
 def _restore_ipv4(tunnel: str, devices: list[str], used: list[str], clients: list[Network]) -> list[str]:

@@ -90,6 +90,7 @@ BAD_WIREGUARD: list[tuple[dict[str, Any], str]] = [
     ({"networks": ["all"]}, "networks: 'all' cannot be used"),
     ({"outer": "-a"}, "outer: the value '-a' is not allowed. Use the name of a device"),
     ({"port": 0}, "port: the value 0 is not allowed. Use a whole number from 1 to 65535."),
+    ({"mtu": 1279}, "mtu: 1279 is too small for the addresses in `clients`. Use at least 1280, or 0"),
     ({"adress": "x"}, "adress: this key is unknown here. Did you mean 'address'?"),
 ]
 
@@ -100,6 +101,13 @@ def test_a_bad_wireguard_table_is_refused(changes: dict[str, Any], expected: str
     text = problem_of(three_nodes() | {"wireguard": GATEWAYS | changes})
     assert text.startswith("cluster.conf: wireguard.")
     assert expected in text
+
+
+def test_a_key_in_place_of_its_file_is_not_repeated() -> None:
+    """Messages end up in logs and in bug reports."""
+    key = "A" * 43 + "="
+    text = problem_of(three_nodes() | {"wireguard": GATEWAYS | {"key": key}})
+    assert "wireguard.key: this is a key, and not the name of a file" in text and key not in text
 
 
 def test_sticky_nodes_are_no_wireguard_gateways() -> None:

@@ -87,6 +87,16 @@ def test_a_gateway_that_forwards_nothing_is_unhealthy_until_its_advice_is_follow
     lone.user(lone.net.near).talk()
 
 
+def test_rules_that_cannot_be_read_stop_no_gateway(lone, tmp_path, monkeypatch):
+    (tmp_path / "nft").write_text("""#!/bin/sh\necho '{"nftables": [{"table": {"family": "ip"}}]}'\n""")
+    (tmp_path / "nft").chmod(0o700)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    lone.first.start()
+    assert inspect(lone.first) == (None, [])
+    [finding] = lone.first.host.inside(lambda: inspection.check_firewall(lone.first.settings))
+    assert "cannot be read" in finding.problem
+
+
 ANSWERS = "ct state established,related accept"
 BOTH = "iifname wg0 accept; oifname wg0 accept"
 CHAINS = {
@@ -103,6 +113,8 @@ CHAINS = {
     "policy drop; iifname wg0 tcp dport 443 accept; oifname wg0 tcp sport 443 accept": None,
     "policy drop; ip saddr @friends accept": None,
     "policy drop; meta mark 7 accept": None,
+    "policy drop; ct state untracked accept": None,
+    f"policy accept; {ANSWERS}; ct status dnat accept; reject": "drops the packets",
     "policy accept; ip6 saddr != fd00::/8 drop; ip saddr 10.20.128.7 drop; limit rate over 9/second drop": None,
 }
 
@@ -128,6 +140,8 @@ def test_only_what_nftables_certainly_drops_is_reported(lone):
         (4, "-A FORWARD -j LOG\n-A FORWARD -s 192.0.2.0/24 -d 192.0.2.0/24 -j ACCEPT", Severity.UNHEALTHY),
         (4, "-A FORWARD -i wg+ -j ACCEPT\n-A FORWARD -d 10.0.0.0/8 -j ACCEPT", None),
         (4, "-A FORWARD -m set --match-set friends src -j ACCEPT", None),
+        (4, "-A FORWARD -m conntrack --ctstate RELATED,ESTABLISHED,DNAT -j ACCEPT", Severity.UNHEALTHY),
+        (4, "-A FORWARD -m conntrack --ctstate UNTRACKED -j ACCEPT", None),
         (6, "", Severity.WARNS),
     ],
 )
@@ -136,3 +150,10 @@ def test_only_what_iptables_certainly_drops_is_reported(version, rules, severity
     table = parse_table("iptables", version, f":INPUT ACCEPT [0:0]\n:FORWARD DROP [0:0]\n{rules}")
     found = findings_in([table], settings, ["eth1", "eth0"])
     assert [finding.severity for finding in found] == ([] if severity is None else [severity])
+
+
+def test_clients_may_be_meant_to_reach_only_the_internet():
+    settings = WireguardTable(address="198.51.100.10", clients=("10.0.0.128/25",), networks=("0.0.0.0/0",))
+    rules = ":FORWARD DROP [0:0]\n-A FORWARD -i wg0 -o eth0 -j ACCEPT\n-A FORWARD -i eth0 -o wg0 -j ACCEPT"
+    [finding] = findings_in([parse_table("iptables", 4, rules)], settings, ["eth1", "eth0"])
+    assert finding.severity is Severity.NOTE

@@ -6,7 +6,7 @@ import logging
 import pytest
 
 from jepsen_like.tunnel.user import behind_nat, udp, wait_until
-from raftstore.commands import CommandError, which
+from raftstore.commands import which
 from raftstore.demo.network import INSIDE, PORT, SHARED
 from raftstore.wireguard import clients
 from raftstore.wireguard.answers import UNANSWERED_LOOKS
@@ -174,10 +174,7 @@ def test_a_wrong_source_that_cannot_be_mended_is_told(lone):
 
 def test_a_gateway_needs_no_list_of_protocols(lone):
     """A minimal system has no /etc/protocols. Each host here has its own mounts."""
-    try:
-        lone.first.sh("mount --bind /dev/null /etc/protocols")
-    except CommandError:
-        assert lone.first.sh("test -e /etc/protocols || echo missing") == "missing\n"
+    lone.first.sh("test ! -e /etc/protocols || mount --bind /dev/null /etc/protocols")
     lone.first.start()
     assert lone.first.host.inside(lone.first.path._path._source_routes.restore) == []
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import partial
 from ipaddress import ip_network
 from typing import NamedTuple
 
@@ -14,6 +15,8 @@ from raftstore.wireguard.firewall.model import Packet, Table
 from raftstore.wireguard.kernel import EVERYWHERE, Network, ip_versions
 
 _GUIDE = "docs/firewalls.md shows how to keep that"
+# Another release of a program may print what is not expected here. That must not keep a gateway from serving.
+_UNREADABLE = (CommandError, ValueError, LookupError, TypeError, AttributeError)
 
 
 class Drop(NamedTuple):
@@ -29,15 +32,23 @@ class Drop(NamedTuple):
 def firewall_findings(settings: WireguardTable, exits: Collection[str]) -> list[Finding]:
     """Return what the firewall certainly drops. `exits` are the devices by which clients' packets may leave."""
     tables: list[Table] = []
-    unread = []
+    unread: list[Finding] = []
     # iptables comes first. `nft` also lists its tables, but does not understand all of them and must not change them.
-    for read in (*(lambda v=version: iptables.read_tables(v) for version in ip_versions()), nftables.read_tables):
+    readers: list[Callable[[], list[Table]]] = [partial(iptables.read_tables, version) for version in ip_versions()]
+    for read in (*readers, nftables.read_tables):
         try:
             tables += read()
-        except (CommandError, ValueError) as problem:
-            remedy = "compare them with docs/firewalls.md yourself"
-            unread.append(Finding(Severity.NOTE, f"the firewall's rules cannot be read: {problem}", remedy))
-    return [*findings_in(tables, settings, exits), *unread[:1]]
+        except _UNREADABLE as problem:
+            unread = [_unread(problem)]
+    try:
+        return findings_in(tables, settings, exits) + unread
+    except _UNREADABLE as problem:  # Values in rules are read only when a packet reaches them.
+        return [_unread(problem)]
+
+
+def _unread(problem: Exception) -> Finding:
+    remedy = "compare them with docs/firewalls.md yourself"
+    return Finding(Severity.NOTE, f"the firewall's rules cannot be read: {problem}", remedy)
 
 
 def findings_in(tables: Sequence[Table], settings: WireguardTable, exits: Collection[str]) -> list[Finding]:
@@ -48,7 +59,8 @@ def findings_in(tables: Sequence[Table], settings: WireguardTable, exits: Collec
         for finding in _forward_findings(tables, settings, exits, clients):
             # If every gateway drops only IPv6, all would be unhealthy and IPv4 would not be served either.
             is_minor = clients.version == 6 and any(other.version == 4 for other in ranges)
-            found.append(finding._replace(severity=Severity.WARNS) if is_minor else finding)
+            is_milder = is_minor and finding.severity is Severity.UNHEALTHY
+            found.append(finding._replace(severity=Severity.WARNS) if is_milder else finding)
     return list(dict.fromkeys(found))
 
 
@@ -81,6 +93,8 @@ def _forward_findings(
         severity, problem = Severity.UNHEALTHY, f"drops the packets that are forwarded for {clients}"
     elif drop := from_clients([settings.inner], "new") or to_clients([settings.inner], "established"):
         problem = f"lets no client of {clients} connect to a host behind {settings.inner}"
+        if str(anybody) in settings.networks:  # The clients may be meant to reach only the Internet.
+            severity = Severity.NOTE
     elif drop := to_clients([settings.inner], "new"):
         problem = f"lets only answers through to {clients}, so a download stalls when its client moves here"
     else:

@@ -15,6 +15,7 @@ from raftstore.wireguard.firewall.model import (
     Table,
     Test,
     Verdict,
+    any_of,
     is_device,
     is_within,
     negated,
@@ -83,9 +84,15 @@ def _matches(option: str, value: str, packet: Packet) -> Answer:
             return _PROTOCOLS.get(value, value) == packet.protocol
         case "-s" | "-d" if value.rpartition("/")[2].isdigit():  # A mask with gaps has no length.
             return is_within(packet.source if option == "-s" else packet.destination, ip_network(value, strict=False))
-        case "--state" | "--ctstate" if "NAT" not in value:
-            return packet.state.upper() in value.split(",")
+        case "--state" | "--ctstate":
+            return any_of(_is_in_state(packet, state) for state in value.split(","))
         case "--dport" | "--dports" if packet.port is not None:
             ranges = [part.split(":") for part in value.split(",")]
             return any(int(ends[0]) <= packet.port <= int(ends[-1]) for ends in ranges)
     return None
+
+
+def _is_in_state(packet: Packet, state: str) -> Answer:
+    if state == "DNAT" and packet.hook == "forward":  # Clients use the hosts' own addresses.
+        return False
+    return None if state in ("UNTRACKED", "SNAT", "DNAT") else state == packet.state.upper()

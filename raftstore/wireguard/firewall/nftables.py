@@ -110,6 +110,10 @@ def _equals(left: Any, right: Any, packet: Packet) -> Answer:
             return right == f"ipv{packet.source.version}"
         case {"meta": {"key": "l4proto"}}, str() | int():
             return _PROTOCOLS.get(right, right) == packet.protocol
+        case {"ct": {"key": "state"}}, "untracked":  # Another hook decides that.
+            return None
+        case {"ct": {"key": "status"}}, "dnat" if packet.hook == "forward":  # Clients use the hosts' own addresses.
+            return False
         case {"ct": {"key": "state"}}, str():
             return right == packet.state
         case {"payload": {"protocol": str(header), "field": str(name)}}, _:
