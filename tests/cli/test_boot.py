@@ -184,16 +184,19 @@ def test_a_command_that_hangs_counts_as_a_problem_that_may_pass(monkeypatch) -> 
 
 
 def test_a_gateway_that_gives_up_is_restarted(machine) -> None:
-    node = machine()
+    node = machine(sessions={"ttl_default_ms": 1_000})
     node.run("--hook", node.hook('#!/bin/sh\n[ "$1" != release ]\n'))
 
-    async def lose_a_session() -> None:
+    async def attach_a_client() -> None:
         await node.bootstrap()
         await node.wait_ready("vpn-1")
         async with node.client("vpn-1") as client:
-            await client.create("alice", ttl_ms=500, binding=Binding("t1", "udp", "198.51.100.7:1194"))
+            await client.create("alice", binding=Binding("t1", "udp", "198.51.100.7:1194"))
 
-    asyncio.run(lose_a_session())
+    asyncio.run(attach_a_client())
+    node.freeze("vpn-1")
+    time.sleep(1.2)  # The session expires, because nobody renews it.
+    node.thaw("vpn-1")
     assert node.exit_status() == 75 and is_restarted(75)
     assert "alice cannot be released" in node.log("vpn-1").splitlines()[-1]
 
