@@ -40,7 +40,10 @@ ONLY_FOR_CLIENTS = {
     "look": "`get`, with the preferred owner in its answer",
     "list_placed": "`list_sessions`, with the preferred owner in its answer",
 }
-OTHER_ARGUMENTS = {"events": "a client may end at the present, with follow=False"}
+OTHER_ARGUMENTS = {
+    "events": "a client may end at the present, with follow=False",
+    "cluster_map": "a client may wait for the newest map, which the node's plain function cannot",
+}
 ALSO_BY_POSITION = {"get", "list_sessions"}  # Released programs call these methods of a client so.
 
 
