@@ -22,7 +22,7 @@ CLIENT = "alice"
 def network(monkeypatch):
     if why := why_no_laboratory():
         pytest.skip(why)
-    monkeypatch.setattr("raftstore.demo.network.READY_WAIT_S", PATIENCE_S)
+    monkeypatch.setattr("raftstore.demo.namespace.READY_WAIT_S", PATIENCE_S)
     with contextlib.closing(Network(gateways=3)) as made:
         yield made
 
