@@ -170,6 +170,8 @@ class Hook(GateKeeper):
             if session.state is SessionState.FROZEN:
                 session = await take_up(self._upkeep, session, session.last_binding)
             self._unacquired.add(session_id)
+            while self.gate is None and not self._is_known() and node.owns(session_id, session.epoch):  # noqa: ASYNC110
+                await asyncio.sleep(GUARD_S)  # The others must know first that there is no gate.
             try:
                 async with self._acquire_turns, self._lock(session_id):
                     await self._is_reset.wait()

@@ -27,10 +27,11 @@ from raftstore.core.proposals import BEFORE_PROPOSAL, Request
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
 from raftstore.node.holds import advice
 from raftstore.ownership import TERMINATED, SessionRecord, to_session
+from raftstore.ownership.gateway_reports import GatewayReport
 from raftstore.ownership.records import FROZEN, acts_until_ms
 from raftstore.ownership.sweep import has_stopped
 from raftstore.ownership.transitions import standing, succession
-from raftstore.ownership.ungated import hold_of, may_serve
+from raftstore.ownership.ungated import hold_of
 from raftstore.types import Binding, Reason, Session, SessionState
 
 if TYPE_CHECKING:
@@ -141,7 +142,7 @@ class Attachment:
     async def _next_step(self, record: SessionRecord | None, left_ms: int) -> Session:
         """Do what leads further from this state of the session. Returns the session as that has left it."""
         node, session_id, binding = self._node, self._session_id, self._first
-        if self._runtime.lacks_gate and not may_serve(self._runtime.machine, node.node_id):
+        if self._runtime.lacks_gate and not self._has_reported_no_gate():
             detail = f"the others do not know yet that {node.node_id} has no gate"
             raise Rejected(Reason.OWNER_STILL_LIVE, detail=detail)
         if record is None:
@@ -166,6 +167,10 @@ class Attachment:
         return await node.reattach(
             session_id, expected_version=version, binding=self._binding, nonce=nonce, timeout_ms=left_ms
         )
+
+    def _has_reported_no_gate(self) -> bool:
+        report = GatewayReport.read(self._runtime.machine.table, self._node.node_id)
+        return report.is_from(self._runtime.incarnation) and not report.has_gate
 
     def _why_too_early(self, record: SessionRecord) -> Rejected | None:
         """Return the refusal that the next operation would get now. To ask anyway would only fill the audit trail."""

@@ -32,8 +32,8 @@ def successors(node: Runtime, without: str = "", well_for_ms: int | None = None)
 
 def _is_well(machine: Machine, node_id: str, for_ms: int) -> bool:
     """Return whether the present process of that node is a gateway that has been well for so long."""
-    run, since_ms, *_ = GatewayReport.read(machine.table, node_id)
-    return run == f"{machine.nodes[node_id].incarnation:016x}" and 0 < since_ms <= machine.clock_ms - for_ms
+    report = GatewayReport.read(machine.table, node_id)
+    return report.is_from(machine.nodes[node_id].incarnation) and 0 < report.well_since_ms <= machine.clock_ms - for_ms
 
 
 @lru_cache(maxsize=8)

@@ -48,6 +48,10 @@ class GatewayReport(NamedTuple):
         found = entries_without_gate(table).items()
         return {node_id: cls.read(table, node_id) for node_id, entry in found if is_report(node_id, entry, node_ids)}
 
+    def is_from(self, incarnation: int) -> bool:
+        """Return whether that process of the node has written the report."""
+        return self.run == f"{incarnation:016x}"
+
     def encode(self) -> bytes:
         """Return the entry for the shared table. Without `released_ms` it has the form of protocol level 1."""
         fields = self._asdict()

@@ -97,12 +97,15 @@ def _is_released(machine: Machine, ended: SessionRecord) -> bool:
     if not ended.fence_until_ms:
         # The owner has ended it. But level 1 also sets no fence if cluster time has jumped far since the owner's lease.
         return acts_until_ms(owner) > machine.jumped_ms
+    if ended.owner_inc == owner.incarnation and report.run and not report.is_from(owner.incarnation):
+        # The process that had the session has never reported, so it is no gateway. The report is of an earlier one.
+        return not is_lost(owner, machine.clock_ms)
     return machine.level < UNGATED_LEVEL and _has_had_time(machine, owner, report, ended)
 
 
 def _has_had_time(machine: Machine, owner: NodeRecord, report: GatewayReport, ended: SessionRecord) -> bool:
     """Return whether the gateway has lived for so long without this session that it has released the client."""
-    if report.run != f"{owner.incarnation:016x}":
+    if not report.is_from(owner.incarnation):
         return False  # Its present process has not looked into the data path yet.
     if ended.reason == REATTACH_WINDOW and not is_lost(owner, machine.clock_ms):
         return True  # The session had no binding for that whole window.

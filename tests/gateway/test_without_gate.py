@@ -91,6 +91,36 @@ def test_an_ended_session_begins_elsewhere_when_its_living_gateway_has_released_
     asyncio.run(main())
 
 
+def test_no_client_comes_in_before_the_others_know_that_there_is_no_gate(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """If the gateway were lost in that time, the others would take its clients over by themselves."""
+
+    async def main() -> None:
+        async with local_cluster(3, timing=TIMING) as nodes:
+            vpn, other = Vpn(nodes["vpn-1"], tmp_path, has_gate=False), nodes["vpn-2"]
+            may_report, write = asyncio.Event(), vpn.hook._reporter.write
+
+            async def write_later(report: GatewayReport) -> None:
+                await may_report.wait()
+                await write(report)
+
+            monkeypatch.setattr(vpn.hook._reporter, "write", write_later)
+            await vpn.hook.start()
+            await other.create("alice", binding=PHONE)
+            await other.migrate("alice", expected_version=1, to="vpn-1")
+            await until(lambda: vpn.node.owns("alice"))
+            with pytest.raises(Rejected, match="do not know yet that vpn-1 has no gate"):
+                await vpn.node.attach("bob", binding=PHONE, timeout_ms=500)
+            assert vpn.calls("begin") == ["reset"]
+            may_report.set()
+            await vpn.node.attach("bob", binding=PHONE, timeout_ms=PATIENCE_MS)
+            await until(lambda: "acquire alice" in vpn.calls())
+            await vpn.hook.stop()
+
+    asyncio.run(main())
+
+
 def test_callers_cannot_write_under_the_names_of_gateways_but_can_delete_a_stray_entry() -> None:
     async def main() -> None:
         async with local_cluster(1) as nodes:

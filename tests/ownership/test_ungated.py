@@ -96,6 +96,15 @@ def test_the_gateway_may_begin_its_own_session_again(driver):
     assert revive(driver, "a") == "OK"
 
 
+@pytest.mark.parametrize("level", [1, 2])
+def test_a_report_of_an_earlier_run_holds_no_session_of_a_node_that_is_no_gateway_now(driver, level):
+    begin(driver, level)
+    write(driver, "a", UNGATED._replace(run=f"{100:016x}").encode())
+    end_by_operator(driver)
+    driver.pass_ms(9_000, alive="ab")
+    assert not is_held(driver.machine, driver.machine.sessions["s"])
+
+
 @pytest.mark.parametrize("ends_before", [False, True])
 def test_a_restore_releases_nothing(driver, ends_before):
     begin(driver)
