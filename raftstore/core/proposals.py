@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 GROUPS_IN_FLIGHT_MAX = 4  # With so many groups on their way, operations gather for the next one.
 UNKNOWN_OPS_MAX = 65_536  # how many operations of unknown outcome are remembered. With so many, no new one is taken.
-UPKEEP_OPS_MAX = 8_192  # how many operations of a gateway or a drain are taken beyond the limits for callers
+UPKEEP_OPS_MAX = 8_192  # how many operations are taken beyond the limits for callers, see raftstore/node/upkeep.py
 DECIDED_OPS_MAX = 4_096  # how many results are kept for `outcome`, after their callers had heard "unknown"
 
 SEQ_BITS: Final = 63  # enough for the number of every operation
@@ -135,7 +135,7 @@ class Request:
         self.session_id: str | None = fields[0] if op.is_of_session else None
         self.binds = op.binding_at > 0 and self.fields[op.binding_at] is not None  # whether it lets this node act
         self.gives_up = op.gives_up  # whether this node stops acting for the session before it sends the operation
-        self.is_upkeep = False  # whether a gateway or a drain asks, see raftstore/node/upkeep.py
+        self.is_upkeep = False  # whether a gateway, a drain or a takeover asks, see raftstore/node/upkeep.py
 
 
 class Requests:
@@ -271,7 +271,7 @@ class Proposals:
 
     @property
     def has_reserve(self) -> bool:
-        """Whether there is room for one more operation of a gateway or a drain."""
+        """Whether there is room for one more operation of a gateway, a drain or a takeover."""
         beyond = max(len(self._pending) - self._pending_ops_max, len(self._unknown) - UNKNOWN_OPS_MAX)
         return beyond < UPKEEP_OPS_MAX
 

@@ -197,6 +197,8 @@ class Attachment:
     async def _fetch(self, session: Session, left_ms: int) -> Session:
         """Ask the owner to hand the session over. Returns the session as it was before."""
         core = self._runtime.core
+        if problem := core.why_storage_refuses():  # This node would resume the session, but it is to get no new ones.
+            raise Unavailable(Reason.OVERLOADED, f"{self._node.node_id}: {problem}")
         has_deadline = self._runtime.machine.level >= HAND_OVER_DEADLINE_LEVEL
         deadline_ms = core.cluster_clock.now_ms() + left_ms if has_deadline else None
         answer = await self._ask(session, HandOverRequest(session.session_id, self._nonce, deadline_ms), left_ms)

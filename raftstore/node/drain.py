@@ -56,16 +56,14 @@ class Drain:
             raise InvalidArgument("end_in_ms", "is for the sticky strategy only, because here the sessions move")
         if self._progress.get("running"):
             raise Rejected(Reason.NODE_DRAINING)
-        requests = requests.for_upkeep()
-        drain = requests.make(ops.drain)
-        if refusal := why_not_taken(node.core, drain):  # Otherwise a missing majority would look like a missing target.
+        if refusal := why_not_taken(node.core):  # Otherwise the missing majority would look like a missing target.
             raise refusal
         if not successors(node, without=node.node_id).weights:
             raise Rejected(Reason.NODE_NOT_LIVE, detail="no other node can take sessions now")
-        self._requests = requests
+        self._requests = requests.for_upkeep()
         progress = self._progress = {"running": True, "moved": 0, "failed": 0, "remaining": 0, "last_problem": None}
         try:
-            await node.execute(drain)
+            await node.execute(self._requests.make(ops.drain))
             mine = [record.session_id async for record in living_sessions(node, node.node_id)]
             progress["remaining"] = len(mine)
             await for_each(mine, self._hand_over)

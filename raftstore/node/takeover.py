@@ -34,6 +34,7 @@ from raftstore.node.session_lists import (
     living_sessions,
 )
 from raftstore.node.successors import successors
+from raftstore.node.upkeep import why_not_taken
 from raftstore.ownership import ATTACHED, SessionRecord, to_session
 from raftstore.ownership.ungated import may_serve
 from raftstore.types import Reason
@@ -89,7 +90,7 @@ class Takeovers:
     def begin(self, gone: str, *, automatic: bool, asked_by: str | None = None) -> asyncio.Task[None] | None:
         """Take over from this node, unless that is under way. Returns None if nothing can be taken now."""
         task = self._under_way.get(gone)
-        if task is None and self._left(gone) and self._node.core.why_not_taken() is None:
+        if task is None and self._left(gone) and why_not_taken(self._node.core) is None:
             self._asked_by[gone] = asked_by if ops.is_id(asked_by) else None
             task = self._under_way[gone] = asyncio.get_running_loop().create_task(self._run(gone, automatic))
             task.add_done_callback(lambda _: self._under_way.pop(gone))
@@ -105,7 +106,7 @@ class Takeovers:
         core, machine = self._node.core, self._node.machine
         if gone not in machine.nodes and GATEWAYS + gone not in machine.table.entries:
             raise InvalidArgument("owner", f"there is no node {gone!r}. Use one of: {', '.join(sorted(machine.nodes))}")
-        if refusal := core.why_not_taken():
+        if refusal := why_not_taken(core):
             raise refusal
         for left in reversed(range(TABLE_TRIES)):
             # Ask before each attempt. The node may have come back meanwhile, and then its report must not be deleted.
@@ -116,7 +117,7 @@ class Takeovers:
             # The operator says that nobody has to wait.
             fields = self._node.machine.table.version, [(GATEWAYS + gone, None)]
             try:
-                await self._node.execute(self._node.requests.make(ops.change_table, fields))
+                await self._node.execute(self._node.requests.for_upkeep().make(ops.change_table, fields))
             except Rejected as problem:
                 if problem.reason is not Reason.VERSION_MISMATCH or not left:
                     raise  # Otherwise somebody else has changed the table in the meantime.
@@ -191,7 +192,7 @@ class Takeovers:
         fields = (record.session_id, record.state_version, binding, automatic)
         # The node waits as long as it may. If the leader is lost, the next one gets the same operation.
         timeout_ms = self._node.config.timing.op_timeout_max_ms
-        request = self._node.requests.make(ops.failover, fields, timeout_ms)
+        request = self._node.requests.for_upkeep().make(ops.failover, fields, timeout_ms)
         request.asked_by = self._asked_by.get(record.owner)
         ticket = Ticket(request, deliver)
         if automatic:

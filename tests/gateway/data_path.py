@@ -144,8 +144,9 @@ async def until_session(path: DataPath, session_id: str, condition: Callable[[Se
 async def change(node: Node, changes: Mapping[str, bytes | None]) -> None:
     """Change the shared table. Gateways report there too, so somebody may be faster."""
     while True:
+        version = node.table().version  # This raises an error if the node has stopped.
         with contextlib.suppress(Rejected, Unavailable):
-            await node.change_table(node.table().version, changes)
+            await node.change_table(version, changes)
             return
 
 

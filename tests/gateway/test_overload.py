@@ -8,7 +8,17 @@ import pytest
 
 from raftstore import Node, Reason, Unavailable, gatekeeper, local_cluster
 from raftstore.core import proposals
-from tests.gateway.data_path import carrier, gateways, is_well, names_for, serve, until, until_session
+from tests.gateway.data_path import (
+    carrier,
+    cut_off,
+    gateways,
+    is_well,
+    names_for,
+    order_failover,
+    serve,
+    until,
+    until_session,
+)
 
 
 async def fill_disk(node: Node) -> None:
@@ -75,6 +85,34 @@ def test_a_program_can_keep_and_end_its_sessions_on_a_short_disk() -> None:
                 await node.create("alice", expected_version=5)
             with pytest.raises(Unavailable, match="disk space is short"):
                 await node.change_table(node.table().version, {"name": b"value"})
+
+    asyncio.run(main())
+
+
+def test_attach_fetches_no_session_to_a_node_that_is_short_of_space() -> None:
+    async def main() -> None:
+        async with local_cluster(3) as nodes:
+            session = await nodes["vpn-1"].create("alice", binding=gatekeeper.NOWHERE)
+            await fill_disk(nodes["vpn-2"])
+            with pytest.raises(Unavailable, match="disk space is short"):
+                await nodes["vpn-2"].attach("alice", binding=gatekeeper.NOWHERE, nonce=1, timeout_ms=30_000)
+            assert await nodes["vpn-1"].get("alice") == session
+
+    asyncio.run(main())
+
+
+def test_gateways_that_are_all_short_of_space_take_over_from_a_lost_one() -> None:
+    async def main() -> None:
+        async with gateways(3) as paths:
+            (name,) = names_for(paths, "vpn-3")
+            await serve(paths, name)
+            lost = carrier(paths, name)
+            others = [path for path in paths if path is not lost]
+            for path in others:
+                await fill_disk(path.node)
+            cut_off(paths, lost)
+            await asyncio.wait_for(order_failover(others[0].node, lost.node.node_id), 60)
+            await until(lambda: carrier(others, name))
 
     asyncio.run(main())
 
