@@ -9,7 +9,7 @@ import pytest
 
 from raftstore import InvalidArgument, Node, Reason, Rejected, local_cluster
 from raftstore.node.gateway_reports import GATEWAYS, GatewayReport
-from tests.gateway.data_path import end, order_failover, until, write_reserved
+from tests.gateway.data_path import end, gateways, order_failover, serve, until, write_reserved
 from tests.test_hook import PHONE, Vpn
 
 PATIENCE_MS = 20_000
@@ -117,6 +117,16 @@ def test_no_client_comes_in_before_the_others_know_that_there_is_no_gate(
             await vpn.node.attach("bob", binding=PHONE, timeout_ms=PATIENCE_MS)
             await until(lambda: "acquire alice" in vpn.calls())
             await vpn.hook.stop()
+
+    asyncio.run(main())
+
+
+def test_a_stray_entry_of_an_earlier_release_keeps_no_new_client_waiting() -> None:
+    async def main() -> None:
+        async with gateways(1) as paths:
+            await write_reserved(paths[0].node, "dns", b"10.0.0.53")
+            await serve(paths, "alice")
+            assert paths[0].node.status()["waits_for"] == []
 
     asyncio.run(main())
 
