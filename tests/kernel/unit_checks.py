@@ -145,9 +145,12 @@ def test_the_hardened_unit_makes_a_kernel_device_and_loads_the_gate():
     assert unit("NRestarts") == "0"
 
 
-def test_the_client_is_served_after_a_stop_and_a_start():
+def test_the_client_is_served_after_a_stop_and_a_start(journal):
+    """The signal must not reach the commands with which the gateway removes its client."""
     run(f"systemctl stop {UNIT}")
     assert unit("Result") == "success"
+    assert '"level": "error"' not in journal.text()
+    assert run("wg show wg0 peers; ip neigh show proxy") == ""
     run(f"systemctl start {UNIT}")
     assert unit("ActiveState") == "active"
     wait_served()
