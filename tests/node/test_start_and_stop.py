@@ -173,10 +173,10 @@ def test_a_cancelled_start_closes_the_audit_files_only_when_they_are_open(tmp_pa
     goes_on = threading.Event()
 
     class SlowTrail(AuditTrail):
-        def open(self, *, start_writer: bool = True) -> None:
+        def open(self, **options: bool) -> None:
             steps.append("opens")
             goes_on.wait(PATIENCE_S)
-            super().open(start_writer=start_writer)
+            super().open(**options)
             steps.append("is open")
 
         def close(self, timeout_s: float) -> None:
