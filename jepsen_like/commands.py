@@ -29,7 +29,7 @@ from jepsen_like.report import write_report
 from jepsen_like.report.server import application
 from jepsen_like.runner import Plan, Run, show_progress
 from jepsen_like.workloads.catalogue import WORKLOADS
-from raftstore.commands import CommandError
+from raftstore.system.programs import CommandError
 
 PASS, FAIL, UNKNOWN, BAD_ARGUMENTS, CRASH = 0, 1, 2, 254, 255
 # This machine can do none of the faults that were asked for, so nothing was run. `test` then ends with UNKNOWN, and

@@ -9,7 +9,6 @@ from importlib import import_module
 from importlib.machinery import PathFinder
 from typing import TYPE_CHECKING, Any
 
-from raftstore.collector import calm_collector
 from raftstore.errors import (
     ChangeUnknown,
     ConfigError,
@@ -23,6 +22,7 @@ from raftstore.errors import (
     TransportError,
     Unavailable,
 )
+from raftstore.system.gc_tuning import calm_collector
 from raftstore.types import Binding, OpId, Reason, Session, SessionState, Table
 
 __version__ = "0.2.0"

@@ -29,8 +29,8 @@ from zlib import crc32
 
 from raftstore.errors import CorruptionError
 from raftstore.formats import other_format
-from raftstore.ports import Disk, replace_file
 from raftstore.routing import MINTED_CHARS, Placement, is_minted
+from raftstore.system.disk import Disk, replace_file
 
 FILE_NAME = "converted"
 FORMAT_VERSION = 1

@@ -10,10 +10,10 @@ from raftstore.config import ClusterConfig
 from raftstore.members import LEARNER, VOTER, MapEntry, pack_map_entry
 from raftstore.ownership import Machine
 from raftstore.ownership.snapshot import FrozenState
-from raftstore.ports import Disk
 from raftstore.raft.journal import NEW_MAP
 from raftstore.storage.store import Store
 from raftstore.storage.values import HardState, Limits
+from raftstore.system.disk import Disk
 
 Entropy = Callable[[int], bytes]
 

@@ -42,9 +42,10 @@ from collections.abc import Iterable
 from ipaddress import ip_address, ip_network
 from typing import Any
 
-from raftstore.commands import HARDWARE_ADDRESS, CommandError, NotReadyYet, ask_device, run
 from raftstore.errors import InvalidArgument
-from raftstore.ports import OsFile, SystemClock
+from raftstore.system.clock import SystemClock
+from raftstore.system.disk import OsFile
+from raftstore.system.programs import HARDWARE_ADDRESS, CommandError, NotReadyYet, ask_device, run
 
 OPEN_MAX_NS = 600 * 10**9  # No lease is longer. A later deadline is a mistake, such as the time of another clock.
 

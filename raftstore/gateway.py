@@ -56,8 +56,8 @@ from raftstore.gatekeeper import COMPARE_S, GUARD_S, NOWHERE, GateKeeper, Step, 
 from raftstore.node.dispatch import RELEASE_MAX_S
 from raftstore.node.gateway_reports import GatewayReport
 from raftstore.node.node import Node
-from raftstore.ports import SystemClock
 from raftstore.routing import Placement
+from raftstore.system.clock import SystemClock
 from raftstore.types import Binding, Session, SessionState, Table
 
 ASLEEP = "gateway-hears-nothing"  # stands in place of "gateway" in the binding of a client that has fallen silent

@@ -25,12 +25,12 @@ from typing import Any
 import pytest
 
 from jepsen_like.cluster.namespaces import why_no_namespaces
-from raftstore.commands import CommandError, which
 from raftstore.demo.namespace import Namespace
 from raftstore.errors import InvalidArgument
 from raftstore.gate import FOR_GOOD, OPEN_MAX_NS, Gate, GateError
 from raftstore.local import python_environment
-from raftstore.ports import SystemClock
+from raftstore.system.clock import SystemClock
+from raftstore.system.programs import CommandError, which
 
 ARRIVES_S = 10.0  # how long a packet that must arrive may take
 SOON_S = 0.01
@@ -44,7 +44,7 @@ now = SystemClock.now_ns
 AGENT = f"""
 import sys
 from raftstore.gate import Gate
-from raftstore.ports import SystemClock
+from raftstore.system.clock import SystemClock
 gate = Gate.open("vpn", bpffs=sys.argv[1])
 gate.attach_tunnel("cable")
 for line in sys.stdin:

@@ -18,7 +18,7 @@ import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
-from raftstore.commands import which
+from raftstore.system.programs import which
 
 DISK_BYTES = 96 << 20  # for each node, in a sparse file
 _CLONE_NEWNS = 0x00020000

@@ -12,8 +12,8 @@ from typing import Any
 
 from jepsen_like.cluster.namespaces import in_namespace, mac
 from jepsen_like.cluster.proxy import Shape
-from raftstore.commands import CommandError
 from raftstore.local import ChildProcess, python_environment
+from raftstore.system.programs import CommandError
 
 START_WAIT_S = 10.0
 ANSWER_WAIT_S = 5.0

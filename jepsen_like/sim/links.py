@@ -25,7 +25,7 @@ from raftstore.transport.hello import (
     judge,
     replaces,
 )
-from raftstore.transport.ports import Endpoint, LinkHandler, LinkLimits, PeerInfo
+from raftstore.transport.interfaces import Endpoint, LinkHandler, LinkLimits, PeerInfo
 
 
 class SimLinks:

@@ -32,7 +32,7 @@ from raftstore.members import LEVEL_MIN, ClusterMap
 from raftstore.node.environment import LOOKS_PER_STALL, Environment, Watchdog, local_identity
 from raftstore.node.node import Node
 from raftstore.raft.seams import LEADER
-from raftstore.transport.ports import LinkLimits
+from raftstore.transport.interfaces import LinkLimits
 from raftstore.types import OpId, Session, SessionState
 
 BOOT_MAX_NS = 5_000 * MS  # the most that the monotonic clock shows right after a machine has started

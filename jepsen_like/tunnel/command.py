@@ -24,10 +24,10 @@ from jepsen_like.store import make_directory, write_json
 from jepsen_like.tunnel import keepalived, plot
 from jepsen_like.tunnel.trials import FAULTS, NOTHING_HANGS, Laboratory, Trial, TrialError
 from jepsen_like.tunnel.user import why_no_laboratory
-from raftstore.commands import which
 from raftstore.demo.devices import implementation, uses_kernel
 from raftstore.errors import ConfigError
 from raftstore.local import NodeFailed
+from raftstore.system.programs import which
 
 LONGEST = ("silent_ms", "tcp_silent_ms", "last_ms", "later_ms")  # the fields of a trial that the table shows
 CLIENTS_MAX = 1_000  # Each has a network device, and with wireguard-go also a process with some threads.

@@ -13,10 +13,10 @@ from collections.abc import Callable
 from typing import Any
 
 from jepsen_like.cluster.namespaces import why_no_namespaces
-from raftstore.commands import which
 from raftstore.demo.devices import make_device, why_no_tunnel
 from raftstore.demo.namespace import Namespace
 from raftstore.demo.network import CLIENTS, INNER_NETWORKS, INSIDE, PORT, SERVER_KEY, SHARED, Network
+from raftstore.system.programs import which
 from raftstore.wireguard import clients
 
 SERVER = clients.public_key(SERVER_KEY)  # what all clients expect of their gateway

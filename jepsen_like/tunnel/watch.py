@@ -13,7 +13,7 @@ from jepsen_like.tunnel.peers import BusyError, DeviceError, Netlink, userspace_
 from raftstore.demo.devices import UserspaceDevice, uses_kernel
 from raftstore.demo.network import Site
 from raftstore.gate import Gate
-from raftstore.ports import SystemClock
+from raftstore.system.clock import SystemClock
 
 LOOK_EVERY_S = 0.001
 LOOK_LATER_S = 0.0002  # in addition for each client, because a device tells everything about all of them

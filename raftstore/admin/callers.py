@@ -21,7 +21,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any, cast
 
-from raftstore.transport.ports import Accepted
+from raftstore.transport.interfaces import Accepted
 from raftstore.transport.tls import ApiUser
 
 HEAD_TIMEOUT_S = 5.0  # after TLS, the head of the first request must arrive within this time

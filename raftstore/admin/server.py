@@ -41,8 +41,8 @@ from raftstore.node.listing import Turns
 from raftstore.node.node import Node
 from raftstore.transport.certs import READ
 from raftstore.transport.counters import Notices
+from raftstore.transport.interfaces import AcceptLimits
 from raftstore.transport.listener import Listener
-from raftstore.transport.ports import AcceptLimits
 from raftstore.transport.tls import TlsContexts
 
 SHUTDOWN_TIMEOUT_S = 3.0  # when the server stops, it waits so long for requests in progress and then cuts them off

@@ -11,7 +11,7 @@ from typing import BinaryIO, NamedTuple
 from raftstore.audit.layouts import Layout
 from raftstore.audit.lines import FORMAT, LINE_BYTES_MAX, TIME_ENDS, Position, layout_of, parse_line, position_of
 from raftstore.audit.read import lines_of, open_lines
-from raftstore.ports import Disk
+from raftstore.system.disk import Disk
 
 _HEADER_BEGINS = b'{"audit":%d,' % FORMAT
 _TORN = re.compile(rb"([\[{][^\0-\x1f]*)?\0*")  # the beginning of a line, and blocks that never reached the disk

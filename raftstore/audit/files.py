@@ -30,7 +30,7 @@ from raftstore.audit.read import OS_DISK, list_files, open_lines
 from raftstore.config.tables import AuditTable
 from raftstore.errors import FormatError, StorageError
 from raftstore.ownership.events import GENESIS_HEAD
-from raftstore.ports import Disk, File, replace_file
+from raftstore.system.disk import Disk, File, replace_file
 
 BLOCK_BYTES = 1 << 20  # When a file is opened, it is written again in blocks of this size.
 

@@ -18,7 +18,7 @@ from typing import Any, BinaryIO, cast
 
 from raftstore.audit.layouts import PRESENT, Layout
 from raftstore.audit.lines import GAP_EVENT, LINE_BYTES_MAX, Line, first_of, layout_of, parse_line
-from raftstore.ports import Disk, File, OsDisk
+from raftstore.system.disk import Disk, File, OsDisk
 
 BISECT_BYTES_MIN = 1 << 14  # a stretch this short is read line by line
 OS_DISK = OsDisk()

@@ -28,7 +28,7 @@ from raftstore.audit.lines import RENDER_SLICE_EVENTS, Line, Stretch, batch_line
 from raftstore.audit.read import OS_DISK, read_events
 from raftstore.config.tables import AuditTable
 from raftstore.ownership.events import GENESIS_HEAD, Event
-from raftstore.ports import Disk
+from raftstore.system.disk import Disk
 
 GROUP_EVENTS_MAX = 8192  # how many events the writer turns into lines at a time, and keeps until they are on disk
 GROUP_EVENTS = 2048  # When so many are queued, the writer begins without waiting for `write_soon`.

@@ -35,7 +35,7 @@ from raftstore.audit.lines import (
 )
 from raftstore.audit.read import OS_DISK, lines_of, open_lines, read_layout
 from raftstore.ownership.events import Event, chain_next, pack_events
-from raftstore.ports import Disk
+from raftstore.system.disk import Disk
 
 PROBLEMS_MAX = 200  # Further problems are not listed, because they would tell nothing new.
 GAPS_MAX = 1000

@@ -15,8 +15,8 @@ from raftstore.cli.node_files import node_table
 from raftstore.cli.target import OPERATOR, strategy_option
 from raftstore.config import GATEWAY_LEASE_MS, Address, ClusterConfig
 from raftstore.members import WITNESS
-from raftstore.ports import OsDisk
 from raftstore.storage.start_mark import StartMark, is_unused, write_mark
+from raftstore.system.disk import OsDisk
 from raftstore.transport.certs import create_ca
 from raftstore.wireguard.clients import new_key
 

@@ -28,8 +28,6 @@ from raftstore.admin.server import DESCRIPTORS_MAX, AdminServer
 from raftstore.cli.boot import Boot
 from raftstore.cli.exits import ERROR, TRY_AGAIN, Failure
 from raftstore.cli.target import Option, Target, common_options, node_option
-from raftstore.collector import calm_collector
-from raftstore.commands import NotReadyYet
 from raftstore.compat.options import insecure_option
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.errors import RaftstoreError
@@ -39,6 +37,8 @@ from raftstore.gateway import Gateway
 from raftstore.hook import GatedPlace, Hook, HookError, HookMissingError
 from raftstore.members import WITNESS
 from raftstore.node.node import Node
+from raftstore.system.gc_tuning import calm_collector
+from raftstore.system.programs import NotReadyYet
 from raftstore.types import Session, SessionState
 
 log = logging.getLogger(__name__)

@@ -43,7 +43,6 @@ from raftstore.ownership import Machine
 from raftstore.ownership.records import STATE_NAMES
 from raftstore.ownership.recovery import begin_again
 from raftstore.ownership.snapshot import restore
-from raftstore.ports import Disk, OsDisk
 from raftstore.raft.entries import check_entries
 from raftstore.raft.journal import NO_OP
 from raftstore.storage import identity as identities
@@ -52,6 +51,7 @@ from raftstore.storage.start_mark import is_unused, remove_mark
 from raftstore.storage.store import Store
 from raftstore.storage.values import REMEDY, Limits
 from raftstore.storage.wal_format import digest16
+from raftstore.system.disk import Disk, OsDisk
 
 GONE = "the others are gone"  # what a person has to type before `recover` does anything
 PROBE_TIMEOUT_S = 1.0

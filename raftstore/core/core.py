@@ -40,7 +40,6 @@ from raftstore.errors import StorageError, Unavailable
 from raftstore.members import LEVEL_MAX, LEVEL_MIN, ClusterMap, Hello, KnownMap, why_level_too_low
 from raftstore.ownership import Machine, SessionRecord
 from raftstore.ownership.sessions import ReplicaDiverged
-from raftstore.ports import Clock
 from raftstore.raft import messages as raft_messages
 from raftstore.raft.entries import unknown_entry_format
 from raftstore.raft.hardened import HardenedSyncObj
@@ -48,6 +47,7 @@ from raftstore.raft.journal import HardenedJournal
 from raftstore.raft.messages import Outbox
 from raftstore.raft.seams import InvariantViolation, RaftTiming
 from raftstore.raft.snapshots import SnapshotStore
+from raftstore.system.clock import Clock
 from raftstore.types import Reason
 
 log = logging.getLogger("raftstore.node")

@@ -34,7 +34,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from raftstore import ops
 from raftstore.core.proposals import Answer, Request, Ticket
-from raftstore.ports import Clock
+from raftstore.system.clock import Clock
 from raftstore.types import Reason
 
 if TYPE_CHECKING:

@@ -11,9 +11,9 @@ import os
 import socket
 from pathlib import Path
 
-from raftstore.commands import CommandError, run, which
 from raftstore.demo.namespace import Namespace, wait_started
 from raftstore.local import ChildProcess
+from raftstore.system.programs import CommandError, run, which
 
 FORCE_WIREGUARD_GO = "RAFTSTORE_WIREGUARD_GO"  # the name of the environment variable
 

@@ -14,8 +14,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TypeVar
 
-from raftstore.commands import CommandError, run
 from raftstore.local import ChildProcess, kill_all
+from raftstore.system.programs import CommandError, run
 
 T = TypeVar("T")
 

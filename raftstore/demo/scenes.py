@@ -20,9 +20,9 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from raftstore.client import NoAnswer, Unreachable
-from raftstore.commands import run
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
 from raftstore.local import POLL_S, LocalProcesses
+from raftstore.system.programs import run
 from raftstore.types import Binding, Reason, Session, SessionState
 
 LEASE_TTL_MS = 2_000  # shorter than the default, so that the demo does not wait long for a failover

@@ -10,8 +10,8 @@ from pathlib import Path
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.doctor.report import AS_ROOT, Check, Verdict
 from raftstore.errors import StorageError
-from raftstore.ports import OsDisk
 from raftstore.storage.identity import check_identity, read_identity
+from raftstore.system.disk import OsDisk
 
 MOUNTS = Path("/proc/self/mounts")
 VOLATILE = ("tmpfs", "ramfs")

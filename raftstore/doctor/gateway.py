@@ -7,12 +7,12 @@ import socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 
-from raftstore.commands import which
 from raftstore.config import WireguardTable
 from raftstore.doctor import kernel
 from raftstore.doctor.report import AS_ROOT, Check, Job, Verdict
 from raftstore.errors import ConfigError
 from raftstore.gate import find_obstacle
+from raftstore.system.programs import which
 from raftstore.wireguard import inspection
 from raftstore.wireguard.clients import read_key
 from raftstore.wireguard.inspection import Finding, Severity

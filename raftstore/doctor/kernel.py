@@ -8,8 +8,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from raftstore import gate
-from raftstore.commands import PACKAGES, which
 from raftstore.doctor.report import AS_ROOT, Check, Verdict
+from raftstore.system.programs import PACKAGES, which
 
 LOADED_MODULES = Path("/sys/module")
 INSTALLED_MODULES = Path("/lib/modules")

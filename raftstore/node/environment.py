@@ -17,11 +17,12 @@ from typing import Any
 from raftstore.audit.trail import AuditTrail
 from raftstore.config import ClusterConfig
 from raftstore.core.core import Core
-from raftstore.ports import Clock, Disk, OsDisk
 from raftstore.storage.worker import StorageWorker
+from raftstore.system.clock import Clock
+from raftstore.system.disk import Disk, OsDisk
 from raftstore.transport.hello import LocalIdentity
+from raftstore.transport.interfaces import LinkLimits
 from raftstore.transport.links import PeerLinks
-from raftstore.transport.ports import LinkLimits
 from raftstore.transport.tls import TlsFiles
 
 log = logging.getLogger("raftstore.node")

@@ -28,9 +28,9 @@ import logging
 from raftstore.config import ClusterConfig
 from raftstore.core.core import Core
 from raftstore.errors import StorageError
-from raftstore.ports import Disk
 from raftstore.storage.identity import read_identity
 from raftstore.storage.start_mark import StartMark, read_mark
+from raftstore.system.disk import Disk
 
 log = logging.getLogger("raftstore.node")
 

@@ -43,11 +43,11 @@ from raftstore.node.migration import migrate
 from raftstore.node.runtime import Runtime
 from raftstore.node.successors import placement_of, successors
 from raftstore.ownership import to_session
-from raftstore.ports import Clock, SystemClock
 from raftstore.routing import Placement
 from raftstore.session_ops import SessionOps
 from raftstore.storage.snapshot_format import SnapshotHeader, encode_file
 from raftstore.storage.wal_format import digest16
+from raftstore.system.clock import Clock, SystemClock
 from raftstore.transport.tls import TlsContexts, TlsFiles
 from raftstore.types import Binding, OpId, Reason, Session, SessionState, Table
 

@@ -25,7 +25,6 @@ from typing import TYPE_CHECKING
 
 from raftstore.converted import Conversion, read_conversion
 from raftstore.core.replica import Histogram
-from raftstore.descriptors import ADVICE, RESERVE
 from raftstore.errors import StorageError
 from raftstore.node.snapshot_keeper import SnapshotKeeper
 from raftstore.ownership import Machine
@@ -39,6 +38,7 @@ from raftstore.raft.seams import LEADER
 from raftstore.storage.store import Store
 from raftstore.storage.values import Entry, HardState, Limits, Recovered, SnapshotInfo
 from raftstore.storage.worker import CLOSE_MAX_S, Worker
+from raftstore.system.descriptors import ADVICE, RESERVE
 
 if TYPE_CHECKING:
     from raftstore.node.runtime import Runtime

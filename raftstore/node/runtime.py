@@ -48,8 +48,8 @@ from raftstore.node.takeover import Takeovers
 from raftstore.node.upkeep import why_not_taken
 from raftstore.ownership import ATTACHED, Machine, SessionRecord, to_session
 from raftstore.ownership.records import FROZEN
-from raftstore.ports import Clock
 from raftstore.storage.worker import CLOSE_MAX_S
+from raftstore.system.clock import Clock
 from raftstore.transport.links import PeerLinks
 from raftstore.transport.tls import is_authority_of_format_1
 from raftstore.types import Reason

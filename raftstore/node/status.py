@@ -15,7 +15,7 @@ from raftstore.ops import SESSION_ID
 from raftstore.ownership import to_session
 from raftstore.ownership.records import acts_until_ms
 from raftstore.raft.seams import CANDIDATE, LEADER
-from raftstore.transport.ports import PeerInfo
+from raftstore.transport.interfaces import PeerInfo
 from raftstore.types import OpId, Reason, Session
 
 if TYPE_CHECKING:

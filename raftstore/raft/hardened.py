@@ -25,11 +25,11 @@ from pysyncobj.transport import Transport
 
 from raftstore.codec import MalformedMessage
 from raftstore.members import ClusterMap
-from raftstore.ports import Clock
 from raftstore.raft.election import Message
 from raftstore.raft.journal import NEW_MAP, NO_OP, REGULAR, HardenedJournal
 from raftstore.raft.seams import FOLLOWER, LEADER, Peer, RaftTiming
 from raftstore.raft.snapshots import Snapshots, SnapshotStore
+from raftstore.system.clock import Clock
 
 TERM_LEAP_MAX = 1 << 32  # No member can have missed so many elections, because they would take more than 40 years.
 ROUTINE = frozenset({"append_entries", "next_node_idx", "heartbeat", "heartbeat_response"})  # see `has_work`

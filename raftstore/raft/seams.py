@@ -22,8 +22,8 @@ from pysyncobj.transport import Transport
 from pysyncobj.version import VERSION
 
 from raftstore.members import ClusterMap
-from raftstore.ports import Clock
 from raftstore.raft.journal import NO_OP, HardenedJournal
+from raftstore.system.clock import Clock
 
 PINNED_VERSION = "0.3.17"
 if VERSION != PINNED_VERSION:

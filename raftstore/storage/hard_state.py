@@ -38,9 +38,9 @@ from zlib import crc32
 import msgpack
 
 from raftstore.formats import FIRST_DATA_FORMAT, other_data_format, other_format, unknown_format
-from raftstore.ports import Disk, File, replace_file
 from raftstore.storage.values import PARTIAL_WRITE, HardState, SecurityEvent
 from raftstore.storage.wal_reading import corrupt
+from raftstore.system.disk import Disk, File, replace_file
 
 FILE_NAME = "hard_state"
 SLOT_BYTES = 4096

@@ -16,8 +16,8 @@ from zlib import crc32
 
 from raftstore.errors import CorruptionError, StorageError
 from raftstore.formats import DATA_FORMAT, other_data_format
-from raftstore.ports import Disk, replace_file
 from raftstore.storage.wal_reading import corrupt, read_file
+from raftstore.system.disk import Disk, replace_file
 
 FILE_NAME = "identity"
 FORMAT_VERSION = DATA_FORMAT

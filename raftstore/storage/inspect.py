@@ -12,7 +12,6 @@ from contextlib import closing, suppress
 from typing import NamedTuple
 
 from raftstore.errors import CorruptionError, FormatError
-from raftstore.ports import Disk
 from raftstore.storage import hard_state as hard_states
 from raftstore.storage import identity as identities
 from raftstore.storage.snapshot_format import check_file, check_format, is_temporary, parse_name
@@ -29,6 +28,7 @@ from raftstore.storage.wal_format import (
     find_group,
 )
 from raftstore.storage.wal_reading import LogContents, check_segment_format, corrupt, list_segments, read_file, read_log
+from raftstore.system.disk import Disk
 
 OK = "ok"
 NOTE = "note"  # the next start repairs it, and nothing that was acknowledged is lost

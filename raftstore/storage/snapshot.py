@@ -19,9 +19,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 
-from raftstore.descriptors import SHORTAGE
 from raftstore.errors import CorruptionError, FormatError, StorageError
-from raftstore.ports import Disk, File
 from raftstore.storage.snapshot_format import (
     HEADER_BYTES,
     OWN_SUFFIX,
@@ -38,6 +36,8 @@ from raftstore.storage.snapshot_format import (
 )
 from raftstore.storage.values import Limits, SnapshotInfo
 from raftstore.storage.wal_reading import corrupt
+from raftstore.system.descriptors import SHORTAGE
+from raftstore.system.disk import Disk, File
 
 KEPT_SNAPSHOTS = 2
 BAD_SUFFIX = ".bad"

@@ -22,9 +22,9 @@ from zlib import crc32
 
 from raftstore.formats import DATA_FORMAT, other_data_format, other_format
 from raftstore.ownership.snapshot import data_format
-from raftstore.ports import File
 from raftstore.storage.values import Limits
 from raftstore.storage.wal_reading import corrupt
+from raftstore.system.disk import File
 
 FORMAT_VERSION = 1
 MAGIC = b"RSTSNAP\x01"

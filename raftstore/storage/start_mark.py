@@ -9,8 +9,8 @@ from __future__ import annotations
 import json
 from typing import NamedTuple
 
-from raftstore.ports import Disk, replace_file
 from raftstore.storage.wal_reading import read_file
+from raftstore.system.disk import Disk, replace_file
 
 FILE_NAME = "first_start"
 FORMAT_VERSION = 1

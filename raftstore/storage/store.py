@@ -31,9 +31,7 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 
-from raftstore.descriptors import SHORTAGE
 from raftstore.errors import CorruptionError, StorageError
-from raftstore.ports import Disk
 from raftstore.storage import identity as identities
 from raftstore.storage.hard_state import HardStateFile
 from raftstore.storage.snapshot import SnapshotDirectory, SnapshotReader, SnapshotReceiver, SnapshotWriter
@@ -60,6 +58,8 @@ from raftstore.storage.wal_reading import (
     read_file,
     read_log,
 )
+from raftstore.system.descriptors import SHORTAGE
+from raftstore.system.disk import Disk
 
 DEFAULT_LIMITS = Limits()
 

@@ -12,10 +12,10 @@ from __future__ import annotations
 from contextlib import closing, suppress
 
 from raftstore.errors import CorruptionError
-from raftstore.ports import Disk
 from raftstore.storage import hard_state, snapshot_format
 from raftstore.storage.wal_format import HEADER_BYTES
 from raftstore.storage.wal_reading import check_segment_format, list_segments, list_unfinished
+from raftstore.system.disk import Disk
 
 
 def check_formats(disk: Disk, directory: str) -> None:

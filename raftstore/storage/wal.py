@@ -20,7 +20,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from raftstore.ports import Disk, File
 from raftstore.storage.values import PARTIAL_WRITE, Entry, Limits, SecurityEvent
 from raftstore.storage.wal_format import (
     GROUP_HEADER_BYTES,
@@ -43,6 +42,7 @@ from raftstore.storage.wal_reading import (
     Tail,
     segment_name,
 )
+from raftstore.system.disk import Disk, File
 
 SEGMENT_ID_BYTES = 16
 

@@ -40,7 +40,6 @@ from typing import NamedTuple
 
 from raftstore.errors import CorruptionError, StorageError
 from raftstore.formats import other_format, unknown_format
-from raftstore.ports import Disk
 from raftstore.storage.values import REMEDY, Entry
 from raftstore.storage.wal_format import (
     FORMAT_VERSION,
@@ -58,6 +57,7 @@ from raftstore.storage.wal_format import (
     find_group,
     segment_version,
 )
+from raftstore.system.disk import Disk
 
 SEGMENT_SUFFIX = ".wal"
 UNFINISHED_SUFFIX = ".wal.new"  # the name of a segment ends like this until its header and length are durable

@@ -24,11 +24,11 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from queue import Empty, SimpleQueue
 
-from raftstore.descriptors import RESERVE
 from raftstore.errors import StorageError
 from raftstore.storage.snapshot import SnapshotReceiver
 from raftstore.storage.store import Store
 from raftstore.storage.values import Entry, SnapshotInfo
+from raftstore.system.descriptors import RESERVE
 
 Job = Callable[[Store], object]
 Steps = Iterator[None]

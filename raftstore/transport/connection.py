@@ -19,7 +19,7 @@ from raftstore.codec import FrameDecoder, FrameFault, FrameType, encode_frame, f
 from raftstore.members import Hello
 from raftstore.transport.counters import LinkEvent
 from raftstore.transport.hello import Refusal, decode_hello, decode_refusal, encode_hello, encode_refusal
-from raftstore.transport.ports import Accepted
+from raftstore.transport.interfaces import Accepted
 from raftstore.transport.tls import PeerName, peer_node_id
 
 if TYPE_CHECKING:

@@ -15,11 +15,11 @@ import ssl
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from raftstore.descriptors import SHORTAGE
+from raftstore.system.descriptors import SHORTAGE
 from raftstore.transport.connection import Connection
 from raftstore.transport.counters import LinkEvent
 from raftstore.transport.hello import dials_first
-from raftstore.transport.ports import Endpoint
+from raftstore.transport.interfaces import Endpoint
 from raftstore.transport.sockets import Resolved, connect, handshake_failure, hang_up, in_words
 
 if TYPE_CHECKING:

@@ -25,13 +25,13 @@ from functools import partial
 
 from raftstore.errors import TransportError
 from raftstore.members import Hello
-from raftstore.ports import Clock
+from raftstore.system.clock import Clock
 from raftstore.transport.connection import FAREWELL_S, Connection
 from raftstore.transport.counters import LinkEvent, Notices
 from raftstore.transport.dialer import INSECURE, Dialer
 from raftstore.transport.hello import NEEDS_UPGRADE, LocalIdentity, Origin, Refusal, RefusalReason, judge, replaces
+from raftstore.transport.interfaces import Endpoint, LinkHandler, LinkLimits, PeerInfo
 from raftstore.transport.listener import Listener
-from raftstore.transport.ports import Endpoint, LinkHandler, LinkLimits, PeerInfo
 from raftstore.transport.sockets import Resolver, in_words
 from raftstore.transport.tls import TlsContexts, TlsFiles
 

@@ -26,11 +26,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from raftstore.descriptors import SHORTAGE
 from raftstore.errors import TransportError
+from raftstore.system.descriptors import SHORTAGE
 from raftstore.transport import own_address
 from raftstore.transport.counters import LinkEvent, Notices
-from raftstore.transport.ports import Accepted, AcceptLimits, Endpoint
+from raftstore.transport.interfaces import Accepted, AcceptLimits, Endpoint
 from raftstore.transport.sockets import (
     AddressMissingError,
     Resolved,

@@ -11,7 +11,7 @@ import socket
 from collections.abc import Iterable, Sequence
 from ipaddress import ip_address
 
-from raftstore.transport.ports import Endpoint
+from raftstore.transport.interfaces import Endpoint
 from raftstore.transport.sockets import NOT_HERE, Resolved
 
 LOOPBACK_REMEDY = "give the name this machine's network address in /etc/hosts, or remove the name from that file"

@@ -18,10 +18,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from raftstore.descriptors import keep_from_children
 from raftstore.errors import TransportError
+from raftstore.system.descriptors import keep_from_children
 from raftstore.transport.counters import LinkEvent
-from raftstore.transport.ports import Endpoint
+from raftstore.transport.interfaces import Endpoint
 
 ADDRESSES_MAX = 4  # how many addresses of one host name are tried
 LOOKUPS_MAX = 4  # how many names are looked up at the same time

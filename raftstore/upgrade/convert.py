@@ -27,8 +27,8 @@ from raftstore.converted import Conversion, FormerMapping, read_conversion, writ
 from raftstore.errors import InvalidArgument, StorageError
 from raftstore.formats import FIRST_DATA_FORMAT
 from raftstore.ownership.records import TERMINATED
-from raftstore.ports import Disk, OsDisk
 from raftstore.storage.identity import check_format, format_version
+from raftstore.system.disk import Disk, OsDisk
 from raftstore.upgrade import exchange
 from raftstore.upgrade.former_directory import FormerDirectory, check_identity, read_former
 from raftstore.upgrade.former_state import FormerState

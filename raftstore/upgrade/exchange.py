@@ -16,8 +16,8 @@ from pathlib import Path
 
 from raftstore import converted
 from raftstore.errors import StorageError
-from raftstore.ports import Disk, replace_file
 from raftstore.storage.wal_reading import read_file
+from raftstore.system.disk import Disk, replace_file
 
 STAGE = "upgrading"
 KEPT = "format-1"

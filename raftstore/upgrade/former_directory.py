@@ -16,11 +16,11 @@ import msgpack
 
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.errors import CorruptionError, StorageError
-from raftstore.ports import Disk
 from raftstore.storage.snapshot_format import check_file, parse_name, read_chunks, snapshot_name
 from raftstore.storage.values import REMEDY, Entry, Limits
 from raftstore.storage.wal_format import digest16
 from raftstore.storage.wal_reading import Owner, read_file, read_log
+from raftstore.system.disk import Disk
 from raftstore.upgrade.log_ends import LogEnd
 
 CHUNK_BYTES_MAX = Limits().snapshot_chunk_bytes_max

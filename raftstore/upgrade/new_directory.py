@@ -18,8 +18,8 @@ from raftstore.ownership import Machine
 from raftstore.ownership.nodes import rearm
 from raftstore.ownership.records import TERMINATED, Remembered, acts_until_ms, lease_length_ms, params_of
 from raftstore.ownership.sweep import MOVE_REFUSED
-from raftstore.ports import Disk
 from raftstore.storage.values import HardState
+from raftstore.system.disk import Disk
 from raftstore.upgrade.exchange import give_to_owner
 from raftstore.upgrade.former_directory import FormerDirectory
 

@@ -26,8 +26,8 @@ from raftstore.audit.read import read_events
 from raftstore.errors import StorageError
 from raftstore.ownership.batches import BATCH_FORMAT, decode_batch
 from raftstore.ownership.events import Event, chain_next, pack_events
-from raftstore.ports import Disk
 from raftstore.raft.journal import REGULAR
+from raftstore.system.disk import Disk
 from raftstore.upgrade.former_directory import FormerDirectory
 from raftstore.upgrade.former_state import FormerState, load_state
 

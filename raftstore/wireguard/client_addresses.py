@@ -13,7 +13,7 @@ import socket
 from collections.abc import Collection, Iterable
 from ipaddress import ip_address
 
-from raftstore.commands import HARDWARE_ADDRESS, ask_device, run
+from raftstore.system.programs import HARDWARE_ADDRESS, ask_device, run
 from raftstore.wireguard import kernel
 from raftstore.wireguard.kernel import MAIN_TABLE, MARK, Network
 from raftstore.wireguard.neighbours import ARP, ASKS, BROADCAST, OVERRIDE, advertisement, arp, ndp_socket

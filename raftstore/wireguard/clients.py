@@ -15,8 +15,8 @@ from typing import NamedTuple
 import orjson
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-from raftstore.commands import CommandError
 from raftstore.errors import ConfigError, InvalidArgument
+from raftstore.system.programs import CommandError
 
 KEEPALIVE_S = 25  # Most NATs forget a client that is silent for longer than 30 seconds.
 

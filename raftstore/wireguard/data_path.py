@@ -13,9 +13,9 @@ import socket
 from collections.abc import Callable, Collection, Iterable, Mapping
 from ipaddress import ip_address, ip_network
 
-from raftstore.commands import NotReadyYet, run
 from raftstore.config import WireguardTable
 from raftstore.gate import Gate
+from raftstore.system.programs import NotReadyYet, run
 from raftstore.wireguard import inspection, kernel
 from raftstore.wireguard.answers import AnswerWatch
 from raftstore.wireguard.client_addresses import ClientAddresses

@@ -6,9 +6,9 @@ import socket
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from raftstore.commands import CommandError, run
 from raftstore.config import WireguardTable
 from raftstore.config.tables import IPV4_MTU_MIN, IPV6_MTU_MIN
+from raftstore.system.programs import CommandError, run
 from raftstore.wireguard.clients import public_key
 from raftstore.wireguard.kernel import Link
 

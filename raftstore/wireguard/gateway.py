@@ -16,12 +16,12 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, TypeVar
 
-from raftstore.commands import CommandError, run
 from raftstore.config import Address, WireguardTable
 from raftstore.gate import Gate
 from raftstore.gatekeeper import NOWHERE
 from raftstore.gateway import Gateway
 from raftstore.node.node import Node
+from raftstore.system.programs import CommandError, run
 from raftstore.types import Session
 from raftstore.wireguard import inspection
 from raftstore.wireguard.batches import Batches

@@ -10,10 +10,10 @@ import contextlib
 from collections.abc import Iterable
 from ipaddress import ip_address, ip_network
 
-from raftstore.commands import CommandError, NotReadyYet, run
 from raftstore.config import WireguardTable
 from raftstore.errors import ConfigError
 from raftstore.gate import find_obstacle
+from raftstore.system.programs import CommandError, NotReadyYet, run
 from raftstore.wireguard import kernel
 from raftstore.wireguard.clients import public_key, read_key
 from raftstore.wireguard.findings import Finding, Severity

@@ -20,7 +20,7 @@ from ipaddress import (
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from raftstore.commands import FLAGS, CommandError, NotReadyYet, ask_device, run
+from raftstore.system.programs import FLAGS, CommandError, NotReadyYet, ask_device, run
 
 Address = IPv4Address | IPv6Address
 Network = IPv4Network | IPv6Network

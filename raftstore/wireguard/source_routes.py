@@ -12,7 +12,7 @@ import socket
 from collections.abc import Iterable
 from ipaddress import ip_address
 
-from raftstore.commands import run
+from raftstore.system.programs import run
 from raftstore.wireguard import kernel
 from raftstore.wireguard.findings import Finding, Severity
 from raftstore.wireguard.kernel import KEPT, LOCAL_TABLE, MAIN_TABLE, Network, NextHop, Route, Rule

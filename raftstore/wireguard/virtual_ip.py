@@ -7,7 +7,7 @@ import socket
 import struct
 from ipaddress import ip_address
 
-from raftstore.commands import run
+from raftstore.system.programs import run
 from raftstore.wireguard import kernel
 from raftstore.wireguard.neighbours import (
     ANSWERS,

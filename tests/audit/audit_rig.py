@@ -15,7 +15,7 @@ from raftstore.audit.trail import AuditTrail, Pace
 from raftstore.audit.verify import VerifyReport, verify_files
 from raftstore.config.tables import AuditTable
 from raftstore.ownership.events import EVENT_CODES, GENESIS_HEAD, chain_next, pack_events
-from raftstore.ports import Disk
+from raftstore.system.disk import Disk
 
 NO_PAUSE = Pace(slice_s=0.0, retry_first_s=0.0, retry_last_s=0.0)
 Batch = tuple[int, int, list[tuple[Any, ...]], bytes]

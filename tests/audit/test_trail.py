@@ -13,7 +13,7 @@ from raftstore.audit.lines import batch_lines, event_line
 from raftstore.audit.verify import verify_files
 from raftstore.errors import StorageError
 from raftstore.ownership.events import EVENT_NAMES, GENESIS_HEAD
-from raftstore.ports import OsDisk
+from raftstore.system.disk import OsDisk
 
 
 def test_every_event_is_one_line_and_the_chain_verifies(tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ from raftstore.audit.trail import AuditTrail, Pace
 from raftstore.config.tables import AuditTable
 from raftstore.ownership.events import EVENT_CODES, FIELDS, GENESIS_HEAD, chain_next, pack_events
 from raftstore.ownership.records import ATTACHED, FROZEN, RECOVERING, TERMINATED
-from raftstore.ports import OsDisk
+from raftstore.system.disk import OsDisk
 from tests.cli.conftest import CONFIG, cli
 
 if TYPE_CHECKING:

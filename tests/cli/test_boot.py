@@ -13,13 +13,14 @@ from pathlib import Path
 import pytest
 
 from jepsen_like.tunnel.user import wait_until
-from raftstore import Binding, Node, commands, local
+from raftstore import Binding, Node, local
 from raftstore.cli import boot
-from raftstore.commands import which
 from raftstore.demo.devices import make_device, why_no_tunnel
 from raftstore.demo.namespace import Namespace
 from raftstore.errors import TransportError
 from raftstore.local import CONFIG_NAME, LocalProcesses, free_ports, python_environment
+from raftstore.system import programs
+from raftstore.system.programs import which
 from raftstore.transport.certs import BACKDATE, Issued, issue_node
 from raftstore.wireguard.clients import new_key
 
@@ -178,9 +179,9 @@ def test_attempts_that_fail_alike_are_logged_once_and_come_ever_more_seldom(monk
 
 def test_a_command_that_hangs_counts_as_a_problem_that_may_pass(monkeypatch) -> None:
     """A gateway that gave up because its data path hung would otherwise end for good at its next start."""
-    monkeypatch.setattr(commands, "COMMAND_TIMEOUT_S", 0.01)
-    with pytest.raises(commands.NotReadyYet, match="did not end"):
-        commands.run("sleep", "60")
+    monkeypatch.setattr(programs, "COMMAND_TIMEOUT_S", 0.01)
+    with pytest.raises(programs.NotReadyYet, match="did not end"):
+        programs.run("sleep", "60")
 
 
 def test_a_gateway_that_gives_up_is_restarted(machine) -> None:

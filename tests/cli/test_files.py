@@ -27,8 +27,8 @@ from raftstore.client import Client, Unreachable
 from raftstore.config import ClusterConfig
 from raftstore.errors import StorageError, TransportError
 from raftstore.local import free_ports, python_environment
-from raftstore.ports import OsDisk
 from raftstore.storage.store import Store
+from raftstore.system.disk import OsDisk
 from raftstore.transport.tls import TlsFiles, check_files
 from tests.cli.conftest import cli
 from tests.effort import SMALL_LOG

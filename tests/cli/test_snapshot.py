@@ -21,11 +21,11 @@ from raftstore.errors import Unavailable
 from raftstore.members import Member, read_map_entry
 from raftstore.ownership import Machine
 from raftstore.ownership.snapshot import FrozenState
-from raftstore.ports import OsDisk
 from raftstore.storage.snapshot_format import SnapshotHeader, encode_file
 from raftstore.storage.store import Store
 from raftstore.storage.values import HardState
 from raftstore.storage.wal_format import digest16
+from raftstore.system.disk import OsDisk
 from raftstore.types import Reason
 from tests.cli.conftest import CONFIG, cli
 from tests.effort import SMALL_LOG

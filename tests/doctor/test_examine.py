@@ -22,8 +22,8 @@ from raftstore import ClusterConfig, Node
 from raftstore.cli.main import main
 from raftstore.doctor import Check, Report, Verdict, clock, disk, examine, ports
 from raftstore.local import free_ports, temporary_directory, write_cluster
-from raftstore.ports import OsDisk
 from raftstore.storage.identity import Identity, write_identity
+from raftstore.system.disk import OsDisk
 from raftstore.transport.certs import LEAF_LIFE, Issued, issue_node
 
 

@@ -10,11 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from raftstore import ClusterConfig, commands
+from raftstore import ClusterConfig
 from raftstore.demo.devices import why_no_tunnel
 from raftstore.demo.namespace import Namespace
 from raftstore.doctor import Report, Verdict, examine, kernel
 from raftstore.local import temporary_directory, write_cluster
+from raftstore.system import programs
 from raftstore.wireguard.clients import new_key
 from tests.doctor.test_examine import problems, saying
 
@@ -51,12 +52,12 @@ def examined(host: Namespace, config: ClusterConfig, **options) -> Report:
 
 
 def test_a_fit_machine_has_no_problem_and_stays_as_it_is(host: Namespace, config: ClusterConfig) -> None:
-    before = commands.run("sh", "-c", STATE, within=host.enter)
+    before = programs.run("sh", "-c", STATE, within=host.enter)
     report = examined(host, config)
     assert not problems(report), report
     assert {check.name for check in report.checks if check.verdict is Verdict.UNCHECKED} <= {"firewall"}  # without nft
     assert {"programs", "kernel", "eBPF", "devices", "firewall", "routes"} <= {check.name for check in report.checks}
-    assert commands.run("sh", "-c", STATE, within=host.enter) == before
+    assert programs.run("sh", "-c", STATE, within=host.enter) == before
 
 
 @pytest.mark.parametrize(
@@ -78,7 +79,7 @@ def test_a_fault_is_named_with_its_remedy(host, config: ClusterConfig, fault: st
 
 
 def test_a_firewall_that_drops_forwarded_packets_is_a_problem(host: Namespace, config: ClusterConfig) -> None:
-    if commands.which("nft") is None:
+    if programs.which("nft") is None:
         pytest.skip("nft must be installed")
     host.run("nft", "-f", "-", text="table inet f { chain c { type filter hook forward priority 0; policy drop; }; }")
     assert {check.name for check in problems(examined(host, config))} == {"firewall"}

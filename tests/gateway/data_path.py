@@ -18,8 +18,8 @@ from raftstore import Node, Rejected, Session, SessionState, Unavailable, gateke
 from raftstore.gate import Gate
 from raftstore.gateway import Gateway
 from raftstore.node.gateway_reports import GATEWAYS, GatewayReport
-from raftstore.ports import SystemClock
 from raftstore.routing import Placement
+from raftstore.system.clock import SystemClock
 
 TIMING = {"lease_ttl_ms": 1_200}  # Some tests wait until a lost gateway may not act any more.
 PATIENCE_S = 60.0

@@ -15,10 +15,10 @@ from raft_messages import entry
 
 import raftstore
 from raftstore.errors import CorruptionError, StorageError
-from raftstore.ports import OsDisk
 from raftstore.raft.journal import HardenedJournal
 from raftstore.storage.store import Store
 from raftstore.storage.values import HardState, Limits
+from raftstore.system.disk import OsDisk
 
 SMALL = Limits(segment_bytes=12288, record_bytes_max=2000, group_bytes_max=4000)
 

@@ -16,11 +16,11 @@ from pysyncobj.tcp_server import TcpServer
 from pysyncobj.transport import TCPTransport
 
 from raftstore.codec import FrameDecoder, FrameFault, FrameType, encode_frame
-from raftstore.ports import SystemClock
 from raftstore.raft.seams import RaftTiming
+from raftstore.system.clock import SystemClock
 from raftstore.transport.hello import LocalIdentity, encode_hello
+from raftstore.transport.interfaces import Endpoint, LinkLimits
 from raftstore.transport.links import PeerLinks
-from raftstore.transport.ports import Endpoint, LinkLimits
 
 
 class Poller:

@@ -9,9 +9,9 @@ import pytest
 from real_cluster import RealCluster
 from real_waiting import binding, created
 
-from raftstore.ports import OsDisk
 from raftstore.storage.wal_format import GROUP_HEADER_BYTES, HEADER_BYTES, Record, RecordType, encode_group
 from raftstore.storage.wal_reading import LogContents, list_segments, read_log
+from raftstore.system.disk import OsDisk
 
 SESSIONS = 20
 

@@ -14,7 +14,7 @@ from jepsen_like.cluster import namespaces
 from jepsen_like.cluster.hosts import LoopbackHosts, NamespaceHosts
 from jepsen_like.cluster.namespaces import why_no_namespaces
 from jepsen_like.cluster.proxy import Shape
-from raftstore.commands import CommandError
+from raftstore.system.programs import CommandError
 
 NODES = ["n1", "n2", "n3"]
 ARRIVES_S = 3.0

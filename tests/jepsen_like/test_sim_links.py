@@ -13,7 +13,7 @@ from jepsen_like.sim.virtual_time import MS, Life, Scheduler, SimLoop
 from raftstore.members import KnownMap
 from raftstore.transport.counters import LinkEvent
 from raftstore.transport.hello import LocalIdentity
-from raftstore.transport.ports import Endpoint, LinkLimits
+from raftstore.transport.interfaces import Endpoint, LinkLimits
 from tests.transport.support import Recorder
 
 CLUSTER_ID = "ab" * 16

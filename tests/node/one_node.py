@@ -14,7 +14,7 @@ from raftstore.local import LocalNode, free_ports
 from raftstore.node import blocking
 from raftstore.node.blocking import BlockingNode
 from raftstore.node.node import Node
-from raftstore.ports import OsDisk
+from raftstore.system.disk import OsDisk
 from tests.effort import SMALL_STORAGE
 
 PATIENCE_S = 30.0

@@ -17,9 +17,9 @@ from jepsen_like.bench.caller_process import CallerProcess
 from raftstore.node.bridge import Bridge
 from raftstore.node.listing import EventStream
 from raftstore.ownership.events import RecentEvents
-from raftstore.ports import SystemClock
+from raftstore.system.clock import SystemClock
 from raftstore.transport.dialer import Dialer
-from raftstore.transport.ports import Endpoint, LinkLimits
+from raftstore.transport.interfaces import Endpoint, LinkLimits
 
 TURNS = range(8)  # How many turns of the loop lie between the arrival and the cancellation.
 # The coroutine that waits, and a function that ends its waiting.

@@ -13,13 +13,13 @@ from pathlib import Path
 
 import pytest
 
-from raftstore import descriptors
 from raftstore.config import ClusterConfig
 from raftstore.errors import OutcomeUnknown, StorageError
 from raftstore.local import LocalNode, free_ports
 from raftstore.node.node import Node
-from raftstore.ports import OsDisk
 from raftstore.storage.store import Store
+from raftstore.system import descriptors
+from raftstore.system.disk import OsDisk
 from raftstore.types import Binding
 
 SEGMENT_BYTES = 65_536  # This is so small that the log needs a new segment after about two hundred operations.

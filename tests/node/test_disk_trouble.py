@@ -15,11 +15,11 @@ from one_node import config_in
 from jepsen_like.sim import plan as plans
 from jepsen_like.sim.run import Simulation
 from jepsen_like.sim.world import World
-from raftstore.descriptors import RESERVE
 from raftstore.errors import StorageError
 from raftstore.local import LocalNode
 from raftstore.node.persistence import LOOKS_PER_S, STALLED_AFTER_S, DiskWatch
 from raftstore.storage.worker import BACKLOG_BYTES_MAX, Worker
+from raftstore.system.descriptors import RESERVE
 
 S = 1_000_000_000
 HANGS_AT_S = 10

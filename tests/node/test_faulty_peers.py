@@ -22,12 +22,12 @@ from raftstore.members import MapEntry, Member, Setting, pack_map_entry
 from raftstore.node.snapshot_keeper import SnapshotKeeper
 from raftstore.ownership import Machine
 from raftstore.ownership.snapshot import FrozenState, restore
-from raftstore.ports import OsDisk, OsFile
 from raftstore.raft import messages
 from raftstore.raft.hardened import TERM_LEAP_MAX
 from raftstore.storage.store import Store
 from raftstore.storage.values import HardState, Limits, SnapshotInfo
 from raftstore.storage.worker import StorageWorker
+from raftstore.system.disk import OsDisk, OsFile
 from tests.effort import SMALL_LOG
 from tests.machine_support import encode_batch, encode_map, pack
 

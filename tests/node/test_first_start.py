@@ -11,8 +11,8 @@ import pytest
 from raftstore import ClusterConfig, Node
 from raftstore.local import free_ports, local_cluster
 from raftstore.members import LEVEL_MAX
-from raftstore.ports import OsDisk
 from raftstore.storage.start_mark import FILE_NAME, read_mark
+from raftstore.system.disk import OsDisk
 from tests.cli.conftest import cli
 
 WAIT_S = 60

@@ -15,8 +15,8 @@ from raftstore.audit.verify import compare, verify_files
 from raftstore.cli.snapshot import stopped_node
 from raftstore.errors import FormatError
 from raftstore.ownership import to_session
-from raftstore.ports import OsDisk
 from raftstore.storage.identity import read_identity
+from raftstore.system.disk import OsDisk
 from raftstore.upgrade import LogEnd, LogEndsMissing, upgrade
 from tests.released import audit_files
 from tests.released.api import PATIENCE_S, binding, until

@@ -5,9 +5,9 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 
-from raftstore.ports import Disk
 from raftstore.storage.store import Store
 from raftstore.storage.values import Entry, HardState, Limits, Recovered
+from raftstore.system.disk import Disk
 
 DATA = "/data"
 SMALL = Limits(

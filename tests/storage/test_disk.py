@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from fake_disk import FakeDisk
 
-from raftstore.ports import Disk, OsDisk
+from raftstore.system.disk import Disk, OsDisk
 
 
 @pytest.fixture(params=["os", "fake"])
@@ -103,7 +103,7 @@ def test_a_lock_has_one_holder(place: tuple[Disk, str]) -> None:
 def test_a_lock_ends_with_its_process(tmp_path: Path) -> None:
     """The error names the process that holds the lock. When that process is killed, the lock is free."""
     code = (
-        "import sys; from raftstore.ports import OsDisk; "
+        "import sys; from raftstore.system.disk import OsDisk; "
         "keep = OsDisk().lock(sys.argv[1]); sys.stdout.write('held'); sys.stdout.flush(); sys.stdin.read()"
     )
     path = str(tmp_path / "lock")

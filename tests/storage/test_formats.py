@@ -11,11 +11,11 @@ import pytest
 from storage_scenes import append, entries, open_store, ready_store
 
 from raftstore.errors import CorruptionError, FormatError
-from raftstore.ports import OsDisk
 from raftstore.storage import inspect, wal_format
 from raftstore.storage.hard_state import SLOT_BYTES
 from raftstore.storage.snapshot_format import SnapshotHeader, check_file, encode_file, snapshot_name
 from raftstore.storage.values import SnapshotInfo
+from raftstore.system.disk import OsDisk
 
 DISK = OsDisk()
 LEFT_OVER = f"{snapshot_name(5, 1)}.own.tmp"

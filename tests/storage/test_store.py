@@ -11,9 +11,9 @@ from fake_disk import FakeDisk
 from storage_scenes import DATA, append, entries, open_store, ready_store
 
 from raftstore.errors import CorruptionError, StorageError
-from raftstore.ports import OsDisk
 from raftstore.storage.store import Store
 from raftstore.storage.values import REMEDY, HardState, Recovered, SnapshotInfo
+from raftstore.system.disk import OsDisk
 
 
 def test_a_new_directory_holds_nothing_until_something_is_promised() -> None:

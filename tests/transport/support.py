@@ -14,12 +14,12 @@ from pathlib import Path
 
 from raftstore.codec import FrameDecoder, FrameType, encode_frame
 from raftstore.members import Hello
-from raftstore.ports import SystemClock
+from raftstore.system.clock import SystemClock
 from raftstore.transport.certs import Issued, create_ca, issue_node
 from raftstore.transport.counters import LinkEvent
 from raftstore.transport.hello import LocalIdentity, encode_hello
+from raftstore.transport.interfaces import Endpoint, LinkLimits
 from raftstore.transport.links import PeerLinks
-from raftstore.transport.ports import Endpoint, LinkLimits
 from raftstore.transport.tls import TlsFiles
 
 CLUSTER = "test"

@@ -20,7 +20,7 @@ import pytest
 
 from raftstore.codec import FRAME_BYTES_MAX, FrameType, encode_frame, frame_header
 from raftstore.transport.counters import LinkEvent
-from raftstore.transport.ports import Endpoint
+from raftstore.transport.interfaces import Endpoint
 from raftstore.transport.sockets import LOOKUPS_MAX, Resolver
 from tests.transport.support import QUICK, Pki, Stranger, linked, make, running, until
 
@@ -171,10 +171,10 @@ def _peer_process(pki: Pki, port: int) -> subprocess.Popen[bytes]:
     files = pki.node("a")
     code = f"""
         import asyncio
-        from raftstore.ports import SystemClock
+        from raftstore.system.clock import SystemClock
         from raftstore.transport.hello import LocalIdentity
         from raftstore.transport.links import PeerLinks
-        from raftstore.transport.ports import Endpoint, LinkLimits
+        from raftstore.transport.interfaces import Endpoint, LinkLimits
         from raftstore.transport.tls import TlsFiles
 
         class Handler:

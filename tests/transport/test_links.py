@@ -17,7 +17,7 @@ from raftstore.members import KnownMap
 from raftstore.transport.certs import issue_node
 from raftstore.transport.counters import LinkEvent
 from raftstore.transport.dialer import Dialer
-from raftstore.transport.ports import Endpoint, LinkLimits
+from raftstore.transport.interfaces import Endpoint, LinkLimits
 from raftstore.transport.tls import TlsContexts
 from tests.transport.support import (
     ANY_PORT,

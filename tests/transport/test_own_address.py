@@ -8,9 +8,9 @@ import socket
 
 import pytest
 
-from raftstore import commands
 from raftstore.demo.namespace import Namespace
-from raftstore.transport.ports import Endpoint
+from raftstore.system import programs
+from raftstore.transport.interfaces import Endpoint
 from tests.transport.support import QUICK, Pki, make, running, until
 
 FIRST, SECOND, PORT = "192.0.2.1", "192.0.2.2", 7400
@@ -25,7 +25,7 @@ def host(bare_host: Namespace) -> Namespace:
 
 
 def address(verb: str, which: str) -> None:
-    commands.run("ip", "address", verb, f"{which}/32", "dev", "lo")
+    programs.run("ip", "address", verb, f"{which}/32", "dev", "lo")
 
 
 def listens(at: str) -> bool:

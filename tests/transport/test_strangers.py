@@ -22,7 +22,7 @@ from raftstore.members import KnownMap
 from raftstore.transport.certs import OPERATOR, Issued, issue_client, issue_node, revoked_path
 from raftstore.transport.counters import LinkEvent
 from raftstore.transport.hello import NEEDS_UPGRADE, RefusalReason
-from raftstore.transport.ports import Endpoint
+from raftstore.transport.interfaces import Endpoint
 from tests.transport.support import (
     CLUSTER,
     CLUSTER_ID,

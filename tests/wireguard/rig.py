@@ -17,12 +17,12 @@ from jepsen_like.tunnel.user import (
     User,
 )
 from raftstore import Binding, Node, Session, SessionState
-from raftstore.commands import run
 from raftstore.config import WireguardTable
 from raftstore.demo.devices import make_device
 from raftstore.demo.network import CLIENTS, PORT, SERVER_KEY, SHARED, Namespace, Network
 from raftstore.gateway import Inside
 from raftstore.local import loopback_nodes, write_config
+from raftstore.system.programs import run
 from raftstore.wireguard import clients
 from raftstore.wireguard.device import Peer
 from raftstore.wireguard.gateway import WireguardGateway

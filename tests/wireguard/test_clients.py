@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from raftstore.commands import CommandError, run
 from raftstore.errors import InvalidArgument
+from raftstore.system.programs import CommandError, run
 from raftstore.wireguard import clients
 
 # The example of RFC 7748, section 6.1

@@ -23,8 +23,8 @@ from jepsen_like.tunnel.user import (
     udp,
     wait_until,
 )
-from raftstore.commands import CommandError, run, which
 from raftstore.demo.network import INSIDE, PORT, SERVER_KEY, SHARED, Namespace
+from raftstore.system.programs import CommandError, run, which
 from raftstore.wireguard import clients
 from raftstore.wireguard.device import AT_ONCE, Device, Peer
 from raftstore.wireguard.gateway import PINGS

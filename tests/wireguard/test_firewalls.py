@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from jepsen_like.tunnel.user import ARRIVES_S
-from raftstore.commands import which
 from raftstore.config import WireguardTable
 from raftstore.demo.network import INSIDE
+from raftstore.system.programs import which
 from raftstore.wireguard import inspection
 from raftstore.wireguard.findings import Severity
 from raftstore.wireguard.firewall.checks import findings_in

@@ -6,9 +6,9 @@ import socket
 import pytest
 
 from jepsen_like.tunnel.user import received, udp, wait_until
-from raftstore.commands import CommandError, NotReadyYet, run
 from raftstore.demo.devices import make_device
 from raftstore.demo.network import INSIDE, PORT, SERVER_KEY, SHARED
+from raftstore.system.programs import CommandError, NotReadyYet, run
 from raftstore.wireguard import clients, inspection
 from tests.wireguard.rig import sh
 

@@ -6,8 +6,8 @@ import logging
 import pytest
 
 from jepsen_like.tunnel.user import behind_nat, udp, wait_until
-from raftstore.commands import which
 from raftstore.demo.network import INSIDE, PORT, SHARED
+from raftstore.system.programs import which
 from raftstore.wireguard import clients
 from raftstore.wireguard.answers import UNANSWERED_LOOKS
 from raftstore.wireguard.gateway import PINGS

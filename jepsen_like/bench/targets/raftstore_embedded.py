@@ -6,10 +6,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from jepsen_like.bench.targets.base import Refused
-from raftstore.collector import calm_collector
 from raftstore.config import ClusterConfig
 from raftstore.errors import Rejected
 from raftstore.local import LocalNode
+from raftstore.system.gc_tuning import calm_collector
 from raftstore.types import Binding, Session
 
 BINDING = Binding("t1", "udp", "198.51.100.7:51820")

@@ -16,13 +16,13 @@ from typing import Any, TypeVar
 
 from jepsen_like.bench.histogram import HdrHistogram
 from jepsen_like.bench.targets.raftstore_embedded import Embedded
-from raftstore.collector import calm_collector
 from raftstore.config import ClusterConfig
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
 from raftstore.local import LocalNode
 from raftstore.node.environment import Environment
 from raftstore.storage.values import SnapshotInfo
 from raftstore.storage.worker import StorageWorker
+from raftstore.system.gc_tuning import calm_collector
 from raftstore.types import Binding
 
 PROBE_S = 0.002  # how long each timer runs that measures the node's loop

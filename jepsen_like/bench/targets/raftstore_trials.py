@@ -20,7 +20,7 @@ from jepsen_like.bench.histogram import HdrHistogram
 from jepsen_like.bench.targets.raftstore_embedded import BINDING, Embedded
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
 from raftstore.node.node import Node
-from raftstore.ports import SystemClock
+from raftstore.system.clock import SystemClock
 from raftstore.types import Session
 
 COMMITS_KEPT = 8_192  # For so many of the newest commits it is known when each began and ended.

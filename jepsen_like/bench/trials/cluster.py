@@ -17,7 +17,7 @@ from typing import Any
 from jepsen_like.bench.caller_process import BenchFailed
 from jepsen_like.bench.peers.base import NODES, POLL_S, BenchCluster
 from jepsen_like.bench.peers.raftstore import RaftstoreEmbedded
-from raftstore.ports import SystemClock
+from raftstore.system.clock import SystemClock
 
 AGREE_WAIT_S = 60.0
 

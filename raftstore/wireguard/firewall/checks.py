@@ -7,8 +7,8 @@ from functools import partial
 from ipaddress import ip_network
 from typing import NamedTuple
 
-from raftstore.commands import CommandError
 from raftstore.config import WireguardTable
+from raftstore.system.programs import CommandError
 from raftstore.wireguard.findings import Finding, Severity
 from raftstore.wireguard.firewall import iptables, nftables
 from raftstore.wireguard.firewall.model import Packet, Table

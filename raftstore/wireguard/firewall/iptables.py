@@ -6,7 +6,7 @@ import re
 from functools import partial
 from ipaddress import ip_network
 
-from raftstore.commands import run, which
+from raftstore.system.programs import run, which
 from raftstore.wireguard.firewall.model import (
     Answer,
     Chain,

@@ -8,7 +8,7 @@ from functools import partial
 from ipaddress import ip_network
 from typing import Any
 
-from raftstore.commands import run, which
+from raftstore.system.programs import run, which
 from raftstore.wireguard.firewall.model import (
     Answer,
     Chain,

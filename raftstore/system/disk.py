@@ -1,0 +1,244 @@
+"""The interfaces through which a node uses its disk: `File` and `Disk`.
+
+A real node gets `OsDisk`, which decides nothing. The simulator passes another one, so that it can lose the writes that
+were not synced, or let a sync fail, and can repeat every run exactly. That works only because `raftstore/core`,
+`raftstore/raft` and `raftstore/storage` open no file in any other way.
+
+Each method says what it promises about threads and about a crash. The proof that nothing acknowledged is lost rests on
+these promises, so every implementation must keep them.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+from collections.abc import Callable
+from contextlib import closing
+from typing import Protocol
+
+from raftstore.system.descriptors import RESERVE, keep_from_children
+
+
+class File(Protocol):
+    """One open file.
+
+    Only one thread may use it at a time. Every method may block, and may raise OSError.
+    """
+
+    def pwrite(self, data: bytes, offset: int) -> None:
+        """Write all of `data` at `offset`.
+
+        The data is not durable before a later `datasync` has returned. After a crash any part of it may be missing.
+        """
+
+    def pread(self, size: int, offset: int) -> bytes:
+        """Read `size` bytes at `offset`, or fewer if the file ends before."""
+
+    def preallocate(self, size: int) -> None:
+        """Make the file at least `size` bytes long and reserve the space on the disk. The new part reads as zeros."""
+
+    def truncate(self, size: int) -> None:
+        """Cut or extend the file to `size` bytes. The new size is durable after the next `datasync`."""
+
+    def datasync(self) -> None:
+        """Return when the file's size and everything written to it before this call are durable.
+
+        Never call it again after an OSError. The kernel may have thrown the unwritten data away, and a second sync
+        would succeed without it.
+        """
+
+    def size(self) -> int:
+        """Return the length of the file in bytes."""
+
+    def close(self) -> None:
+        """Close the file. This does not sync it."""
+
+
+class Disk(Protocol):
+    """A file system as one node uses it. Paths are complete. Calls block, so the event loop must not make them."""
+
+    def open(self, path: str, *, create: bool = False, read_only: bool = False) -> File:
+        """Open a file for reading and writing, or with `read_only` for reading.
+
+        Raises FileNotFoundError if there is no such file, unless `create` is set.
+        """
+
+    def exists(self, path: str) -> bool:
+        """Return whether there is a file or directory at `path`."""
+
+    def listdir(self, path: str) -> list[str]:
+        """Return the sorted names in a directory."""
+
+    def makedirs(self, path: str) -> None:
+        """Make a directory, and the directories above it, unless they exist. They are durable when this returns."""
+
+    def rename(self, old: str, new: str) -> None:
+        """Give a file a new name, and replace a file that has this name.
+
+        After a crash the directory holds either the old state or the new one. It surely holds the new one after
+        `sync_dir`.
+        """
+
+    def unlink(self, path: str) -> None:
+        """Delete a file. After a crash the file may be back, unless `sync_dir` was called."""
+
+    def sync_dir(self, path: str) -> None:
+        """Return when all files that were created, renamed or deleted in this directory stay so after a crash."""
+
+    def free_bytes(self, path: str) -> int:
+        """Return how many bytes this process can still write to the file system that holds `path`."""
+
+    def lock(self, path: str) -> Callable[[], None]:
+        """Lock a file for this process alone, and return the function that unlocks it.
+
+        The lock also ends with the process. Raises BlockingIOError if another process holds it, and the text names that
+        process if it is known.
+        """
+
+
+class OsFile:
+    """A `File` of the operating system."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        keep_from_children(self)
+
+    def fileno(self) -> int:
+        """Return the file descriptor, or -1 once the file is closed."""
+        return self._descriptor
+
+    def pwrite(self, data: bytes, offset: int) -> None:
+        rest = memoryview(data)
+        while rest:  # The system may write less than it was given.
+            written = os.pwrite(self._descriptor, rest, offset)
+            if not written:
+                raise OSError("the disk accepted no more bytes")
+            rest, offset = rest[written:], offset + written
+
+    def pread(self, size: int, offset: int) -> bytes:
+        data = os.pread(self._descriptor, size, offset)
+        while len(data) < size and (more := os.pread(self._descriptor, size - len(data), offset + len(data))):
+            data += more
+        return data
+
+    def preallocate(self, size: int) -> None:
+        if size <= self.size():
+            return
+        try:
+            os.posix_fallocate(self._descriptor, 0, size)
+        except OSError as problem:
+            # Some file systems cannot reserve space, and musl does not make up for that. The new part reads as zeros.
+            if problem.errno not in (errno.EOPNOTSUPP, errno.EINVAL):
+                raise
+            os.ftruncate(self._descriptor, size)
+
+    def truncate(self, size: int) -> None:
+        os.ftruncate(self._descriptor, size)
+
+    def datasync(self) -> None:
+        os.fdatasync(self._descriptor)
+
+    def size(self) -> int:
+        return os.fstat(self._descriptor).st_size
+
+    def close(self) -> None:
+        """Close the file. A second call does nothing."""
+        if self._descriptor >= 0:
+            descriptor, self._descriptor = self._descriptor, -1
+            RESERVE.close(descriptor)
+
+
+class OsDisk:
+    """The `Disk` of the machine on which this process runs.
+
+    The embedding program may use up all file descriptors of the process. Therefore every call that needs a descriptor
+    asks `raftstore.system.descriptors` for it, which keeps a few in reserve and lets the storage threads wait when
+    there is none.
+    """
+
+    def open(self, path: str, *, create: bool = False, read_only: bool = False) -> OsFile:
+        flags = os.O_RDONLY if read_only else os.O_RDWR
+        return OsFile(_open(path, flags | (os.O_CREAT if create else 0)))
+
+    def exists(self, path: str) -> bool:
+        try:
+            os.stat(path)
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+        return True  # any other error is raised: a vote that cannot be read must not look like one that was never given
+
+    def listdir(self, path: str) -> list[str]:
+        return sorted(RESERVE.lend(lambda: os.listdir(path)))
+
+    def makedirs(self, path: str) -> None:
+        parent = os.path.dirname(os.path.abspath(path))
+        is_there = os.path.isdir(path)
+        if not is_there:
+            self.makedirs(parent)
+            try:
+                os.mkdir(path, mode=0o700)
+            except FileExistsError:  # another node on this machine has just made it
+                if not os.path.isdir(path):
+                    raise
+        # Whoever made the directory may have been killed before it was durable. So sync the parent in every case. Only
+        # somebody else can have made a directory whose parent this process must not read, and did so before it began.
+        try:
+            self.sync_dir(parent)
+        except PermissionError:
+            if not is_there:
+                raise
+
+    def rename(self, old: str, new: str) -> None:
+        os.replace(old, new)
+
+    def unlink(self, path: str) -> None:
+        os.unlink(path)
+
+    def sync_dir(self, path: str) -> None:
+        descriptor = _open(path, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            RESERVE.close(descriptor)
+
+    def free_bytes(self, path: str) -> int:
+        found = os.statvfs(path)
+        return found.f_bavail * found.f_frsize
+
+    def lock(self, path: str) -> Callable[[], None]:
+        # The holder writes its process id into the file, so that others can say who holds it. The lock itself is the
+        # kernel's, so a file that a dead process left behind locks nothing.
+        file = OsFile(_open(path, os.O_RDWR | os.O_CREAT))
+        try:
+            fcntl.flock(file.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError as error:
+            holder = file.pread(32, 0).decode("ascii", "replace").strip()
+            file.close()
+            raise BlockingIOError(error.errno, f"held by process {holder or '(unknown)'}") from None
+        except OSError:
+            file.close()
+            raise
+        file.truncate(0)
+        file.pwrite(f"{os.getpid()}\n".encode("ascii"), 0)
+
+        def release() -> None:
+            # A child that was forked a moment ago may still have the file open. Then closing alone would not unlock it.
+            fcntl.flock(file.fileno(), fcntl.LOCK_UN)
+            file.close()
+
+        return release
+
+
+def replace_file(disk: Disk, path: str, content: bytes) -> None:
+    """Write a file, or replace it. It is durable on return, and a crash leaves the old file or the new one."""
+    with closing(disk.open(f"{path}.tmp", create=True)) as file:
+        file.pwrite(content, 0)
+        file.truncate(len(content))  # A crash may have left a longer one.
+        file.datasync()
+    disk.rename(f"{path}.tmp", path)
+    disk.sync_dir(os.path.dirname(path))
+
+
+def _open(path: str, flags: int) -> int:
+    return RESERVE.lend(lambda: os.open(path, flags | os.O_CLOEXEC, 0o600))

@@ -1,0 +1,86 @@
+"""Runs commands that change the network, such as `ip`, and asks the kernel about a device."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import re
+import shutil
+import socket
+import struct
+import subprocess
+from collections.abc import Sequence
+
+from raftstore.errors import RaftstoreError
+
+COMMAND_TIMEOUT_S = 30.0
+FLAGS, HARDWARE_ADDRESS = 0x8913, 0x8927  # SIOCGIFFLAGS and SIOCGIFHWADDR
+
+PACKAGES = {"ip": "iproute2", "tc": "iproute2", "wg": "wireguard-tools", "ping": "iputils-ping"}
+_KEY = re.compile(r"[A-Za-z0-9+/]{42,}=")  # as WireGuard writes it
+
+
+class CommandError(RaftstoreError):
+    """The system cannot do what was asked. The message names the program, device or file, and says what to do."""
+
+
+class NotReadyYet(CommandError):  # noqa: N818  It is a state more than an error.
+    """The system cannot do it now, but that may pass without an operator, as when a device appears late at boot."""
+
+
+def _path() -> str:
+    return os.environ.get("PATH", "") + ":/usr/sbin:/sbin"  # Only root has these two by default.
+
+
+def which(program: str) -> str | None:
+    """Return where a program is installed, or None."""
+    return shutil.which(program, path=_path())
+
+
+def run(*command: str, text: str = "", ignore: Sequence[str] = (), within: Sequence[str] = ()) -> str:
+    """Run a command with `text` as its input, and return what it prints.
+
+    `within` is another command, which runs this one in another place, such as a network namespace.
+
+    Raises CommandError if the command reports a problem that contains none of the texts in `ignore`. The message
+    never has a key. It quotes nothing of the standard output, where `wg` prints the private one.
+    """
+    if (program := which(command[0])) is None:
+        package = PACKAGES.get(command[0], command[0])
+        raise CommandError(f"the command {command[0]} is not installed; run `apt install {package}`")
+    shown = _without_keys(" ".join(command[:4]))
+    environment = {**os.environ, "PATH": _path(), "LC_ALL": "C"}
+    environment.pop("LOG_LEVEL", None)  # With it, wireguard-go would keep our pipe open for as long as it runs.
+    try:
+        done = subprocess.run(
+            [*within, program, *command[1:]],
+            input=text,
+            capture_output=True,
+            text=True,
+            errors="replace",  # Names and comments that others have given to devices and rules may be any bytes.
+            check=False,
+            timeout=COMMAND_TIMEOUT_S,
+            env=environment,
+            start_new_session=True,  # so that Ctrl-C reaches only this program
+        )
+    except subprocess.TimeoutExpired:
+        raise NotReadyYet(f"`{shown}` did not end within {COMMAND_TIMEOUT_S:.0f} seconds") from None
+    said = [line for line in done.stderr.splitlines() if line.strip() and not line.startswith("Command failed")]
+    problems = [line for line in said if not any(known in line for known in ignore)]
+    if done.returncode == 0 or (said and not problems):
+        return done.stdout
+    problem = _without_keys(problems[0]) if problems else f"exit status {done.returncode}"
+    if "not permitted" in problem or "denied" in problem:
+        problem += "; run this as root, or with CAP_NET_ADMIN and CAP_NET_RAW"
+    raise CommandError(f"`{shown}` failed: {problem}")
+
+
+def _without_keys(text: str) -> str:
+    return _KEY.sub("(a key)", text)
+
+
+def ask_device(device: str, request: int) -> bytes:
+    """Return what the kernel says about a network device. This takes microseconds. Raises OSError if there is none."""
+    socket.if_nametoindex(device)  # The request itself would cut a long name off.
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as control:
+        return fcntl.ioctl(control, request, struct.pack("40s", device.encode()))[16:]
