@@ -13,13 +13,14 @@ from typing import Any
 from jepsen_like.sim.disk import WAKE_NS, SimDisk
 from jepsen_like.sim.virtual_time import Scheduler, SimLoop
 from raftstore.audit.trail import AuditTrail, Pace
+from raftstore.ownership.events import Event
 
 
 class SimAudit(AuditTrail):
     """The trail of one process.
 
     `on_open` is told the last event that the files hold when they are opened. `on_durable` is told the last event that
-    is durable, at the instant at which the disk has synced it.
+    is durable, at the instant at which the disk has synced it. `on_events` is told the events of each applied entry.
     """
 
     _disk: SimDisk
@@ -33,6 +34,7 @@ class SimAudit(AuditTrail):
         disk: SimDisk,
         on_open: Callable[[int], None],
         on_durable: Callable[[int], None],
+        on_events: Callable[[list[Event]], object] = len,
         **options: Any,
     ) -> None:
         pace = Pace(slice_s=0.0)
@@ -41,12 +43,18 @@ class SimAudit(AuditTrail):
         self._loop = loop
         self._on_open = on_open
         self._on_durable = on_durable
+        self._on_events = on_events
         self._is_busy = False
         self._through_ns = 0  # when the writer has finished what it has begun
 
     def open(self, *, start_writer: bool = False, is_converted: bool = False) -> None:
         super().open(start_writer=False, is_converted=is_converted)
         self._on_open(self.last_number)
+
+    def append(self, index: int, first_number: int, events: list[Event], head: bytes) -> None:
+        if events:
+            self._on_events(events)
+        super().append(index, first_number, events, head)
 
     def wait_durable(self, number: int, timeout_s: float) -> bool:
         """The calling thread does the writer's work instead of waiting for it, and takes as long."""

@@ -24,6 +24,7 @@ CLIENTS_MAX = 5
 NAMES = [f"{Gateway.prefix}c{i}" for i in range(12)]
 ADDRESSES = [f"10.0.0.{i}".encode() for i in range(8)]
 TALK_EVERY_MS = 300
+HOME = "198.51.100.1:4500"
 
 
 class Clients(SimLoad):
@@ -36,7 +37,7 @@ class Clients(SimLoad):
         world.kernels.never = never.choice(world.node_ids), ADDRESSES[0]  # There often is a client with this address.
         world.kernels.without_gate = never.choice((*world.node_ids, *[""] * len(world.node_ids)))  # in every other run
         self._entries = 0
-        self._places = dict.fromkeys(ADDRESSES, "198.51.100.1:4500")
+        self._places = dict.fromkeys(ADDRESSES, HOME)
         world.later(TALK_EVERY_MS * MS, self._talk)
 
     def do(self, *_call: Any, **_more: Any) -> None:
@@ -51,7 +52,7 @@ class Clients(SimLoad):
             process.loop.run(process.loop.create_task, self._operate(process, rng))
 
     async def _operate(self, process: Process, rng: Random) -> None:
-        node = process.node
+        node = process.node.asked_by("operator")
         with suppress(RaftstoreError):
             table = await node.read_table()
             clients = {name: entry for name, entry in table.entries.items() if name in NAMES}
@@ -89,7 +90,7 @@ class Clients(SimLoad):
                 self._places[address] = f"198.51.100.{self._rng.randrange(250)}:4500"
         for kernel in self.world.kernels.all:
             if kernel.is_open:
-                kernel.heard = {session_id: self._places[address_of(e)] for session_id, e in kernel.peers.items()}
+                kernel.heard = {s: self._places.get(address_of(entry), HOME) for s, entry in kernel.peers.items()}
         if not self.world.is_over:
             self.world.later(TALK_EVERY_MS * MS, self._talk)
 
@@ -100,8 +101,8 @@ class Clients(SimLoad):
             for name, entry in table.entries.items()
             if name.startswith(Gateway.prefix)
         }
-        served = [
+        served = dict.fromkeys(
             (s, address) for kernel in self.world.kernels.all if kernel.is_open for s, address in kernel.peers.items()
-        ]
+        )
         wrong = [f"{s} ({address.decode()}) is served by mistake" for s, address in served if wanted.get(s) != address]
         return wrong + [f"nobody serves {s}" for s, address in wanted.items() if (s, address) not in served]

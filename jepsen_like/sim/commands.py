@@ -13,6 +13,7 @@ import click
 
 from jepsen_like.report import write_report
 from jepsen_like.sim.defects_gateway import GATEWAY_MUTANTS
+from jepsen_like.sim.defects_service import SERVICE_MUTANTS
 from jepsen_like.sim.mutants import MUTANTS
 from jepsen_like.sim.plan import describe, shrink
 from jepsen_like.sim.run import Options, Result, plan_of, run_plan, run_seed, run_seeds
@@ -224,7 +225,8 @@ def _hunt(name: str, commit: str, seeds: range, jobs: int, time_limit: int) -> H
         broken = run_schedule(name, mutant=name)
         is_found = broken.valid is False and _passes(run_schedule(name))
         return Hunt(name, commit, 0, None, broken.found[0][0] if is_found else "", round(time.monotonic() - began, 1))
-    options = Options(time_limit, workload="gateway" if name in GATEWAY_MUTANTS else "mix", mutant=name)
+    needs_gateways = name in GATEWAY_MUTANTS or name in SERVICE_MUTANTS
+    options = Options(time_limit, workload="gateway" if needs_gateways else "mix", mutant=name)
     with click.progressbar(length=len(seeds), label=name, show_pos=True, file=sys.stderr) as bar:
         for tried, result in enumerate(run_seeds(seeds, options, jobs), start=1):
             bar.update(1)

@@ -143,6 +143,7 @@ class SimDisk:
         self.fail_in: dict[str, int] = {}  # for a kind of call, how many still succeed before one fails
         self.fails_below = "/"  # calls for other directories neither count nor fail
         self.failures = 0
+        self._had_trouble = False
         self.names: dict[str, Inode] = {}
         self._durable_names: dict[str, Inode] = {}
         self._directories: dict[str, None] = {"/": None}
@@ -185,6 +186,13 @@ class SimDisk:
         self.failures += 1
         raise OSError(errno.EIO, "input/output error")
 
+    @property
+    def has_had_trouble(self) -> bool:
+        """Whether it has ever been short of space, or has hung."""
+        return (
+            self._had_trouble or self.told_free is not None or self.capacity_bytes < ROOMY_BYTES or self.hangs_until > 0
+        )
+
     def at_usual_speed(self) -> None:
         self.sync_min_ns, self.sync_max_ns = self.usual_ns
 
@@ -194,6 +202,7 @@ class SimDisk:
 
     def heal(self) -> None:
         """The disk works again and has enough room. A sync that hangs already still takes its full time."""
+        self._had_trouble = self.has_had_trouble
         self.hangs_until, self.hangs_below = 0, "/"
         self.told_free = None
         self.fail_in.clear()

@@ -40,6 +40,7 @@ WITHOUT_MS = 12_000  # how long the load goes on without a minority
 OPS_WITHOUT = 60
 PROBE = Binding("probe", "udp", "198.51.100.250:4500")
 AUDIT_MS = 10_000  # how late audit files may be, because their writer pauses for up to 5 seconds after a failure
+SERVICE_LOOK_MS = 250
 QUIET_MS = 60_000  # for how long sessions may go on to end after the run
 
 
@@ -108,6 +109,8 @@ class Ending:
     def run(self) -> None:
         """Stop all faults, and check that the cluster recovers, at first perhaps without a minority."""
         world = self.world
+        if world.plan.is_calm and not self._serves_without_repair():
+            return
         world.is_ending = world.kernels.are_healthy = True
         world.record("nemesis", "info", "heal", value={"kind": "all", "detail": "", "nodes": [], "effective": True})
         self.faults.heal()
@@ -132,6 +135,19 @@ class Ending:
             self._minority.repair()
         if self._converges() and self._hand_over() and self._are_clients_served():
             self._finals()
+
+    def _serves_without_repair(self) -> bool:
+        """Whether all clients of a calm run are served soon, while a disk that is short of space stays so."""
+        world, bound_ms = self.world, self._recovery_bound_ms()
+        wrong: list[str] = []
+        for _ in range(0, bound_ms, SERVICE_LOOK_MS):
+            leader = world.leader()
+            wrong = ["nobody leads"] if leader is None else self.load.unserved(leader.core.replica.machine.table)
+            if world.violations or not wrong:
+                return not world.violations
+            world.scheduler.run_until(world.scheduler.now + SERVICE_LOOK_MS * MS)
+        world.violation("unserved", f"{bound_ms} ms after the end of a calm run: {wrong[:5]}")
+        return False
 
     def _start_others(self) -> None:
         self.world.note_reach()

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from random import Random
 from typing import Any
@@ -42,6 +42,9 @@ class Kernel:
         self.peers: dict[str, bytes] = {}  # sessions, with the entries of their clients
         self.heard: dict[str, str] = {}  # from where each client has sent last
         self.has_hung = False
+        self.now = kernels.now  # the time of the world
+        self._troubles = 0  # how many changes hang now
+        self._troubled_at: int | None = None
         self._kernels, self._clock, self._rng = kernels, clock, rng
         self._deadline_ns = 0
         self.version = ctypes.c_uint64()  # what `Gate` notes beside the deadline
@@ -65,14 +68,34 @@ class Kernel:
     def value(self, deadline_ns: int) -> None:
         was_open, self._deadline_ns = self.is_open, deadline_ns
         if not was_open:
-            self._kernels.check(self)
+            self._kernels.check(self, self.peers.values())
+
+    @property
+    def may_fail(self) -> bool:
+        return not self._kernels.are_healthy
+
+    @property
+    def troubled_at(self) -> int | None:
+        """When a change has last failed or hung, in the time of the world."""
+        return self.now() if self._troubles else self._troubled_at
+
+    @contextmanager
+    def trouble(self) -> Iterator[None]:
+        """A change fails or hangs meanwhile."""
+        self._troubles += 1
+        self._kernels.troubled.add(self.node_id)
+        try:
+            yield
+        finally:
+            self._troubles -= 1
+            self._troubled_at = self.now()
 
     def refuses(self, address: bytes) -> bool:
         return self._kernels.never == (self.node_id, address)
 
     def add(self, session_id: str, entry: bytes) -> None:
         self.peers[session_id] = entry
-        self._kernels.check(self)
+        self._kernels.check(self, [entry])
 
     def remove(self, session_id: str) -> None:
         self.peers.pop(session_id, None)
@@ -83,12 +106,14 @@ class Kernel:
         chance = 1.0 if self._kernels.are_healthy else self._rng.random()
         if chance < self.hangs:
             self.has_hung = True
-            for _ in range(self._rng.choice(HANGS_LOOKS)):
-                if not self._kernels.are_healthy:
-                    await asyncio.sleep(HANG_LOOK_S)
+            with self.trouble():
+                for _ in range(self._rng.choice(HANGS_LOOKS)):
+                    if not self._kernels.are_healthy:
+                        await asyncio.sleep(HANG_LOOK_S)
         elif chance < self.hangs + FAILS:
-            raise OSError("the device is busy")
-        await asyncio.sleep(self._rng.choice((0, 0.001, 0.02)))
+            with self.trouble():
+                raise OSError("the device is busy")
+        await asyncio.sleep(self._kernels.steady_s or self._rng.choice((0, 0.001, 0.02)))
 
 
 class Kernels:
@@ -97,19 +122,22 @@ class Kernels:
     def __init__(self, violation: Callable[[str, str], None], now: Callable[[], int]) -> None:
         self.all: list[Kernel] = []
         self.are_healthy = False
+        self.steady_s = 0.0  # how long each change takes, or 0 if that varies
+        self.troubled: set[str] = set()  # the nodes at which a change has ever failed or hung
         self.never = "", b""  # a node whose kernel can never serve the client with this address
         self.without_gate = ""  # a node whose kernel goes on for ever when the node is lost
         self._violation = violation
-        self._now = now
+        self.now = now
 
-    def check(self, kernel: Kernel) -> None:
+    def check(self, kernel: Kernel, entries: Iterable[bytes]) -> None:
         """Note a violation if another kernel lets packets of one of these clients pass now, too."""
         if not kernel.is_open or kernel not in self.all:
             return
+        addresses = set(map(address_of, entries))
         for other in self.all:
             if other is not kernel and other.is_open:
-                for address in set(map(address_of, kernel.peers.values())) & set(map(address_of, other.peers.values())):
-                    detail = f"{address.decode()} is served by {kernel.node_id} and {other.node_id} at {self._now()}"
+                for address in sorted(addresses.intersection(map(address_of, other.peers.values()))):
+                    detail = f"{address.decode()} is served by {kernel.node_id} and {other.node_id} at {self.now()}"
                     self._violation("two_gateways", detail)
 
 
@@ -120,6 +148,9 @@ class SimGate(gate.Gate):
         self._deadline: Any = kernel
         self._version = kernel.version
         self._lock, self._opened_until_ns = threading.Lock(), 0
+
+    def _attach(self, device: str, use: str, programs: dict[str, str], **values: int) -> None:
+        """There are no devices."""
 
     def is_attached(self) -> bool:
         return True
@@ -140,7 +171,8 @@ class SimGateway(gateway.Gateway):
     async def carry(self, session: Session, entry: bytes) -> None:
         await self._kernel.work()
         if self._kernel.refuses(address_of(entry)):
-            raise OSError("the client has no route")
+            with self._kernel.trouble():
+                raise OSError("the client has no route")
         self._kernel.add(session.session_id, entry)
 
     async def release(self, session_id: str) -> None:

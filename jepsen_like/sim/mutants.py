@@ -13,6 +13,7 @@ from jepsen_like.sim.defects_node import NODE_MUTANTS
 from jepsen_like.sim.defects_ownership import OWNERSHIP_MUTANTS
 from jepsen_like.sim.defects_raft import RAFT_MUTANTS
 from jepsen_like.sim.defects_restore import RESTORE_MUTANTS
+from jepsen_like.sim.defects_service import SERVICE_MUTANTS
 from jepsen_like.sim.defects_storage import STORAGE_MUTANTS
 
 MUTANTS: dict[str, Mutant] = {
@@ -22,5 +23,6 @@ MUTANTS: dict[str, Mutant] = {
     **OWNERSHIP_MUTANTS,
     **RAFT_MUTANTS,
     **RESTORE_MUTANTS,
+    **SERVICE_MUTANTS,
     **STORAGE_MUTANTS,
 }

@@ -130,6 +130,10 @@ class Plan:
     leaves_broken: bool = False  # whether a minority stays broken at first when the run ends
     is_upgraded: bool = False  # whether the cluster begins with an old release, and a newer one exists
     releases: bool = True  # whether the programs have a data path outside of their process, and release sessions
+    has_hooks: bool = False  # whether the gateways run `Hook` in place of `Gateway`
+    is_calm: bool = False  # whether nothing fails but what `faults_gateway` does
+    clients: int = 0  # how many clients a calm run begins with
+    change_ms: int = 20  # how long a healthy kernel or a program of a hook takes at most for one client
     op_weights: dict[str, float] = field(default_factory=dict)
     ops: tuple[Moment, ...] = ()
     faults: tuple[Moment, ...] = ()

@@ -18,6 +18,7 @@ from typing import Any, Protocol
 from jepsen_like.sim.audit import SimAudit
 from jepsen_like.sim.disk import SimDisk, SimWorker
 from jepsen_like.sim.gateway import DataPaths, Gateway
+from jepsen_like.sim.hooks import SimHook
 from jepsen_like.sim.kernel import Kernel, Kernels, SimGateway
 from jepsen_like.sim.links import SimLinks
 from jepsen_like.sim.network import SimNetwork
@@ -31,6 +32,7 @@ from raftstore.errors import CorruptionError, RaftstoreError
 from raftstore.members import LEVEL_MIN, ClusterMap
 from raftstore.node.environment import LOOKS_PER_STALL, Environment, Watchdog, local_identity
 from raftstore.node.node import Node
+from raftstore.ownership.events import Event
 from raftstore.raft.seams import LEADER
 from raftstore.transport.interfaces import LinkLimits
 from raftstore.types import OpId, Session, SessionState
@@ -59,6 +61,7 @@ class MachineWorld(Protocol):
     on_assigned: Callable[[Process, Session], object]
     on_leader: Callable[[Process], object]
     on_vote: Callable[[Process], object]
+    on_events: list[Callable[[Process, list[Event]], object]]
 
     def record(self, process: Any, kind: str, f: str, **fields: Any) -> object: ...
 
@@ -220,14 +223,20 @@ class Process:
         # Without `on_release`, the program's own data path goes on until `on_fenced`, at most until the lease ends.
         paths = world.data_paths if world.plan.releases else DataPaths(world.violation, lambda: world.scheduler.now)
         self.gateway = Gateway(paths, self.name, machine.clock, self.node.owns, lambda: self.node.lease_until_ns)
-        self.served: SimGateway | None = None
-        if world.plan.has_gateways:
+        self.served: SimGateway | SimHook | None = None
+        self.is_serving = False  # whether `served` has started
+        self.found_deadline_ns = machine.kernel.value  # what the process before this one has left in the gate
+        if world.plan.has_hooks:
+            rng = Random(f"hook:{world.plan.seed}:{self.name}")
+            self.served = SimHook(self.node, machine.kernel, rng, world.plan.change_ms / 1_000)
+        elif world.plan.has_gateways:
             self.served = SimGateway(self.node, machine.kernel)
         if world.plan.releases:
             self.node.on_release(self._release)
         self.node.on_assigned(self._assigned)
         self.node.on_fenced(self._fenced)
-        self.node.on_late_commit(self._committed_late)
+        if not world.plan.has_hooks:
+            self.node.on_late_commit(self._committed_late)
 
     # --- what it stands on -----------------------------------------------------------------------------------
     def _environment(self) -> Environment:
@@ -257,8 +266,14 @@ class Process:
         def durable(last: int) -> None:
             disk.audited = last
 
+        def applied(events: list[Event]) -> None:
+            for listener in list(self.world.on_events):
+                listener(self, events)
+
         scheduler = self.world.scheduler
-        return SimAudit(scheduler, self.loop, directory, on_open=opened, on_durable=durable, **options)
+        return SimAudit(
+            scheduler, self.loop, directory, on_open=opened, on_durable=durable, on_events=applied, **options
+        )
 
     def _make_links(self, config: ClusterConfig, node_id: str, core: Any, **_: Any) -> Any:
         core.levels[node_id] = (LEVEL_MIN, self.release)
@@ -283,6 +298,7 @@ class Process:
             await self.node.start(wait_ms=None)
             if self.served is not None:
                 await self.served.start()
+                self.is_serving = True
         except RaftstoreError as problem:
             self.machine.refused = problem
             kind = "corruption" if isinstance(problem, CorruptionError) else "refused"
@@ -311,6 +327,10 @@ class Process:
         """This process accepts no connections any more."""
         if self.world.network.listening.get(self.node_id) is self.links:
             self.world.network.forget(self.node_id)
+
+    @property
+    def has_lease(self) -> bool:
+        return self.node.lease_until_ns > self.loop.clock()
 
     @property
     def has_failed(self) -> bool:
@@ -377,7 +397,13 @@ class Process:
         self.machine.disk.store_id = self.core.store_id
         self.core.raft.timing = replace(self.core.raft.timing, lone_answer_max_ns=LONE_ANSWER_MAX_NS)
         self.tracker = Tracker(
-            self.world.promise, self.name, self.node_id, self.machine.clock, runtime.owned, self._owner_of
+            self.world.promise,
+            self.name,
+            self.node_id,
+            self.machine.clock,
+            runtime.owned,
+            self._owner_of,
+            has_other_threads=not self.world.plan.is_calm,  # They ask for each of hundreds of sessions at each change.
         )
         submit = runtime.submit
 
@@ -425,6 +451,9 @@ class Process:
 
     async def _release(self, session: Session) -> None:
         """The embedder takes the session out of its data path. Now and then that fails, or takes too long."""
+        if self.world.plan.is_calm:
+            self.gateway.end(session.session_id, session.epoch)
+            return
         chance = self.rng.random()
         if chance < RELEASE_FAILS and not self.world.is_ending:
             await asyncio.sleep(10)

@@ -21,19 +21,26 @@ from typing import Any, NamedTuple
 from jepsen_like import history, store
 from jepsen_like.checkers.compose import check_all
 from jepsen_like.checkers.verdict import Errors, worst
+from jepsen_like.sim.attaches import Attaches
 from jepsen_like.sim.bounds import small_bounds
+from jepsen_like.sim.causes import Causes
 from jepsen_like.sim.clients import Clients
+from jepsen_like.sim.crowd import Crowd
 from jepsen_like.sim.ending import Ending
 from jepsen_like.sim.faults import Faults
+from jepsen_like.sim.gates import Gates
+from jepsen_like.sim.hooks import virtual_programs
 from jepsen_like.sim.kernel import virtual_clock
 from jepsen_like.sim.load import SimLoad
 from jepsen_like.sim.mutants import MUTANTS
 from jepsen_like.sim.operators import Operators
 from jepsen_like.sim.plan import Plan, draw
+from jepsen_like.sim.plan_gateways import with_gateways
 from jepsen_like.sim.process import Process, SimMachine
 from jepsen_like.sim.releases import two_releases
 from jepsen_like.sim.rivals import Rivals
 from jepsen_like.sim.virtual_time import MS, Spinning
+from jepsen_like.sim.visitors import Visitors
 from jepsen_like.sim.world import RESTART_MAX_MS, World
 from raftstore.errors import CorruptionError
 
@@ -43,12 +50,22 @@ EVENT_MAX_S = 10.0  # An event counts as endless if it goes on for so many secon
 Script = Callable[["Simulation"], None]
 
 
+def _watched_clients(world: World) -> SimLoad:
+    """Make the clients of gateways, and begin the checks of their service."""
+    attaches = Attaches(world.violation)
+    world.on_events.append(Causes(world, attaches).applied)
+    Gates(world)
+    if world.plan.has_hooks:
+        return Visitors(world, attaches)
+    return Crowd(world) if world.plan.is_calm else Clients(world)
+
+
 class Simulation:
     """Callers and faults at work on one world, and a supervisor who restarts what has failed. Use once."""
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self.load = Clients(world) if world.plan.has_gateways else SimLoad(world)
+        self.load = _watched_clients(world) if world.plan.has_gateways else SimLoad(world)
         self.rivals = Rivals(self.load)
         self.operators = Operators(self.load)
         self.faults = Faults(self.rivals)
@@ -230,13 +247,14 @@ class Result(NamedTuple):
 
 def plan_of(seed: int, options: Options) -> Plan:
     """The plan of a seed under these options."""
-    return draw(
+    plan = draw(
         seed,
         time_limit_s=options.time_limit_s,
         policy=options.policy,
         workload=options.workload,
         beyond_drift=options.beyond_drift,
     )
+    return with_gateways(plan) if plan.has_gateways else plan
 
 
 def run_plan(plan: Plan, options: Options = Options(), script: Script | None = None) -> Result:  # noqa: B008 - immutable
@@ -245,7 +263,8 @@ def run_plan(plan: Plan, options: Options = Options(), script: Script | None = N
     broken: AbstractContextManager[None] = MUTANTS[options.mutant]() if options.mutant else nullcontext()
     time_source = virtual_clock() if plan.has_gateways else nullcontext()
     releases = two_releases() if plan.is_upgraded else nullcontext()
-    with broken, small_bounds(plan.bounds), time_source, releases:
+    programs = virtual_programs() if plan.has_hooks else nullcontext()
+    with broken, small_bounds(plan.bounds), time_source, releases, programs:
         simulation = Simulation(World(plan))
         simulation.run(script)
     world = simulation.world

@@ -14,7 +14,7 @@ from dataclasses import replace
 from jepsen_like.sim import kernel as kernel_module
 from jepsen_like.sim.clients import ADDRESSES, NAMES
 from jepsen_like.sim.defects import patched
-from jepsen_like.sim.kernel import Kernel
+from jepsen_like.sim.kernel import Kernel, SimGateway
 from jepsen_like.sim.load import Known
 from jepsen_like.sim.process import Process
 from jepsen_like.sim.run import Options, Result, run_plan
@@ -192,7 +192,7 @@ def address_of_a_former_process(run: ScriptedRun) -> None:
     run.wait(50)
     _change_clients(run, run.leader, {other_name: None, NAMES[0]: ADDRESSES[1]})
     gateway = run.process(machine.node_id).served
-    assert gateway is not None
+    assert isinstance(gateway, SimGateway)
     run.until("the new process knows the clients", lambda: gateway.clients.get(_session_id()) == ADDRESSES[1])
     run.until("the leases have ended", lambda: gateway._settled_ns[_session_id()] < machine.clock.now_ns())
     _move(run, home.node_id, machine.node_id)
@@ -204,7 +204,7 @@ def client_that_leaves_while_it_arrives(run: ScriptedRun) -> None:
     first = _serve_one(run)
     second = next(kernel for kernel in run.world.kernels.all if kernel is not first)
     gateway = run.process(second.node_id).served
-    assert gateway is not None
+    assert isinstance(gateway, SimGateway)
     _move(run, first.node_id, second.node_id)
     run.until("the session arrives", lambda: gateway.node.owns(_session_id()))
     second.hangs = 1.0
@@ -219,7 +219,7 @@ def _session_id() -> str:
 
 
 def _move(run: ScriptedRun, owner: str, to: str) -> None:
-    node = run.process(owner).node
+    node = run.process(owner).node.asked_by("operator")
 
     async def move() -> None:
         for _ in range(MOVES_MAX):  # Releases fail at times, and the gateway may change the session meanwhile.

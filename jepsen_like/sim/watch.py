@@ -183,6 +183,8 @@ class Tracker:
         clock: SimClock,
         owned: Any,
         owner_of: Callable[[str], str | None] = lambda session_id: None,
+        *,
+        has_other_threads: bool = True,
     ) -> None:
         self._promise = promise
         self._name = name
@@ -195,7 +197,7 @@ class Tracker:
         self.unfenced: dict[tuple[str, int], int] = {}  # lost sessions that the embedder must hear of, and when
         self._owner_of = owner_of  # as far as this node's own replica knows
         self._held = owned._held = Held(owned._held)
-        if not IS_COMPILED:
+        if has_other_threads and not IS_COMPILED:
             OtherThreads(owned, self._held, self._told_yes, self._told_wrongly)
 
     def _told_yes(self, session_id: str, epoch: int) -> None:

@@ -26,6 +26,7 @@ from jepsen_like.sim.watch import Promise
 from raftstore import IS_COMPILED
 from raftstore.errors import RaftstoreError
 from raftstore.members import ClusterMap
+from raftstore.ownership.events import Event
 from raftstore.raft.seams import LEADER
 from raftstore.types import OpId, Session
 
@@ -41,7 +42,8 @@ def _ignore(*_: object) -> None:
 class World:
     """Everything that one run consists of.
 
-    `on_started`, `on_assigned`, `on_leader` and `on_vote` are called when that happens to a process.
+    `on_started`, `on_assigned`, `on_leader` and `on_vote` are called when that happens to a process. All of
+    `on_events` are called with the audit events of each entry that a process applies.
     """
 
     def __init__(self, plan: Plan) -> None:
@@ -62,6 +64,7 @@ class World:
         self.on_assigned: Callable[[Process, Session], object] = _ignore
         self.on_leader: Callable[[Process], object] = _ignore
         self.on_vote: Callable[[Process], object] = _ignore
+        self.on_events: list[Callable[[Process, list[Event]], object]] = []
         self.rng = Random(f"world:{plan.seed}")
         self.network = SimNetwork(self.scheduler, Random(f"net:{plan.seed}"))
         self.network.usual_ns = (plan.latency_us * 1_000, plan.jitter_us * 1_000)
@@ -72,6 +75,8 @@ class World:
         self.pace = Pace(plan, self.scheduler, self.violation)
         self.data_paths = DataPaths(self.violation, lambda: self.scheduler.now)
         self.kernels = Kernels(self.violation, lambda: self.scheduler.now)
+        if plan.is_calm:
+            self.kernels.are_healthy, self.kernels.steady_s = True, plan.change_ms / 1_000
         self.machines: dict[str, SimMachine] = {}  # also those of nodes that were removed from the cluster
         self.machine_list: list[SimMachine] = []
         self._reaches: dict[str, bool] = {}

@@ -14,6 +14,7 @@ from jepsen_like.sim import (
     defects_ownership,
     defects_raft,
     defects_restore,
+    defects_service,
     defects_storage,
     mutants,
 )
@@ -28,6 +29,7 @@ TABLES = (
     defects_ownership.OWNERSHIP_MUTANTS,
     defects_raft.RAFT_MUTANTS,
     defects_restore.RESTORE_MUTANTS,
+    defects_service.SERVICE_MUTANTS,
     defects_storage.STORAGE_MUTANTS,
 )
 

@@ -1,0 +1,131 @@
+"""Checks that no client of a gateway moves or loses its session without a cause.
+
+Each audit event is judged at the instant at which the first node applies it.
+
+- A session is handed over only for an operator, for a client that has arrived elsewhere, in a drain, or because the
+  kernel or the disk of its gateway has had a trouble.
+- Nobody gets a client that a gateway without a gate still serves. An operator stops that VPN before the order.
+- A session that was being moved to a lost node waits there like its neighbours.
+
+Two rules hold in calm runs only, because in others any fault can keep a renewal from arriving in time.
+
+- Others take over by themselves only from a node that was down, or had no lease while another one had long had one.
+- A bound session does not expire, unless its owner has lately had no lease.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from jepsen_like.sim.attaches import Attaches
+from jepsen_like.sim.process import Process
+from jepsen_like.sim.virtual_time import MS
+from jepsen_like.sim.world import World
+from raftstore.ownership.events import Event, event_as_dict
+from raftstore.ownership.records import is_lost
+
+LOOK_NS = 50 * MS
+STEADY_NS = 400 * MS  # A node that has had its lease for so long has given the others time to renew theirs.
+RENEWAL_NS = 1_200 * MS  # how long a gateway may take to renew a session that was bound shortly before its end
+BEGINS = ("SessionCreated", "Revived", "OwnerChanged")
+BINDS = (*BEGINS, "Reattached", "Resumed")
+
+
+class Causes:
+    """What has befallen each gateway, and the judge of all events. It looks from its creation until the run ends."""
+
+    def __init__(self, world: World, attaches: Attaches) -> None:
+        self._world = world
+        self._attaches = attaches
+        self._judged: dict[str, int] = {}  # by cluster, the number of its last event
+        self._troubled: set[str] = set()  # nodes whose kernel or disk has had a trouble
+        self._without_lease_at: dict[str, int] = {}  # when each node last had no lease
+        self._lost_at: dict[str, int] = {}  # when each was last down, or the only one to blame for that
+        self._came: dict[str, tuple[str, int]] = {}  # the owner of each session, and when it came there
+        self._bound_at: dict[str, int] = {}
+        self._thaws: dict[str, tuple[int, int]] = {}  # its epoch then, and the cluster time at which it would thaw
+        self._look_again()
+
+    def _look_again(self) -> None:
+        self._look()
+        if not self._world.is_ending:
+            self._world.later(LOOK_NS, self._look_again)
+
+    def _look(self) -> None:
+        world, now = self._world, self._world.scheduler.now
+        self._troubled |= world.kernels.troubled
+        for machine in world.machine_list:
+            if machine.disk.has_had_trouble:
+                self._troubled.add(machine.node_id)
+            if machine.process is None or not machine.process.has_lease:
+                self._without_lease_at[machine.node_id] = now
+        is_one_steady = any(at < now - STEADY_NS for at in self._without_lease_at.values())
+        for machine in world.machine_list:
+            is_down = machine.process is None or machine.process.is_stopping
+            if is_down or (is_one_steady and self._without_lease_at.get(machine.node_id) == now):
+                self._lost_at[machine.node_id] = now
+
+    def applied(self, process: Process, events: Sequence[Event]) -> None:
+        """That process has applied an entry with these events."""
+        if process.core is None or self._world.is_ending or self._world.is_lost(process):
+            return
+        cluster_id = process.core.raft.cluster_id
+        new = [event for event in events if event[0] > self._judged.get(cluster_id, 0)]
+        if new:
+            self._judged[cluster_id] = new[-1][0]
+            self._look()
+        for event in map(event_as_dict, new):
+            if event["session_id"] is not None and event["event"] != "Refused":
+                self._judge(process, event)
+
+    def _judge(self, process: Process, event: dict[str, Any]) -> None:
+        kind, session_id, now = event["event"], event["session_id"], self._world.scheduler.now
+        if event["asked_by"] is not None:
+            self._attaches.changed(session_id, kind, event["asked_by"])
+        if kind == "Frozen":
+            self._judge_hand_over(event)
+        elif kind == "Thawed" and event["reason"] == "RESUME_TIMEOUT":
+            self._judge_thaw(process, event)
+        elif kind == "Expired" and event["from_state"] == "ATTACHED" and self._world.plan.is_calm:
+            self._judge_expiry(event)
+        elif event["reason"] == "AUTOMATIC_FAILOVER" and self._world.plan.is_calm:
+            self._judge_takeover(event)
+        if kind in BEGINS:
+            self._judge_beginning(event)
+            self._came[session_id] = event["owner"], now
+            record = process.core.replica.machine.sessions.get(session_id)
+            self._thaws[session_id] = (0, 0) if record is None else (record.epoch, record.freeze_by_ms or 0)
+        if kind in BINDS:
+            self._bound_at[session_id] = now
+
+    def _violation(self, check: str, event: dict[str, Any], why: str) -> None:
+        what = f"{event['event']} of {event['session_id']} ({event['reason']}, owner {event['owner']})"
+        self._world.violation(check, f"{what} at {self._world.scheduler.now}, but {why}")
+
+    def _judge_hand_over(self, event: dict[str, Any]) -> None:
+        if event["asked_by"] is None and event["reason"] != "DRAIN" and event["owner"] not in self._troubled:
+            self._violation("needless_move", event, "nobody has asked for that, and the gateway is healthy")
+
+    def _judge_takeover(self, event: dict[str, Any]) -> None:
+        former, came_at = self._came[event["session_id"]]
+        if self._lost_at.get(former, -1) < came_at:
+            self._violation("needless_move", event, f"{former} had no lease only while the others had none either")
+
+    def _judge_beginning(self, event: dict[str, Any]) -> None:
+        for kernel in self._world.kernels.all:
+            if not kernel.has_gate and kernel.node_id != event["owner"] and event["session_id"] in kernel.peers:
+                self._violation("without_order", event, f"{kernel.node_id} has no gate, and still serves the client")
+
+    def _judge_thaw(self, process: Process, event: dict[str, Any]) -> None:
+        """A thaw that was due before the owner was lost may have been on its way."""
+        owner = process.core.replica.machine.nodes.get(event["owner"])
+        epoch, due_ms = self._thaws.get(event["session_id"], (0, 0))
+        if owner is not None and not owner.left and epoch == event["epoch"] and is_lost(owner, due_ms):
+            self._violation("needless_end", event, "its owner is lost, so the time for its client must not begin")
+
+    def _judge_expiry(self, event: dict[str, Any]) -> None:
+        now, ttl_ns = self._world.scheduler.now, self._world.plan.sessions["ttl_default_ms"] * MS
+        had_time = self._bound_at.get(event["session_id"], now) < now - RENEWAL_NS
+        if had_time and self._without_lease_at[event["owner"]] < now - ttl_ns // 2:
+            self._violation("needless_end", event, "its client is there, and its gateway has a lease")

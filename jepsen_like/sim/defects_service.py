@@ -1,0 +1,111 @@
+"""Defects that cost clients their service, or concern `Hook` and `attach`. They need `--workload gateway`."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from jepsen_like.sim.defects import Mutant, attribute, patched, several
+from raftstore.core import membership
+from raftstore.gatekeeper import GateKeeper
+from raftstore.gateway import Gateway
+from raftstore.hook import Hook
+from raftstore.node import attach, node
+from raftstore.node.attach import Attachment
+from raftstore.node.dispatch import Releases
+from raftstore.node.drain import Drain
+from raftstore.node.outages import Outages
+from raftstore.node.session_lists import usable
+from raftstore.ownership import gateway_reports, sweep, ungated
+from raftstore.ownership.records import TERMINATED
+from raftstore.raft.election import Elections
+
+
+def _waits_for_every_client(original: Any) -> Any:
+    """The deadline of the gate moves only at a look that finds no foreign client at all."""
+
+    def cleared(self: Any, look: Any, foreign: list[str]) -> Any:
+        original(self, look, foreign)
+        return None if foreign else look
+
+    return cleared
+
+
+def _waits_for_every_release(self: Any, until_ns: int) -> int | None:
+    """The same with a hook."""
+    return None if self._leaving else until_ns
+
+
+def _forgets_ended(original: Any) -> Any:
+    """A gateway without a gate counts as one that has released each session that has ended."""
+    return lambda machine, record: record.state != TERMINATED and original(machine, record)
+
+
+async def _silence_is_a_refusal(self: Any) -> bool:
+    """`attach` refuses its caller although the owner may still hand the session over."""
+    return True
+
+
+def _skips_frozen(original: Any) -> Any:
+    """A drain passes over a session that is just arriving, and does not count it."""
+
+    async def move_away(self: Any, session_id: str) -> Any:
+        return usable(self._node, session_id) is not None and await original(self, session_id)
+
+    return move_away
+
+
+def _renews_seldom(original: Any) -> Any:
+    """A hook looks for sessions to renew only four times in a time to live."""
+
+    async def renew(self: Any) -> None:
+        await original(self)
+        await asyncio.sleep(self.node.config.sessions.ttl_default_ms / 4_000)
+
+    return renew
+
+
+def _thaws_at_lost_owners(original: Any) -> Any:
+    """A frozen session is thawed although its owner is lost, so that the time for its client runs out."""
+
+    def offer(self: Any, record: Any, now_ms: int, found: dict[str, int]) -> Any:
+        with patched(sweep, "is_lost", lambda node, now_ms: False):
+            return original(self, record, now_ms, found)
+
+    return offer
+
+
+def _all_are_reports(_original: Any) -> Any:
+    return lambda node_id, entry, node_ids: True
+
+
+SERVICE_MUTANTS: dict[str, Mutant] = {
+    "removals-shut-the-gate": attribute(Gateway, "_cleared", _waits_for_every_client),
+    "releases-shut-the-gate": attribute(Hook, "_cleared", lambda _: _waits_for_every_release),
+    "short-disk-keeps-clients": several(
+        attribute(GateKeeper, "_upkeep", lambda _: property(lambda self: self.node)),
+        attribute(GateKeeper, "_disk_problem", lambda _: lambda self: None),
+    ),
+    "taken-without-an-order": attribute(ungated, "is_held", lambda _: lambda machine, record: False),
+    "revived-without-a-release": attribute(ungated, "is_held", _forgets_ended),
+    "silence-is-a-refusal": several(
+        attribute(Attachment, "_is_untouched", lambda _: _silence_is_a_refusal),
+        attribute(attach, "HAND_OVER_DEADLINE_LEVEL", lambda level: level + 100),
+    ),
+    "outage-releases-all": attribute(Hook, "_may_keep", lambda _: lambda self, reason: False),
+    "releases-time-out-in-the-queue": attribute(Releases, "limit", lambda _: lambda self, at_once: None),
+    "any-timeout-accepted": several(
+        attribute(membership, "why_too_short", lambda _: lambda now, wanted, answer_ns: None),
+        attribute(Elections, "_note_failure", lambda _: lambda self, now: None),
+    ),
+    "first-back-takes-all": attribute(Outages, "wait_ms", lambda _: lambda self, now_ms: 0),
+    "drain-skips-frozen": attribute(Drain, "_move_away", _skips_frozen),
+    "hook-renews-seldom": attribute(Hook, "_renew", _renews_seldom),
+    "stray-entry-is-a-report": several(
+        attribute(node, "check_names", lambda _: lambda machine, changes: None),
+        attribute(gateway_reports, "is_report", _all_are_reports),
+        attribute(ungated, "is_report", _all_are_reports),
+    ),
+    "thawed-at-a-lost-owner": attribute(sweep.DueIndex, "_offer", _thaws_at_lost_owners),
+    "hook-keeps-lost-clients": attribute(Hook, "_lose", lambda _: lambda self, session_id: None),
+}

@@ -1,0 +1,197 @@
+"""The scenes of calm runs: ordinary work and small troubles, which must cost no other client its tunnel."""
+
+from __future__ import annotations
+
+from itertools import permutations
+from random import Random
+
+from jepsen_like.sim.crowd import Crowd
+from jepsen_like.sim.faults_machine import SHORT_BYTES
+from jepsen_like.sim.faults_members import MemberFaults
+from jepsen_like.sim.process import Process, SimMachine
+from jepsen_like.sim.virtual_time import MS
+from jepsen_like.sim.visitors import Visitors
+from raftstore.members import ClusterMap
+from raftstore.ownership.events import Event, event_as_dict
+from raftstore.types import Reason
+
+NEWCOMERS = 12
+HASTY: dict[str, int | str] = {
+    "timing.election_timeout_min_ms": 20,
+    "timing.election_timeout_max_ms": 40,
+    "timing.heartbeat_interval_ms": 5,
+}
+HASTY_MS = 2_000  # after that the operator wants the former values back
+RETURNING = 8  # how many clients come back late
+LEFT_MS = (1_500, 3_000)  # how long their sessions still live then
+KNOCK_EVERY_MS = 300
+STRANDED = 5
+DRAIN_MAX_MS = 60_000
+TWO_DRAINS = 0.7  # how often a second drain follows the first
+
+
+class GatewayFaults(MemberFaults):
+    """What happens to gateways in calm runs."""
+
+    @property
+    def _clients(self) -> Crowd | Visitors:
+        assert isinstance(self.rivals.load, Crowd | Visitors)
+        return self.rivals.load
+
+    @property
+    def _visitors(self) -> Visitors:
+        assert isinstance(self.rivals.load, Visitors)
+        return self.rivals.load
+
+    def _busiest(self) -> list[Process]:
+        """The running gateways, the one with the most clients first."""
+        return sorted(self.world.serving(), key=lambda process: -len(process.machine.kernel.peers))
+
+    def _residents_at(self, machine: SimMachine, most: int | None = None) -> list[str]:
+        return [name for name in machine.kernel.peers if name in self._visitors.residents][:most]
+
+    def _removals(self, rng: Random, target: SimMachine) -> str | None:
+        """Most clients are removed."""
+        return self._clients.remove(rng)
+
+    def _outage(self, rng: Random, target: SimMachine) -> str | None:
+        """All nodes lose each other for a little longer than a lease."""
+        lasts_ms = self.world.plan.timing["lease_ttl_ms"] + rng.randint(100, 1_000)
+        for process in self.world.serving() if self.world.plan.has_hooks else ():
+            self.world.later(lasts_ms * MS, self._judge_outage, process, self._settled_at(process))
+        return self._cut(rng, "outage", target, list(permutations(self.world.node_ids, 2)), lasts_ms)
+
+    def _settled_at(self, process: Process) -> list[str]:
+        """The residents behind the gate of that process that have no reason to leave."""
+        machine, record = process.machine, process.core.replica.machine.nodes.get(process.node_id)
+        if not machine.kernel.has_gate or machine.disk.has_had_trouble or record is None or record.draining:
+            return []
+        return [name for name in self._residents_at(machine) if process.node.owns(name)]
+
+    def _judge_outage(self, process: Process, settled: list[str]) -> None:
+        """Nobody can have taken a session during the outage, and the gate is shut. So the VPN keeps its clients."""
+        dropped = [name for name in settled if name not in process.machine.kernel.peers]
+        if dropped and process in self.world.serving():
+            self.world.violation("needless_end", f"{process.name} has disconnected {dropped[:5]} in a short outage")
+
+    def _short_for_good(self, rng: Random, target: SimMachine) -> str | None:
+        """One disk is short of space until the very end of the run, and new clients come."""
+        target.disk.told_free = SHORT_BYTES
+        self.world.later(2_000 * MS, self._clients.add, NEWCOMERS)
+        return "until the end"
+
+    def _stray(self, rng: Random, target: SimMachine) -> str | None:
+        """Somebody writes an entry of their own among the reports of the gateways, and new clients come."""
+        process = self.rivals.load.any_node(rng)
+        if process is None:
+            return None
+        node = process.node
+        self.world.steer(process, lambda: node.change_table(node.table().version, {"gateway/dns": b"10.0.0.53"}))
+        self.world.later(1_000 * MS, self._clients.add, NEWCOMERS)
+        return f"at {process.node_id}"
+
+    def _haste(self, rng: Random, target: SimMachine) -> str | None:
+        """An operator sets election timeouts that are shorter than a round trip, and soon wants to take that back."""
+        usual: dict[str, int | str] = {key: self.world.plan.timing[key.removeprefix("timing.")] for key in HASTY}
+
+        def taken_back(now: ClusterMap) -> ClusterMap | None:
+            return None if usual.items() <= dict(now.settings).items() else now.with_settings(usual)
+
+        self._ask(rng, lambda now: now.with_settings(HASTY), tries=0)
+        self.world.later(HASTY_MS * MS, self._ask, rng, taken_back)
+        return "20 to 40 ms"
+
+    # --- drains ----------------------------------------------------------------------------------------------
+    def _drains(self, rng: Random, target: SimMachine) -> str | None:
+        """The busiest gateway is drained. Often another one is, too, just when the first clients arrive there."""
+        if not self._busiest():
+            return None
+        first, *others = self._busiest()
+        self._begin_drain(rng, first)
+        is_one_short = any(machine.disk.told_free is not None for machine in self.world.machine_list)
+        if not others or is_one_short or rng.random() > TWO_DRAINS:  # A healthy gateway must be left.
+            return first.node_id
+
+        def drain_next(process: Process, events: list[Event]) -> None:
+            if process is first and any(event_as_dict(event)["event"] == "Frozen" for event in events):
+                self.world.on_events.remove(drain_next)
+                self.world.later(rng.randint(0, self.world.plan.latency_us) * 1_000, self._begin_drain, rng, others[0])
+
+        self.world.on_events.append(drain_next)
+        return f"{first.node_id} and {others[0].node_id}"
+
+    def _begin_drain(self, rng: Random, process: Process) -> None:
+        """Drain a gateway, and restart it a second after that."""
+        if process not in self.world.serving() or self.world.is_ending:
+            return
+        self._until(rng, "drains", process.machine, lambda: self._undrain(process.machine), DRAIN_MAX_MS)
+        number = self._count
+
+        def restart(_is_done: bool) -> None:
+            self.world.later(1_000 * MS, self._over, number, "drains", process.machine)
+
+        self.world.steer(process, lambda: self._judged_drain(process), restart)
+
+    async def _judged_drain(self, process: Process) -> None:
+        """Drain a gateway. It must say if clients have stayed, and none may stay because releases had to queue."""
+        report = await process.node.drain()
+        stayed = process.core.replica.machine.tally.owned.get(process.node_id, 0)
+        if stayed and not report["failed"] and not report["remaining"]:
+            self.world.violation("drain", f"{process.name} reports {report}, and still owns {stayed} sessions")
+        if report["failed"] and Reason.NOT_RELEASED in report["last_problem"]:
+            self.world.violation("drain", f"{process.name} reports {report}, although no release has failed")
+
+    # --- with hooks ------------------------------------------------------------------------------------------
+    def _late_return(self, rng: Random, target: SimMachine) -> str | None:
+        """Some clients disconnect, and come back shortly before their sessions end."""
+        for process in self._busiest()[:1]:
+            machine = process.core.replica.machine
+            for name in self._residents_at(process.machine, RETURNING):
+                if (record := machine.sessions.get(name)) is not None:
+                    del self._visitors.residents[name]
+                    self._visitors.operate(process, "detach", name)
+                    away_ms = record.expires_at_ms - machine.clock_ms - rng.randint(*LEFT_MS)
+                    self.world.later(max(0, away_ms) * MS, self._connect, [process.node_id], name, rng)
+        return f"up to {RETURNING} clients"
+
+    def _connect(self, node_ids: list[str], name: str, rng: Random) -> None:
+        process = self.world.running(rng.choice(node_ids))
+        if process is not None:
+            self._visitors.connect(process, name, rng)
+
+    def _abandon(self, rng: Random, target: SimMachine) -> str | None:
+        """The node without a gate dies before it has released sessions that an operator has ended elsewhere.
+
+        Their clients knock at the other gateways meanwhile, and somebody asks for the failover of another session.
+        """
+        lost = self.world.machines[self.world.kernels.without_gate]
+        other = self.world.running(rng.choice(self._others(lost)))
+        names = self._residents_at(lost, 3)
+        if other is None or not names:
+            return None
+        lease_ms = self.world.plan.timing["lease_ttl_ms"]
+        for name in names[1:]:
+            self._visitors.operate(other, "end", name)
+        dies_ms = int(self.world.plan.change_ms * rng.uniform(0.5, 0.95))
+        self.world.later(dies_ms * MS, self.world.kill, lost)
+        for at_ms in range(dies_ms, dies_ms + 3 * lease_ms // 2, KNOCK_EVERY_MS):
+            self.world.later(at_ms * MS, self._connect, self._others(lost), rng.choice(names), rng)
+        self.world.later((dies_ms + 4 * lease_ms // 3) * MS, self._fail_over, other, names[0])
+        return self._until(rng, "abandon", lost, lambda: self.world.start(lost), dies_ms + 2 * lease_ms)
+
+    def _fail_over(self, process: Process, name: str) -> None:
+        if process in self.world.serving():
+            self._visitors.operate(process, "failover", name)
+
+    def _stranded(self, rng: Random, target: SimMachine) -> str | None:
+        """A machine loses its power while sessions are being moved to it. Nobody takes over by itself."""
+        if len(self._busiest()) < len(self.world.machine_list):
+            return None
+        owner, *_, lost = self._busiest()
+        for name in self._residents_at(owner.machine, STRANDED):
+            del self._visitors.residents[name]
+            self._visitors.operate(owner, "migrate", name, lost.node_id)
+        dies_ms = self.world.plan.change_ms // 2
+        self.world.later(dies_ms * MS, lost.machine.lose_power, 1.0)
+        down_ms = dies_ms + self.world.plan.sessions["freeze_timeout_ms"] + 2_000
+        return self._until(rng, "stranded", lost.machine, lambda: self.world.start(lost.machine), down_ms)

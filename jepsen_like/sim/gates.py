@@ -1,0 +1,83 @@
+"""Checks all the time that a gate is open while its node has a lease and its kernel is healthy.
+
+A gateway needs a few looks and two changes of its kernel to open the gate. Beyond that, a shut gate needs a cause:
+
+- The node has no lease, or its process stands still, stops, or has only just begun to serve.
+- The kernel or a program of the hook fails or hangs, or has done so since the gateway last tried again.
+- A client that had to leave when the gate shut is still there. A hook runs only so many programs at once.
+- Several callers have asked for the release of one client, and the programs for one client run one after the other.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from jepsen_like.sim.hooks import SimHook
+from jepsen_like.sim.process import Process
+from jepsen_like.sim.virtual_time import MS
+from jepsen_like.sim.world import World
+from raftstore.gatekeeper import COMPARE_S, GUARD_S
+from raftstore.types import SessionState
+
+LOOK_NS = 50 * MS
+GUARD_LOOKS = 4  # to notice the lease, to bind sessions again, to see that all is done, and one for slow clocks
+RETRY_NS = int(COMPARE_S * 1_100) * MS  # after so long a gateway tries again, even if its clock is slow
+
+
+@dataclass
+class Shut:
+    """A gate that is shut while its node has a lease."""
+
+    excused_until: int
+    leaving: list[str]  # the clients in the kernel that were not this node's when this began
+
+
+class Gates:
+    """The gates of all machines. It looks at them from its creation until the run is over."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._shut: dict[str, Shut] = {}  # by process
+        self._have_opened: set[str] = set()
+        self._patience_ns = (GUARD_LOOKS * int(GUARD_S * 1_000) + 2 * world.plan.change_ms) * MS
+        world.later(LOOK_NS, self._look)
+
+    def _look(self) -> None:
+        world, former = self._world, self._shut
+        self._shut = {}
+        for process in world.serving():
+            if process.served is None or not process.is_serving or process.has_failed or not process.has_lease:
+                continue
+            if process.machine.kernel.is_open:
+                if process.machine.kernel.value != process.found_deadline_ns:
+                    self._have_opened.add(process.name)
+            else:
+                self._shut[process.name] = shut = former.get(process.name) or self._begin(process)
+                self._judge(process, shut)
+        if not world.is_over:
+            world.later(LOOK_NS, self._look)
+
+    def _begin(self, process: Process) -> Shut:
+        sessions, now = process.core.replica.machine.sessions, self._world.scheduler.now
+        leaving = [
+            session_id
+            for session_id in process.machine.kernel.peers
+            if (record := sessions.get(session_id)) is None
+            or record.owner != process.node_id
+            or record.state in (SessionState.TERMINATED, SessionState.FROZEN)
+        ]
+        return Shut(now if process.name in self._have_opened else now + RETRY_NS, leaving)
+
+    def _judge(self, process: Process, shut: Shut) -> None:
+        kernel, life, now = process.machine.kernel, process.life, self._world.scheduler.now
+        shut.leaving = [session_id for session_id in shut.leaving if session_id in kernel.peers]
+        shut.excused_until = max(
+            shut.excused_until,
+            now if shut.leaving else 0,
+            process.served.queued_at if isinstance(process.served, SimHook) else 0,
+            max(life.paused_until, life.stalled_until),
+            0 if kernel.troubled_at is None else kernel.troubled_at + RETRY_NS,
+        )
+        if now > shut.excused_until + self._patience_ns:
+            detail = f"{process.name} has a lease and a healthy kernel since {shut.excused_until}"
+            self._world.violation("gate_shut", f"{detail}, and its gate is still shut at {now}")

@@ -1,0 +1,114 @@
+"""The production `Hook` in front of a simulated VPN, whose programs are slow, fail and hang.
+
+The clients of the VPN are the peers of the machine's `Kernel`. So `Kernels` checks that no two VPNs serve one client.
+
+One thing is assumed and not checked. The programs end with the process that has started them, as under systemd.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from random import Random
+from typing import IO, Any
+
+from jepsen_like.sim.defects import patched
+from jepsen_like.sim.kernel import Kernel, SimGate
+from jepsen_like.sim.virtual_time import MS
+from raftstore.hook import GatedPlace, Hook
+from raftstore.node.node import Node
+
+QUICK_S = 0.005
+FAILS = 0.03  # how often a program fails
+SLOW_S = (1.2, 2.5, 9.0)  # The last one is killed before it ends.
+RIGHT_BEHIND_NS = 250 * MS  # a commit and a look of the hook
+NO_PID = 1 << 30  # No real process has it.
+
+
+class SimHook(Hook):
+    """The production hook of one process. `attempts` has the clients that are connecting to its VPN."""
+
+    def __init__(self, node: Node, kernel: Kernel, rng: Random, change_s: float) -> None:
+        places = [GatedPlace("tun0")] if kernel.has_gate else []
+        super().__init__(node, "hook", places, lambda _name: SimGate(kernel))
+        self.kernel = kernel
+        self.attempts: dict[str, object] = {}
+        self.is_started = False
+        self.queued_at = 0  # when a release last began right behind another one for the same client
+        self._released_at: dict[str | None, int] = {}
+        self._rng = rng
+        self._change_s = change_s
+
+    async def start(self) -> None:
+        loop: Any = asyncio.get_running_loop()
+        loop.start_program = self._start_program
+        await super().start()
+        self.is_started = True
+
+    def _start_program(self, what: str, session_id: str | None) -> Program:
+        now = self.kernel.now()
+        if what == "release" and now - self._released_at.get(session_id, 0) < RIGHT_BEHIND_NS:
+            self.queued_at = now
+        return Program(asyncio.get_running_loop().create_task(self._run_program(what, session_id)))
+
+    async def _run_program(self, what: str, session_id: str | None) -> int:
+        """Do what the program does, and return its exit status. One that fails may have done its work or not."""
+        kernel, rng = self.kernel, self._rng
+        chance = rng.random() if self.is_started and kernel.may_fail else 1.0
+        if chance >= FAILS + kernel.hangs:
+            is_quick = what == "acquire" or (kernel.may_fail and rng.random() < 0.7)
+            await asyncio.sleep(QUICK_S if is_quick else self._change_s)
+            self._change(what, session_id)
+            return 0
+        kernel.has_hung = True
+        with kernel.trouble():
+            await asyncio.sleep(QUICK_S if chance < FAILS else rng.choice(SLOW_S))
+            if chance >= FAILS / 2:
+                self._change(what, session_id)
+            return int(chance < FAILS)
+
+    def _change(self, what: str, session_id: str | None) -> None:
+        if what == "reset":
+            self.attempts.clear()
+            self.kernel.peers.clear()
+            return
+        assert session_id is not None
+        if what == "acquire":
+            self.kernel.add(session_id, session_id.encode())
+        else:
+            self._released_at[session_id] = self.kernel.now()
+            self.attempts.pop(session_id, None)
+            self.kernel.remove(session_id)
+
+
+class Program:
+    """What `Hook` uses of a child process. It is killed when nobody waits for it any more."""
+
+    pid = NO_PID
+
+    def __init__(self, task: asyncio.Task[int]) -> None:
+        self._task = task
+        self.returncode: int | None = None
+
+    async def wait(self) -> int:
+        self.returncode = await self._task
+        return self.returncode
+
+
+async def _start_program(_program: str, what: str, *, stdin: IO[bytes], **_options: Any) -> Any:
+    loop: Any = asyncio.get_running_loop()
+    text = stdin.read()
+    return loop.start_program(what, json.loads(text)["session_id"] if text else None)
+
+
+@contextmanager
+def virtual_programs() -> Iterator[None]:
+    """Let hooks start and kill simulated programs for a while."""
+    with (
+        patched(asyncio, "create_subprocess_exec", lambda *words, **options: _start_program(*words, **options)),
+        patched(os, "killpg", lambda _pid, _signal: None),
+    ):
+        yield

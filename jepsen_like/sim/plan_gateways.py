@@ -1,0 +1,80 @@
+"""What a seed decides about its gateways: who keeps the gate, how many clients there are, and whether the run is calm.
+
+In a calm run no kernel, program or disk fails. There is only ordinary work, and troubles that must cost no client its
+tunnel (`faults_gateway`). Other runs have so many faults that nearly every loss of service has a cause.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from random import Random
+
+from jepsen_like.sim.plan import Moment, Plan
+
+STREAM = "gateways 67"  # With this name, the seeds that once failed and that `.ci/run` repeats stay ordinary runs.
+HOOKED = 0.3  # the share of seeds with all faults in which the nodes run `Hook`; half of the calm ones do, too
+CALM = 0.4  # the share of calm seeds
+CLIENTS = {20: 50, 200: 40, 400: 10}  # how many clients a calm run has, and in how many of 100
+SCENES = ("removals", "outage", "drains", "short_for_good")
+SCENES_OF_TABLE = (*SCENES, "haste", "stray")
+SCENES_OF_HOOK = (*SCENES, "late_return", "abandon", "stranded")
+SCENES_AT_MS = (7_000, 15_000, 23_000)
+CALM_MS = 32_000
+CALM_OPS = 40
+FAR_US = 15_000  # between data centres of one country
+KERNEL_MS = (20, 50, 200, 200)
+PROGRAM_MS = (200, 600, 1_200)
+USUAL_PROGRAM_MS = 300  # in runs with all faults
+
+
+def with_gateways(plan: Plan) -> Plan:
+    """The plan of a run with gateways, after the choices that only such runs have."""
+    rng = Random(f"{STREAM}:{plan.seed}")
+    if rng.random() < CALM:
+        has_hooks = rng.random() < 0.5
+        scenes = rng.sample(SCENES_OF_HOOK if has_hooks else SCENES_OF_TABLE, len(SCENES_AT_MS))
+        scenes.sort(key=lambda scene: scene not in ("short_for_good", "late_return"))  # They show when sessions expire.
+        return calm(plan, rng, scenes, has_hooks=has_hooks)
+    if rng.random() < HOOKED:
+        return replace(plan, has_hooks=True, change_ms=USUAL_PROGRAM_MS, takeover=rng.choice(("auto", "manual")))
+    return plan
+
+
+def calm(plan: Plan, rng: Random, scenes: Sequence[str], *, has_hooks: bool) -> Plan:
+    """A calm run in place of this plan, with as many of these scenes as its time allows."""
+    limit_ms = min(plan.time_limit_ms, CALM_MS)
+    moments = [(at_ms, scene) for at_ms, scene in zip(SCENES_AT_MS, scenes, strict=False) if at_ms < limit_ms]
+    ops_at_ms = sorted(rng.randint(limit_ms // 8, limit_ms) for _ in range(CALM_OPS if has_hooks else 0))
+    timing = {
+        "election_timeout_min_ms": 300,
+        "election_timeout_max_ms": 600,
+        "heartbeat_interval_ms": 75,
+        "lease_ttl_ms": rng.choice((1_500, 3_000)),
+        "op_timeout_ms": 2_000,
+    }
+    sessions = {"ttl_default_ms": 20_000, "reattach_window_ms": 60_000, "freeze_timeout_ms": 4_000}
+    return replace(
+        plan,
+        size=3,
+        time_limit_ms=limit_ms,
+        is_calm=True,
+        has_hooks=has_hooks,
+        clients=rng.choices(list(CLIENTS), list(CLIENTS.values()))[0],
+        change_ms=rng.choice(PROGRAM_MS if has_hooks else KERNEL_MS),
+        takeover="manual" if "stranded" in scenes else "auto",
+        timing=plan.timing | timing,
+        sessions=plan.sessions | sessions,
+        latency_us=FAR_US if "haste" in scenes else plan.latency_us,
+        jitter_us=min(plan.jitter_us, 2_000),
+        sync_max_ms=min(plan.sync_max_ms, 10),
+        snapshot_every_entries=1_000,
+        keep_entries=10_000,
+        entry_bytes=16_384,
+        gather_ms=0,
+        bounds={},
+        leaves_broken=False,
+        is_upgraded=False,
+        ops=tuple(Moment(at_ms, "op", rng.getrandbits(40)) for at_ms in ops_at_ms),
+        faults=tuple(Moment(at_ms, scene, rng.getrandbits(40)) for at_ms, scene in moments),
+    )
