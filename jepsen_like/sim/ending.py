@@ -217,7 +217,8 @@ class Ending:
         bound_ns = (self._hand_over_ms() + self._recovery_bound_ms()) * MS
 
         def done() -> bool:
-            return bool(self.world.violations) or (len(told) == len(asking) and self._is_ready() and self._is_equal())
+            is_over = leader.life.is_dead and len(told) == len(asking)  # A refusal may come before the leader dies.
+            return bool(self.world.violations) or (is_over and self._is_ready() and self._is_equal())
 
         if not self.world.scheduler.run_until(self.world.scheduler.now + bound_ns, done):
             self.world.violation(
