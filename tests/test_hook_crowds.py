@@ -11,7 +11,8 @@ from typing import IO, Any
 
 import pytest
 
-from raftstore import Node, SessionState, gatekeeper, hook, hook_program, local_cluster
+from raftstore import Node, SessionState, local_cluster
+from raftstore.gateway import hook, hook_program, lifecycle
 from raftstore.hook import PROGRAMS_AT_ONCE, GatedPlace, Hook
 from raftstore.node import dispatch
 from tests.gateway.data_path import cut_off, end, now, order_failover, until
@@ -215,7 +216,7 @@ def test_a_session_that_is_bound_shortly_before_its_end_is_renewed() -> None:
 
 
 def test_clients_leave_a_gateway_that_is_short_of_space(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gatekeeper, "WELL_FOR_MS", 0)
+    monkeypatch.setattr(lifecycle, "WELL_FOR_MS", 0)
 
     async def main() -> None:
         async with gateways(lease_ms=10_000) as (first, second, third):

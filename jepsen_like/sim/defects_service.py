@@ -7,8 +7,8 @@ from typing import Any
 
 from jepsen_like.sim.defects import Mutant, attribute, patched, several
 from raftstore.core import membership
-from raftstore.gatekeeper import GateKeeper
 from raftstore.gateway import Gateway
+from raftstore.gateway.lifecycle import GateKeeper
 from raftstore.hook import Hook
 from raftstore.node import attach, node
 from raftstore.node.attach import Attachment

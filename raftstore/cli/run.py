@@ -32,8 +32,7 @@ from raftstore.compat.options import insecure_option
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.errors import RaftstoreError
 from raftstore.gate import Gate
-from raftstore.gatekeeper import take_up
-from raftstore.gateway import Gateway
+from raftstore.gateway import Gateway, take_up
 from raftstore.hook import GatedPlace, Hook, HookError, HookMissingError
 from raftstore.members import WITNESS
 from raftstore.node.node import Node

@@ -18,8 +18,7 @@ from typing import Any, TypeVar
 
 from raftstore.config import Address, WireguardTable
 from raftstore.gate import Gate
-from raftstore.gatekeeper import NOWHERE
-from raftstore.gateway import Gateway
+from raftstore.gateway import NOWHERE, Gateway
 from raftstore.node.node import Node
 from raftstore.system.programs import CommandError, run
 from raftstore.types import Session

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from raftstore import gateway
+from raftstore.gateway import reconciler
 
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch, without_tls: None) -> None:
-    monkeypatch.setattr(gateway, "COMPARE_S", 0.1)
+    monkeypatch.setattr(reconciler, "COMPARE_S", 0.1)

@@ -14,9 +14,9 @@ from itertools import count as count_up
 from itertools import islice
 from typing import Any, cast
 
-from raftstore import Node, Rejected, Session, SessionState, Unavailable, gatekeeper, local_cluster, ops
+from raftstore import Node, Rejected, Session, SessionState, Unavailable, local_cluster, ops
 from raftstore.gate import Gate
-from raftstore.gateway import Gateway
+from raftstore.gateway import Gateway, lifecycle
 from raftstore.node.gateway_reports import GATEWAYS, GatewayReport
 from raftstore.routing import Placement
 from raftstore.system.clock import SystemClock
@@ -98,7 +98,7 @@ class DataPath(Gateway):
             if any(other.passes(entry) for other in self.others if other is not self):
                 self.mistakes.append(f"{session.session_id} passes elsewhere")
             self.places.append(session.binding.remote)
-            remote = "198.51.100.7:1" if session.binding == gatekeeper.NOWHERE else session.binding.remote
+            remote = "198.51.100.7:1" if session.binding == lifecycle.NOWHERE else session.binding.remote
             self.kernel[session.session_id], self.keys[session.session_id] = remote if self.hears else None, entry
             if self.fails_after:
                 self.fails_after -= 1

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from random import Random
 
-from raftstore.departures import Departures
+from raftstore.gateway.departures import Departures
 from tests.gateway.data_path import change, gateways, serve, until
 
 

@@ -8,8 +8,9 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from raftstore import InvalidArgument, Node, Unavailable, gatekeeper, local_cluster
+from raftstore import InvalidArgument, Node, Unavailable, local_cluster
 from raftstore.gate import FOR_GOOD, Gate, GateError
+from raftstore.gateway import lifecycle
 from raftstore.node import dispatch
 from raftstore.node.gateway_reports import GatewayReport
 from tests.gateway.data_path import (
@@ -139,7 +140,7 @@ def test_a_new_process_adopts_the_clients_of_the_former_one(what_changed: str) -
         async with local_cluster(1, timing=TIMING) as nodes:
             node, path = nodes["vpn-1"], DataPath(nodes["vpn-1"], [])
             await node.change_table(0, {"client/alice": b"key"})
-            await node.create("alice", binding=gatekeeper.NOWHERE)
+            await node.create("alice", binding=lifecycle.NOWHERE)
             runtime = node._runtime
             node._bridge.call(runtime.owned.fence)  # From here on the node is like a new process.
             path.kernel, path.keys = {"alice": None}, {"alice": b"key"}
@@ -338,7 +339,7 @@ def test_a_served_client_does_not_take_the_place_of_one_that_a_lost_gateway_with
 
 def test_a_living_gateway_without_a_gate_has_time_to_release_a_client(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its data path hangs. So it gives up, and from then on only an operator can know that it serves nobody."""
-    monkeypatch.setattr(gatekeeper, "RELEASE_MAX_S", 0.1)
+    monkeypatch.setattr(lifecycle, "RELEASE_MAX_S", 0.1)
     monkeypatch.setattr(dispatch, "RELEASE_MAX_S", 0.1)
 
     async def main() -> None:

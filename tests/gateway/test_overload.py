@@ -6,8 +6,9 @@ import asyncio
 
 import pytest
 
-from raftstore import Node, Reason, Unavailable, gatekeeper, local_cluster
+from raftstore import Node, Reason, Unavailable, local_cluster
 from raftstore.core import proposals
+from raftstore.gateway import lifecycle
 from tests.gateway.data_path import (
     carrier,
     cut_off,
@@ -33,7 +34,7 @@ async def fill_queue(node: Node) -> None:
 
 
 def test_clients_leave_a_gateway_that_is_short_of_space_and_no_new_ones_come(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gatekeeper, "WELL_FOR_MS", 0)
+    monkeypatch.setattr(lifecycle, "WELL_FOR_MS", 0)
 
     async def main() -> None:
         async with gateways(3) as paths:
@@ -52,7 +53,7 @@ def test_clients_leave_a_gateway_that_is_short_of_space_and_no_new_ones_come(mon
 
 @pytest.mark.parametrize("fill", [fill_disk, fill_queue])
 def test_an_overloaded_gateway_renews_its_sessions_and_can_be_drained(fill, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gatekeeper, "WELL_FOR_MS", 3_600_000)  # The client does not leave by itself.
+    monkeypatch.setattr(lifecycle, "WELL_FOR_MS", 3_600_000)  # The client does not leave by itself.
 
     async def main() -> None:
         async with gateways(3, sessions={"ttl_default_ms": 4_000}) as paths:
@@ -77,7 +78,7 @@ def test_a_program_can_keep_and_end_its_sessions_on_a_short_disk() -> None:
             node = nodes["vpn-1"]
             await node.create("alice")
             await fill_disk(node)
-            await node.reattach("alice", expected_version=1, binding=gatekeeper.NOWHERE)
+            await node.reattach("alice", expected_version=1, binding=lifecycle.NOWHERE)
             await node.renew("alice", expected_version=2)
             await node.detach("alice", expected_version=3)
             await node.terminate("alice", expected_version=4)
@@ -92,10 +93,10 @@ def test_a_program_can_keep_and_end_its_sessions_on_a_short_disk() -> None:
 def test_attach_fetches_no_session_to_a_node_that_is_short_of_space() -> None:
     async def main() -> None:
         async with local_cluster(3) as nodes:
-            session = await nodes["vpn-1"].create("alice", binding=gatekeeper.NOWHERE)
+            session = await nodes["vpn-1"].create("alice", binding=lifecycle.NOWHERE)
             await fill_disk(nodes["vpn-2"])
             with pytest.raises(Unavailable, match="disk space is short"):
-                await nodes["vpn-2"].attach("alice", binding=gatekeeper.NOWHERE, nonce=1, timeout_ms=30_000)
+                await nodes["vpn-2"].attach("alice", binding=lifecycle.NOWHERE, nonce=1, timeout_ms=30_000)
             assert await nodes["vpn-1"].get("alice") == session
 
     asyncio.run(main())

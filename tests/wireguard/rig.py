@@ -20,7 +20,7 @@ from raftstore import Binding, Node, Session, SessionState
 from raftstore.config import WireguardTable
 from raftstore.demo.devices import make_device
 from raftstore.demo.network import CLIENTS, PORT, SERVER_KEY, SHARED, Namespace, Network
-from raftstore.gateway import Inside
+from raftstore.gateway.reconciler import Inside
 from raftstore.local import loopback_nodes, write_config
 from raftstore.system.programs import run
 from raftstore.wireguard import clients

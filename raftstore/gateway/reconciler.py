@@ -49,10 +49,10 @@ from hashlib import blake2b
 from itertools import islice
 from typing import Any, ClassVar, NamedTuple, Self
 
-from raftstore.departures import Departures
 from raftstore.errors import RaftstoreError
 from raftstore.gate import FOR_GOOD, Gate
-from raftstore.gatekeeper import COMPARE_S, GUARD_S, NOWHERE, GateKeeper, Step, log, take_up
+from raftstore.gateway.departures import Departures
+from raftstore.gateway.lifecycle import COMPARE_S, GUARD_S, NOWHERE, GateKeeper, Step, log, take_up
 from raftstore.node.dispatch import RELEASE_MAX_S
 from raftstore.node.gateway_reports import GatewayReport
 from raftstore.node.node import Node

@@ -1,4 +1,4 @@
-"""Runs the program that `raftstore run --hook` names. `raftstore/hook.py` decides when."""
+"""Runs the program that `raftstore run --hook` names. `hook.py` decides when."""
 
 from __future__ import annotations
 

@@ -1,0 +1,356 @@
+"""`raftstore run --hook`: a program of yours lets any VPN serve the sessions that this node owns, and no others.
+
+The VPN's own scripts bring the clients that arrive here with `raftstore session attach`. The program is called with one
+of these words, and with the session as JSON on its standard input:
+
+- `acquire`: the session has come from another node, or it stays here after a release. Let its client pass. If that
+  fails, the session goes to the other gateways, to each one once.
+- `release`: end with status 0 when no packet of this client passes any more, and none of an attempt to connect.
+- `reset`: do the same for all clients. There is no session then. It also stands in for the releases of many sessions,
+  if no client may stay.
+
+**Why no other gateway carries a client while this one does.** Others may begin in four cases:
+
+- **The session is moved, detached or ended here.** The node awaits `_let_go` before it proposes that. A program that
+  fails or hangs keeps the session here. An `acquire` that is under way ends before, and no later one begins, because
+  `owns()` is false.
+- **This node's lease ends**, because it was killed, hangs or is cut off. The gate in the kernel has shut by then. The
+  clients stay in the VPN behind it for a while. `_guard` reads the end of the next lease, and then looks each of their
+  sessions up. If one is still attached to this node under the same epoch, nobody else has had it, and nobody can get it
+  before that lease ends. All others count as lost.
+- **Somebody else ends the session**, and it begins again elsewhere. The cluster waits until the lease that this node
+  had at that time is over. `_guard` reads the end of a later lease first, and then waits for the news of all that came
+  before that lease. It moves the gate's deadline to that end only when all sessions are released that were lost by then
+  (`Departures`).
+- **This process ends.** In good order it shuts the gate before the node says goodbye. After a crash the deadline ends
+  with the lease. The next process does not know the clients that the VPN still has. So it shuts the gate, and opens it
+  only when `reset` has removed them. The API serves the VPN's scripts after that.
+
+**Without a gate** a VPN whose node is killed or hangs goes on. So this node reports that before it is ready, and others
+take its sessions over only when an operator orders it. Such a node releases all clients when its lease ends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from typing import Any, NamedTuple
+
+from raftstore.core.lease import LEASE_LAPSED
+from raftstore.errors import RaftstoreError
+from raftstore.gate import Gate
+from raftstore.gateway.departures import Departures
+from raftstore.gateway.hook_program import HookError as HookError
+from raftstore.gateway.hook_program import HookMissingError as HookMissingError
+from raftstore.gateway.hook_program import HookProgram
+from raftstore.gateway.lifecycle import COMPARE_S, GUARD_S, GateKeeper, take_up
+from raftstore.node.node import Node
+from raftstore.types import Session, SessionState
+
+PROGRAMS_AT_ONCE = 32  # of `acquire`, and as many of `release`. The other calls wait for their turn.
+LOST_AT_ONCE = 256  # first attempts to release lost sessions. The gate shuts if they take longer than the lease lasts.
+RELEASE_TRIES = 3  # If a lost session is not released by then, the node stops, so that others serve all its clients.
+KEEP_S = 15.0  # for how long clients stay behind a shut gate. Then they have given up, and their detach was refused.
+OUTAGES = (LEASE_LAPSED, "LOOP_STALLED")  # With these reasons of `on_fenced`, a session may still belong to this node.
+NOT_ACQUIRED = "NOT_ACQUIRED"  # why a session that no gateway could serve is detached
+DEVICES = "the devices"  # what `_care` is called in the log
+PAGE = 1_000  # how many sessions are renewed or bound again at once
+
+log = logging.getLogger("raftstore.hook")
+
+
+class GatedPlace(NamedTuple):
+    """A network device with a port that leads to the clients, or the device of the VPN, which has no port here."""
+
+    device: str
+    port: int | None = None
+    protocol: str = "udp"
+
+
+class Hook(GateKeeper):
+    """Calls the program for the sessions of this node. Make it before the node starts, on the loop of the node."""
+
+    def __init__(
+        self, node: Node, program: str, places: Sequence[GatedPlace], open_gate: Callable[[str], Gate] = Gate.open
+    ) -> None:
+        super().__init__(node, open_gate if places else None)
+        self._program = HookProgram(program)
+        self._places = places
+        self._is_reset = asyncio.Event()  # false before the first `reset` has ended, and during one for lost sessions
+        self._resetting = asyncio.Lock()
+        self._resets_begun = self._resets_done = 0  # by `_reset_for_stop`
+        self._kept: dict[str, int] = {}  # sessions whose clients stay in the VPN during an outage, with their epochs
+        self._looks_without_lease = 0
+        self._lost: dict[str, int] = {}  # sessions that must leave the VPN, and how often that has failed
+        self._leaving: set[str] = set()  # lost sessions on which `_release_lost` works
+        self._departures: Departures[int] = Departures()
+        self._unacquired: set[str] = set()  # sessions that need an `acquire` if they stay here
+        self._acquire_turns = asyncio.Semaphore(PROGRAMS_AT_ONCE)
+        self._release_turns = asyncio.Semaphore(PROGRAMS_AT_ONCE)
+        self._lost_turns = asyncio.Semaphore(LOST_AT_ONCE)
+        self._retry_turns = asyncio.Semaphore(PROGRAMS_AT_ONCE)  # The VPN may have failed under so many calls.
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._refused: dict[str, str] = {}  # sessions that no gateway could serve, and why
+        self._runtime.releases.limit(PROGRAMS_AT_ONCE)  # Otherwise a release would spend its time waiting for a turn.
+        node.more_status = lambda: {"clients": {s: {"problem": why} for s, why in self._refused.copy().items()}}
+        node.on_assigned(lambda session: self._begin(self._acquire(session)))
+        node.on_fenced(self._note_fenced)
+        node.on_late_commit(lambda op_id, session: self._kept.get(session.session_id) == session.epoch)
+
+    async def start(self) -> None:
+        """Remove the clients of an earlier process, and begin. The node must run."""
+        await self._take_gate()
+        if self.gate is not None:
+            self.gate.shut()
+            await asyncio.to_thread(self._attach_gate, self.gate)
+        await self._empty()
+        self._is_reset.set()
+        self._repeat("the gate", self._guard, GUARD_S)
+        self._repeat(DEVICES, self._care, COMPARE_S)
+        self._repeat("renewals", self._renew, GUARD_S)
+        self._repeat("bindings after an outage", self._bind_kept, GUARD_S)
+        self._repeat("moves to other gateways", self._evacuate, COMPARE_S)
+
+    async def _empty(self) -> None:
+        await self._program.call("reset")
+
+    async def close(self) -> None:
+        """Leave no client in the VPN."""
+        for task in self._tasks:
+            task.cancel()
+        try:
+            await self._empty()
+        except HookError as problem:
+            log.warning("%s has stopped, but clients may be left in the VPN: %s", self.node.node_id, problem)
+
+    def _why_data_path_fails(self) -> str | None:
+        complaint = self._complaints.get(DEVICES)
+        return complaint and f"its devices cannot be gated: {complaint}"
+
+    def _begin(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    # --- sessions that come and go ------------------------------------------------------------------------------------
+    async def _let_go(self, session: Session) -> None:
+        session_id = session.session_id
+        if self._is_stopping and self.gate is not None:
+            return  # The gate is shut, and `reset` follows. With many clients, their releases would take too long.
+        await self._is_reset.wait()
+        try:
+            async with self._lock(session_id):
+                self._unacquired.add(session_id)
+                if self._is_stopping:
+                    await self._reset_for_stop()
+                else:
+                    async with self._release_turns:
+                        await self._program.call("release", session.as_dict())
+                self._kept.pop(session_id, None)
+        except HookError:
+            await asyncio.sleep(COMPARE_S)  # The session stays. If `acquire` fails then, too, all this begins again.
+            raise
+
+    async def _reset_for_stop(self) -> None:
+        """Return when a `reset` has succeeded that began after this call. One serves all releases that wait for it."""
+        begun_before = self._resets_begun
+        async with self._resetting:
+            if self._resets_done <= begun_before:
+                await asyncio.sleep(GUARD_S)  # The node is about to ask for the other sessions.
+                self._resets_begun += 1
+                await self._empty()
+                self._resets_done = self._resets_begun
+
+    async def _acquire(self, session: Session) -> None:
+        """Serve a session that waits here. One without a binding waits for its client, who comes by itself."""
+        node, session_id = self.node, session.session_id
+        await self._is_reset.wait()
+        try:
+            if session.state is SessionState.FROZEN:
+                session = await take_up(self._upkeep, session, session.last_binding)
+            self._unacquired.add(session_id)
+            while self.gate is None and not self._is_known() and node.owns(session_id, session.epoch):  # noqa: ASYNC110
+                await asyncio.sleep(GUARD_S)  # The others must know first that there is no gate.
+            try:
+                async with self._acquire_turns, self._lock(session_id):
+                    await self._is_reset.wait()
+                    if node.owns(session_id, session.epoch):
+                        self._unacquired.discard(session_id)
+                        await self._program.call("acquire", session.as_dict())
+            except HookError as problem:
+                log.warning("%s cannot serve session %s, because %s", node.node_id, session_id, problem)
+                await self._refuse(session, str(problem))
+        except RaftstoreError as outcome:
+            log.info("session %s came to %s, but is not served: %s", session_id, node.node_id, outcome)
+
+    async def _refuse(self, session: Session, why: str) -> None:
+        """Give a session that cannot be served here to another gateway, or let it wait for its client."""
+        session_id = session.session_id
+        renewed = await self._attached_here(session_id, session.epoch)
+        if renewed is not None and renewed.binding == session.binding:
+            session = renewed
+        if not await self._pass_on(session):
+            await self._upkeep.detach(session_id, expected_version=session.state_version, reason=NOT_ACQUIRED)
+            self._refused[session_id] = why
+
+    async def _attached_here(self, session_id: str, epoch: int | None = None) -> Session | None:
+        """Return the session if it is attached to this node, and has this `epoch` if one is given. This never waits."""
+        session = await self._session(session_id)
+        if session is None or session.owner != self.node.node_id or session.state is not SessionState.ATTACHED:
+            return None
+        return session if epoch in (None, session.epoch) else None
+
+    # --- the gate -----------------------------------------------------------------------------------------------------
+    def _note_fenced(self, session_id: str, epoch: int, reason: str) -> None:
+        if self._may_keep(reason):
+            self._kept[session_id] = epoch
+        else:
+            self._lose(session_id)
+
+    def _may_keep(self, reason: str) -> bool:
+        """Return whether a client may stay in the VPN although the node has stopped acting for it for this reason."""
+        return self.gate is not None and reason in OUTAGES
+
+    def _lose(self, session_id: str) -> None:
+        self._kept.pop(session_id, None)
+        self._lost.setdefault(session_id, 0)
+
+    async def _guard(self) -> None:
+        """Release what the node has lost, and move the deadline of the gate as far as that allows."""
+        until_ns, loop, heard = self.node.lease_until_ns, asyncio.get_running_loop(), asyncio.Event()
+        self.node.alive()  # The node answers between two entries. So it has posted all losses that came before.
+        loop.call_soon(loop.call_soon, heard.set)  # the way that the news of a loss takes
+        await heard.wait()
+        await self._review_kept(has_lease=until_ns > 0)
+        await self._reset_if_all_are_lost()
+        for session_id in sorted(self._lost.keys() - self._leaving):
+            self._leaving.add(session_id)
+            self._begin(self._release_lost(session_id))
+        cleared_ns = self._cleared(until_ns)
+        if cleared_ns is not None and not self._is_stopping:
+            self._let_pass(cleared_ns)
+
+    def _cleared(self, until_ns: int) -> int | None:
+        """Return the end of the newest lease whose lost sessions are all released. Later losses do not hold it back."""
+        return self._departures.look(until_ns, self._leaving)
+
+    async def _review_kept(self, *, has_lease: bool) -> None:
+        """Find out which kept sessions are lost. The node tells nothing about those for which it does not act."""
+        self._looks_without_lease = 0 if has_lease else self._looks_without_lease + 1
+        if not has_lease and self._looks_without_lease * GUARD_S < KEEP_S:
+            return
+        for session_id, epoch in list(self._kept.items()):
+            if self.node.owns(session_id):
+                del self._kept[session_id]
+            elif not has_lease or await self._attached_here(session_id, epoch) is None:
+                self._lose(session_id)
+
+    async def _reset_if_all_are_lost(self) -> None:
+        """Release many lost sessions with one `reset`, if that disconnects nobody else."""
+        # An `acquire` that is under way could let its client in after the reset. Its session has a lock.
+        waiting = [s for s in self._lost if s not in self._leaving and s not in self._locks]
+        if len(waiting) <= PROGRAMS_AT_ONCE or self._kept or len(self._runtime.owned):
+            return
+        for session_id in waiting:
+            del self._lost[session_id]  # before the call, because the session may be lost again meanwhile
+        self._is_reset.clear()
+        try:
+            await self._empty()
+        except Exception as problem:  # Whatever it is, the clients may still be in the VPN.
+            log.warning("%s releases its lost sessions one by one, because %s", self.node.node_id, problem)
+            for session_id in waiting:
+                self._lose(session_id)
+        finally:
+            self._is_reset.set()
+
+    async def _release_lost(self, session_id: str) -> None:
+        """Try once to release a lost session. If that fails, it is among the lost again."""
+        try:
+            async with self._retry_turns if self._lost[session_id] else self._lost_turns, self._lock(session_id):
+                session = await self._session(session_id)
+                failures = self._lost.pop(session_id)  # before the call, because it may be lost again meanwhile
+                if self.node.owns(session_id) or await self._try_release(session_id, session, failures):
+                    return
+            await asyncio.sleep(COMPARE_S)
+        finally:
+            self._leaving.discard(session_id)
+
+    async def _try_release(self, session_id: str, session: Session | None, failures: int) -> bool:
+        try:
+            await self._program.call("release", {"session_id": session_id} if session is None else session.as_dict())
+        except Exception as problem:  # Whatever it is, the client may still be in the VPN.
+            log.warning("%s has lost session %s and cannot release it: %s", self.node.node_id, session_id, problem)
+            self._lost[session_id] = failures + 1
+            if failures + 1 >= RELEASE_TRIES:
+                self._fail(f"session {session_id} cannot be released: {problem}")
+            return False
+        return True
+
+    def _attach_gate(self, gate: Gate) -> None:
+        for place in self._places:
+            if place.port is None:
+                gate.attach_tunnel(place.device)
+            else:
+                gate.attach_port(place.device, place.port, place.protocol)
+
+    # --- what else is done again and again ----------------------------------------------------------------------------
+    async def _care(self) -> None:
+        """Gate devices that were made anew, and tell the other nodes whether there is a gate."""
+        for session_id in list(self._refused):
+            session = await self._session(session_id)
+            if session is None or (session.owner, session.reason) != (self.node.node_id, NOT_ACQUIRED):
+                del self._refused[session_id]  # Its client has come, or it has ended.
+        self._unacquired = {s for s in self._unacquired if await self._attached_here(s)}
+        if self.gate is not None and not await asyncio.to_thread(self.gate.is_attached):
+            await asyncio.to_thread(self._attach_gate, self.gate)
+        await self._tell_others()
+
+    async def _bind_kept(self) -> None:
+        """Act again for the sessions that are still this node's after an outage. Their clients notice nothing."""
+        if self.node.lease_until_ns:
+            await _for_all(list(self._kept), self._bind_again, PAGE)
+
+    async def _bind_again(self, session_id: str) -> None:
+        async with self._lock(session_id):  # A release that is under way ends before.
+            epoch = self._kept.get(session_id)
+            session = None if epoch is None else await self._attached_here(session_id, epoch)
+            if session is None or session.binding is None or self.node.owns(session_id):
+                return
+            version = session.state_version
+            session = await self._upkeep.reattach(session_id, expected_version=version, binding=session.binding)
+        if session_id in self._unacquired:
+            self._begin(self._acquire(session))
+
+    async def _renew(self) -> None:
+        """Let no session end while its client is here. One may be bound just before its end, so this looks often."""
+        due = self._runtime.owned.expiring(self.node.config.sessions.ttl_default_ms // 2)
+        await _for_all(due, self._renew_one, PAGE)
+
+    async def _renew_one(self, session_id: str) -> None:
+        session = await self._session(session_id)
+        if session is not None and self.node.owns(session_id):
+            await self._upkeep.renew(session_id, expected_version=session.state_version)
+
+    async def _evacuate(self) -> None:
+        """Move the clients to gateways that are well, while this one is not."""
+        if self._why_not_well() is not None and self._well_others().weights:
+            held = [session_id for session_id, _ in self._runtime.owned.held()]
+            await _for_all(held, self._move_away, PROGRAMS_AT_ONCE)
+
+    async def _move_away(self, session_id: str) -> None:
+        session = await self._attached_here(session_id)
+        refuge = self._well_others().preferred_node(session_id)
+        if session is not None and refuge is not None and self._why_not_well() is not None:
+            await self._upkeep.migrate(session_id, expected_version=session.state_version, to=refuge)
+
+
+async def _for_all(session_ids: list[str], work: Callable[[str], Awaitable[None]], at_once: int) -> None:
+    """Do this work for all sessions. If it fails for some, pause before the next round, and raise the first error."""
+    errors: list[BaseException] = []
+    for start in range(0, len(session_ids), at_once):
+        outcomes = await asyncio.gather(*map(work, session_ids[start : start + at_once]), return_exceptions=True)
+        errors += filter(None, outcomes)
+    if errors:
+        await asyncio.sleep(COMPARE_S)  # Each refusal of the cluster is an audit event.
+        raise errors[0]
