@@ -20,6 +20,7 @@ from typing import Any
 from jepsen_like.sim.defects import patched
 from jepsen_like.sim.virtual_time import SimClock
 from raftstore import gate, gateway
+from raftstore.gateway import reconciler
 from raftstore.node.node import Node
 from raftstore.types import Session
 
@@ -197,6 +198,6 @@ class LoopClock:
 def virtual_clock() -> Iterator[None]:
     """Give the gateway's code the clocks of the simulated machines for a while."""
     with ExitStack() as stack:
-        for module in (gate, gateway):
+        for module in (gate, reconciler):
             stack.enter_context(patched(module, "SystemClock", LoopClock))
         yield
