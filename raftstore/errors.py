@@ -9,8 +9,6 @@ The other errors mean that a node cannot start or cannot go on. A client of the 
 
 from __future__ import annotations
 
-from typing import Any
-
 from raftstore.types import OpId, Reason, Session
 
 
@@ -84,15 +82,15 @@ class Rejected(RaftstoreError):  # noqa: N818 - an outcome, not a failure
         self.preferred_owner = preferred_owner
         self.retry_after_ms = retry_after_ms
 
-    def as_dict(self) -> dict[str, Any]:
+    def as_dict(self) -> dict[str, object]:
         """The refusal in plain JSON types, as the HTTP API sends it.
 
         `preferred_owner` is a field of the session. If there is no session, it is a field of the refusal itself.
         """
         hint = {"preferred_owner": self.preferred_owner}
-        body: dict[str, Any] = {"outcome": "rejected", "reason": str(self.reason), "session": None}
+        body: dict[str, object] = {"outcome": "rejected", "reason": str(self.reason), "session": None}
         if self.session is not None:
-            body["session"] = self.session.as_dict() | hint
+            body["session"] = {**self.session.as_dict(), **hint}
             hint = {}
         given = {"owner": self.owner, "detail": self.detail, "retry_after_ms": self.retry_after_ms, **hint}
         return body | {name: value for name, value in given.items() if value}
@@ -109,9 +107,9 @@ class Unavailable(RaftstoreError):  # noqa: N818 - an outcome, not a failure
         self.reason = reason
         self.detail = detail
 
-    def as_dict(self) -> dict[str, Any]:
+    def as_dict(self) -> dict[str, object]:
         """The refusal in plain JSON types, as the HTTP API sends it."""
-        body = {"outcome": "unavailable", "reason": str(self.reason)}
+        body: dict[str, object] = {"outcome": "unavailable", "reason": str(self.reason)}
         return body | {"detail": self.detail} if self.detail else body
 
 
@@ -128,7 +126,7 @@ class OutcomeUnknown(RaftstoreError):  # noqa: N818 - an outcome, not a failure
         self.reason = reason
         self.session_id = session_id
 
-    def as_dict(self) -> dict[str, Any]:
+    def as_dict(self) -> dict[str, object]:
         """The outcome in plain JSON types, as the HTTP API sends it."""
         known = {"op_id": str(self.op_id), "reason": str(self.reason), "session_id": self.session_id}
         return {"outcome": "unknown", **known}

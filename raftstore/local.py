@@ -32,6 +32,7 @@ from raftstore.config.addresses import UNIX_PATH_BYTES_MAX
 from raftstore.errors import ChangeUnknown, RaftstoreError, TransportError, Unavailable
 from raftstore.node.blocking import BlockingNode
 from raftstore.node.node import START_TIMEOUT_MS, Node
+from raftstore.status import Status
 from raftstore.transport.certs import create_ca, issue_node
 
 CONFIG_NAME = "cluster.conf"
@@ -236,7 +237,7 @@ class LocalProcesses:
         """Return the ids of the nodes whose processes run and are not frozen."""
         return [node_id for node_id, process in self.processes.items() if process.is_running and not process.is_paused]
 
-    async def status(self, node_id: str) -> dict[str, Any] | None:
+    async def status(self, node_id: str) -> Status | None:
         """Return what the node says about itself, or None if it does not answer."""
         async with self.client(node_id) as client:
             with contextlib.suppress(Unreachable, NoAnswer):
@@ -248,7 +249,7 @@ class LocalProcesses:
         for node_id in node_ids:
             await self._wait_for(node_id, lambda status: bool(status.get("ready")), "was not ready")
 
-    async def _wait_for(self, node_id: str, holds: Callable[[dict[str, Any]], bool], otherwise: str) -> None:
+    async def _wait_for(self, node_id: str, holds: Callable[[Status], bool], otherwise: str) -> None:
         deadline = time.monotonic() + READY_WAIT_S
         while True:
             status = await self.status(node_id)
@@ -265,8 +266,8 @@ class LocalProcesses:
         deadline = time.monotonic() + READY_WAIT_S
         while time.monotonic() < deadline:
             for node_id in among or self.running():
-                status = await self.status(node_id) or {}
-                if status.get("role") == "leader" and status["ready"]:
+                status = await self.status(node_id)
+                if status is not None and status.get("role") == "leader" and status["ready"]:
                     return node_id
             await asyncio.sleep(POLL_S)
         raise self._failed(f"no node was leader of a majority after {READY_WAIT_S:g} s", *self.node_ids)

@@ -6,7 +6,9 @@ import re
 from collections.abc import Mapping
 from enum import IntEnum, StrEnum
 from types import MappingProxyType
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
+
+from raftstore.status import BindingJson, SessionJson
 
 _OP_ID: Final = re.compile(r"([a-z0-9-]{1,32}):([0-9a-f]{16}):([0-9]{1,19})\Z")
 
@@ -84,14 +86,30 @@ class Session(NamedTuple):
         None  #: `binding`, or the last one before it was lost. Its client may still be there.
     )
 
-    def as_dict(self) -> dict[str, Any]:
+    def as_dict(self) -> SessionJson:
         """The session in plain JSON types, as the HTTP API shows it. The state is given by its name."""
-        shown: dict[str, Any] = self._asdict()
-        shown["state"] = self.state.name
-        for name in ("binding", "last_binding"):
-            if shown[name] is not None:
-                shown[name] = shown[name]._asdict()
-        return shown
+        return {
+            "session_id": self.session_id,
+            "state": self.state.name,
+            "owner": self.owner,
+            "epoch": self.epoch,
+            "state_version": self.state_version,
+            "binding": _binding_as_dict(self.binding),
+            "created_at_ms": self.created_at_ms,
+            "expires_at_ms": self.expires_at_ms,
+            "reattach_by_ms": self.reattach_by_ms,
+            "freeze_by_ms": self.freeze_by_ms,
+            "target": self.target,
+            "reason": self.reason,
+            "policy": self.policy,
+            "last_binding": _binding_as_dict(self.last_binding),
+        }
+
+
+def _binding_as_dict(binding: Binding | None) -> BindingJson | None:
+    if binding is None:
+        return None
+    return {"transport_id": binding.transport_id, "proto": binding.proto, "remote": binding.remote}
 
 
 class Table(NamedTuple):

@@ -28,6 +28,7 @@ from jepsen_like.cluster.shim import Shim, ShimError, compile_shim
 from raftstore.client import Client
 from raftstore.errors import RaftstoreError
 from raftstore.local import ChildProcess, dies_with_parent, kill_all, python_environment
+from raftstore.status import SessionJson, Status
 
 READY_WAIT_S = 40.0
 STOP_WAIT_S = 15.0
@@ -381,7 +382,7 @@ class Cluster:
 
         yield goes_on
 
-    async def status(self, node: str) -> dict[str, Any] | None:
+    async def status(self, node: str) -> Status | None:
         """Return the status that a node reports, or None if it does not answer."""
         if not self.is_running(node) or self.is_paused(node):
             return None
@@ -406,7 +407,7 @@ class Cluster:
         for node in nodes:
             self.note_serving(node)
 
-    async def _wait_for(self, nodes: Sequence[str], what: str, holds: Callable[[dict[str, Any]], bool]) -> None:
+    async def _wait_for(self, nodes: Sequence[str], what: str, holds: Callable[[Status], bool]) -> None:
         with self.patience(f"{', '.join(nodes)} to {what}") as goes_on:
             for node in nodes:
                 while goes_on():
@@ -439,7 +440,7 @@ class Cluster:
         """Return the last state of a node: its sessions, its audit events and the head of their hash chain."""
         async with Client(self.endpoint(node), timeout_s=CALL_TIMEOUT_S) as client:
             status = await client.status()
-            sessions: list[dict[str, Any]] = []
+            sessions: list[SessionJson] = []
             while page := await client.list_sessions(limit=1_000, after=_last_id(sessions)):
                 sessions += [session.as_dict() for session in page]
         return {
@@ -465,7 +466,7 @@ def _last_number(lines: Sequence[Mapping[str, Any]]) -> int:
     return int(last.get("to", last.get("number", 0)))
 
 
-def _last_id(sessions: Sequence[dict[str, Any]]) -> str | None:
+def _last_id(sessions: Sequence[SessionJson]) -> str | None:
     return sessions[-1]["session_id"] if sessions else None
 
 

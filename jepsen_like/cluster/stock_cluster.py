@@ -8,11 +8,12 @@ import json
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from jepsen_like.cluster.cluster import POLL_S, Cluster
 from jepsen_like.cluster.hosts import Hosts
 from jepsen_like.workloads.base import Op, Outcome
+from raftstore.status import Status
 
 CALL_TIMEOUT_S = 3.0
 OLD_READS = (
@@ -66,8 +67,9 @@ class StockCluster(Cluster):
         finally:
             lines.close()
 
-    async def status(self, node: str) -> dict[str, Any] | None:
-        return await self.ask(node, {"f": "status"})
+    async def status(self, node: str) -> Status | None:
+        # A stock node tells only those keys that the harness reads.
+        return cast("Status | None", await self.ask(node, {"f": "status"}))
 
     async def owned_epoch(self, node: str, key: str) -> int | None:
         return (await self.ask(node, {"f": "owns", "key": key}) or {}).get("epoch")

@@ -138,7 +138,7 @@ class GatewayFaults(MemberFaults):
         stayed = process.core.replica.machine.tally.owned.get(process.node_id, 0)
         if stayed and not report["failed"] and not report["remaining"]:
             self.world.violation("drain", f"{process.name} reports {report}, and still owns {stayed} sessions")
-        if report["failed"] and Reason.NOT_RELEASED in report["last_problem"]:
+        if report["failed"] and Reason.NOT_RELEASED in (report["last_problem"] or ""):
             self.world.violation("drain", f"{process.name} reports {report}, although no release has failed")
 
     # --- with hooks ------------------------------------------------------------------------------------------

@@ -20,12 +20,13 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any
+from typing import TypedDict
 
 from aiohttp import web
 
 from raftstore.admin.roles import Forbidden
 from raftstore.errors import ChangeUnknown, InvalidArgument, OutcomeUnknown, Rejected, Unavailable
+from raftstore.status import SessionJson
 from raftstore.types import Reason
 
 log = logging.getLogger(__name__)
@@ -35,19 +36,25 @@ CALLER_GONE = 499  # the caller has left and reads no answer; the metrics count 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
-def answer(body: dict[str, Any], status: int = 200) -> web.Response:
+class _AboutSession(TypedDict):
+    session: SessionJson | None
+
+
+def answer(body: Mapping[str, object], status: int = 200) -> web.Response:
     """A JSON object as an answer of one line."""
     text = json.dumps(body, separators=(",", ":")) + "\n"
     return web.Response(text=text, status=status, content_type="application/json")
 
 
-def with_preference(body: Mapping[str, Any], preferred_owner: str | None) -> dict[str, Any]:
+def with_preference(body: _AboutSession, preferred_owner: str | None) -> dict[str, object]:
     """Add the preferred owner to an answer about one session.
 
     It becomes a field of the session, or of the answer itself if there is no session.
     """
-    session, hint = body["session"], {"preferred_owner": preferred_owner}
-    return {**body, **hint} if session is None else {**body, "session": session | hint}
+    session = body["session"]
+    if session is None:
+        return {**body, "preferred_owner": preferred_owner}
+    return {**body, "session": {**session, "preferred_owner": preferred_owner}}
 
 
 def invalid(field: str, problem: str, status: int = 400) -> web.Response:

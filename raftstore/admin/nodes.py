@@ -12,13 +12,14 @@ from typing import Any
 from aiohttp import web
 
 from raftstore.admin import schema
-from raftstore.admin.answers import answer, with_preference
+from raftstore.admin.answers import answer
 from raftstore.admin.roles import asked
 from raftstore.admin.routes import Route
 from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.members import ClusterMap, map_as_dict
 from raftstore.node.listing import Turns
 from raftstore.node.node import Node
+from raftstore.status import DrainAnswer, FailoverAnswer, IsolateAnswer, TransferAnswer
 from raftstore.transport.certs import OPERATOR, READ
 from raftstore.types import OpId, Reason
 
@@ -76,23 +77,25 @@ class NodeHandlers:
         found = self._node.outcome(op_id)
         if found is None:
             return answer({"outcome": "not known here", "op_id": str(op_id)}, 404)
-        session = found.get("session")
+        session = found["session"]
         if session is not None:
-            found = with_preference(found, self._node.preferred_owner(session["session_id"]))
-        return answer({"op_id": str(op_id)} | found)
+            session["preferred_owner"] = self._node.preferred_owner(session["session_id"])
+        return answer({"op_id": str(op_id), **found})
 
     async def drain(self, request: web.Request, **options: Any) -> web.Response:
         """Move all sessions away. The answer comes when that is done, or at once from a sticky node."""
         progress = await asked(self._node, request).drain(**options)
-        return answer({"outcome": "draining" if progress["remaining"] else "drained"} | dict(progress))
+        body: DrainAnswer = {"outcome": "draining" if progress["remaining"] else "drained", **progress}
+        return answer(body)
 
     async def failover(self, request: web.Request, owner: str) -> web.Response:
         """Take over all sessions of a node that is gone. The answer comes when that is done."""
-        return answer({"outcome": "taken over"} | dict(await asked(self._node, request).failover_all(owner)))
+        body: FailoverAnswer = {"outcome": "taken over", **await asked(self._node, request).failover_all(owner)}
+        return answer(body)
 
     async def transfer(self, request: web.Request, to: str | None = None) -> web.Response:
         """Hand the leadership to another node."""
-        return answer({"outcome": "transferred", "leader": await self._node.transfer_leadership(to)})
+        return answer(TransferAnswer(outcome="transferred", leader=await self._node.transfer_leadership(to)))
 
     async def cluster_map(self, request: web.Request) -> web.Response:
         """Who belongs to the cluster, and the settings that all nodes share."""
@@ -143,7 +146,7 @@ class NodeHandlers:
     async def isolate(self, request: web.Request, peers: list[str]) -> web.Response:
         """Cut the node off from the given nodes, until a request with other ones comes."""
         self._node.isolate(set(peers))
-        return answer({"outcome": "isolated", "peers": peers})
+        return answer(IsolateAnswer(outcome="isolated", peers=peers))
 
     async def livez(self, request: web.Request, verbose: bool = False) -> web.Response:
         """Whether this process works: its event loop turns, and its disk answers.

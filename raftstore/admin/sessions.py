@@ -92,7 +92,7 @@ class SessionHandlers:
             await self._turns.next()
             for session in found[begin : begin + WRITTEN_AT_ONCE]:
                 hint = {"preferred_owner": self._node.preferred_owner(session.session_id)}
-                written.append(orjson.dumps(session.as_dict() | hint))
+                written.append(orjson.dumps({**session.as_dict(), **hint}))
         following = orjson.dumps(found[-1].session_id if len(found) >= limit else None)
         body = b'{"sessions":[%b],"next":%b}\n' % (b",".join(written), following)
         return web.Response(body=body, content_type="application/json", charset="utf-8")

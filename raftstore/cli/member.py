@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 import click
@@ -322,7 +322,7 @@ async def _remove(target: Target, client: Client, node_id: str, lost: bool) -> C
     return await change(client, lambda m: None if m.member(node_id) is None else m.without_member(node_id))
 
 
-async def _answers(target: Target, status: dict[str, Any], node_id: str, lost: bool) -> bool:
+async def _answers(target: Target, status: Mapping[str, Any], node_id: str, lost: bool) -> bool:
     """Return whether the API of the node can be reached from here.
 
     Check that somebody who says that the node is lost is right, and that nobody waits for a dead one.
@@ -337,7 +337,7 @@ async def _answers(target: Target, status: dict[str, Any], node_id: str, lost: b
     return answers
 
 
-def _connected(status: dict[str, Any]) -> set[str]:
+def _connected(status: Mapping[str, Any]) -> set[str]:
     """The members that a node is connected to, and the node itself."""
     return {status["node"], *(row["node"] for row in status["peers"] if row["connected"])}
 
@@ -378,7 +378,7 @@ async def _empty(node: Client, member: Member) -> None:
         await node.transfer_leadership()
 
 
-def _check_empty(status: dict[str, Any], node_id: str) -> None:
+def _check_empty(status: Mapping[str, Any], node_id: str) -> None:
     """Check that somebody has emptied a node whose API cannot be reached from here."""
     row: dict[str, Any] = next((row for row in status["nodes"] if row["node"] == node_id), {})
     if status["leader"] == node_id or (row.get("live") and not (row["draining"] and not row["sessions"])):

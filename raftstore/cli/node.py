@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
-from typing import Any
 
 import click
 
@@ -14,6 +13,7 @@ from raftstore.cli.session import to_ms
 from raftstore.cli.status import ask_all, best_of
 from raftstore.cli.target import Target, api_command, slow_command
 from raftstore.client import Client
+from raftstore.status import DrainAnswer, FailoverAnswer
 from raftstore.types import OpId
 
 POLL_S = 0.2
@@ -53,12 +53,12 @@ def drain(target: Target, end_in: int | None) -> None:
         raise Failure(f"{stayed}. The last problem was {shown(done['last_problem'])}")
 
 
-async def drained(client: Client, end_in_ms: int | None = None) -> dict[str, Any]:
+async def drained(client: Client, end_in_ms: int | None = None) -> DrainAnswer:
     """Drain a node, and tell people how many sessions still have to move."""
 
     async def left() -> str | None:
-        progress = (await client.status()).get("drain") or {}
-        return f"{progress['remaining']} sessions still have to move" if progress.get("running") else None
+        progress = (await client.status()).get("drain")
+        return f"{progress['remaining']} sessions still have to move" if progress and progress.get("running") else None
 
     async with telling(left):
         return await client.drain(end_in_ms=end_in_ms)
@@ -81,7 +81,7 @@ def failover(target: Target, owner: str) -> None:
     if target.config.is_sticky:
         raise refused("the sessions of a sticky node stay there. Start it again, or let their clients log in again.")
 
-    async def take_over(client: Client) -> dict[str, Any]:
+    async def take_over(client: Client) -> FailoverAnswer:
         async def left() -> str | None:
             waiting = sum(row["sessions"] for row in (await client.status())["nodes"] if row["node"] == owner)
             return f"{waiting} sessions still wait for a new owner"

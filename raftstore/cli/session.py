@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -234,7 +234,7 @@ def terminate() -> None:
 def explain(target: Target, session_id: str) -> None:
     """Show who owns the session, and why the asked node would refuse a reattach."""
 
-    async def look(client: Client) -> dict[str, Any]:
+    async def look(client: Client) -> Mapping[str, Any]:
         found = await client.explain(session_id)
         if found["session"] is None:
             await client.get(session_id)  # This says why there is none, unless the node had not heard of it before.
@@ -245,7 +245,7 @@ def explain(target: Target, session_id: str) -> None:
     show(target.output, found, _explanation(found))
 
 
-def _explanation(found: dict[str, Any]) -> Table:
+def _explanation(found: Mapping[str, Any]) -> Table:
     state = found["session"]
     why = f" ({state['reason']})" if state.get("reason") else ""
     verdict = found.get("reattach_here")

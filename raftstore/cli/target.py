@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, fields, replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 import click
 
@@ -108,7 +108,7 @@ class Target:
         asking = self.client(node, min(self.timeout_s, PROBE_TIMEOUT_S))  # This fails if our own files are bad.
         try:
             async with asking as client:
-                return await client.status()
+                return cast("dict[str, Any]", await client.status())
         except Forbidden:
             raise  # The node runs, and our own certificate is revoked.
         except RaftstoreError as problem:

@@ -3,6 +3,8 @@
 The client sends each change once and never repeats it by itself, because only the caller can decide what to do when the
 outcome is unknown. The caller may repeat it with the same `expected_version`: if the first attempt has happened, the
 cluster rejects the second. A `create` without an id is different, because a second one makes a second session.
+
+Answers are cast to the types of `raftstore.status`. `CheckedAnswer` checks their fields when somebody reads them.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from base64 import b64decode, b64encode
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from types import MappingProxyType
-from typing import Any, Self
+from typing import Any, Self, cast
 from urllib.parse import quote
 
 import aiohttp
@@ -37,6 +39,7 @@ from raftstore.errors import InvalidArgument
 from raftstore.members import ClusterMap, map_as_dict, map_from_dict
 from raftstore.ops import Operation, revive
 from raftstore.session_ops import SessionOps
+from raftstore.status import DrainAnswer, Explanation, FailoverAnswer, IsolateAnswer, Outcome, Status, TransferAnswer
 from raftstore.types import Binding, OpId, Session, SessionState, Table
 
 TIMEOUT_S = 10.0
@@ -146,15 +149,14 @@ class Client(SessionOps):
         epoch = (await self._json("GET", _of(session_id, "/owns")))["epoch"]
         return epoch if isinstance(epoch, int) else None
 
-    async def explain(self, session_id: str) -> dict[str, Any]:
+    async def explain(self, session_id: str) -> Explanation:
         """Who owns the session, since when, and why a reattach at this node would be refused."""
-        return await self._json("GET", _of(session_id, "/explain"))
+        return cast(Explanation, await self._json("GET", _of(session_id, "/explain")))
 
     async def preferred_owner(self, session_id: str) -> str | None:
         """The node that the id names. For any other id it is the node where the session had better begin."""
         found = await self.explain(session_id)
-        preferred: str | None = (found["session"] or found)["preferred_owner"]
-        return preferred
+        return (found["session"] or found)["preferred_owner"]
 
     async def list_sessions(
         self,
@@ -188,21 +190,21 @@ class Client(SessionOps):
 
     # ---- node
 
-    async def status(self) -> dict[str, Any]:
+    async def status(self) -> Status:
         """What the node knows about itself and the cluster."""
-        return await self._json("GET", "/v1/status")
+        return cast(Status, await self._json("GET", "/v1/status"))
 
-    async def drain(self, *, end_in_ms: int | None = None) -> dict[str, Any]:
+    async def drain(self, *, end_in_ms: int | None = None) -> DrainAnswer:
         """Take no new sessions at the node and move all to the other nodes, or let them end with strategy "sticky".
 
         The answer comes when all sessions have moved. For very many sessions, make the client with a longer
         `timeout_s`.
         """
-        return await self._json("POST", "/v1/node/drain", {"end_in_ms": end_in_ms})
+        return cast(DrainAnswer, await self._json("POST", "/v1/node/drain", {"end_in_ms": end_in_ms}))
 
-    async def failover_all(self, owner: str) -> dict[str, Any]:
+    async def failover_all(self, owner: str) -> FailoverAnswer:
         """Take over all sessions of a node that is gone. The answer comes when that is done, as for `drain`."""
-        return await self._json("POST", "/v1/failover", {"owner": owner})
+        return cast(FailoverAnswer, await self._json("POST", "/v1/failover", {"owner": owner}))
 
     async def bootstrap(self) -> ClusterMap:
         """Begin the cluster. All nodes must run on empty data directories. If it has begun, nothing changes."""
@@ -251,23 +253,23 @@ class Client(SessionOps):
         body = {"expected_version": expected_version, "changes": shown}
         return int((await self._json("POST", "/v1/table", body))["version"])
 
-    async def transfer_leadership(self, to: str | None = None) -> dict[str, Any]:
+    async def transfer_leadership(self, to: str | None = None) -> TransferAnswer:
         """Hand the leadership of the cluster to the node `to`, or to the best candidate.
 
         Only the node that leads now can do this.
         """
-        return await self._json("POST", "/v1/leader/transfer", {"to": to})
+        return cast(TransferAnswer, await self._json("POST", "/v1/leader/transfer", {"to": to}))
 
-    async def outcome(self, op_id: OpId) -> dict[str, Any] | None:
+    async def outcome(self, op_id: OpId) -> Outcome | None:
         """What became of an operation whose outcome was unknown. None means that this node does not know it."""
         status, body = await self._call("GET", f"/v1/ops/{op_id}")
         if status == 404 and body.get("outcome") == "not known here":
             return None
-        return self._good(status, body)
+        return cast(Outcome, self._good(status, body))
 
-    async def isolate(self, peers: Sequence[str]) -> dict[str, Any]:
+    async def isolate(self, peers: Sequence[str]) -> IsolateAnswer:
         """Cut the node off from these other nodes. Works only if the node was started with `--debug-faults`."""
-        return await self._json("POST", "/v1/debug/isolate", {"peers": list(peers)})
+        return cast(IsolateAnswer, await self._json("POST", "/v1/debug/isolate", {"peers": list(peers)}))
 
     async def events(self, after: int = 0, *, follow: bool = True) -> AsyncIterator[dict[str, Any]]:
         """The audit events after number `after`. With `follow` it waits for new ones and goes on."""

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple, NoReturn
 
 from raftstore.errors import ChangeUnknown, InvalidArgument, OutcomeUnknown, RaftstoreError, Rejected, Unavailable
+from raftstore.status import SessionJson
 from raftstore.types import Binding, OpId, Reason, Session, SessionState
 
 # The types of those fields with which the client and the command line compute. A field has the same type in every
@@ -131,9 +132,9 @@ class Placed(NamedTuple):
     session: Session
     preferred_owner: str | None  # None if all nodes have the weight 0, so that none takes new sessions
 
-    def as_dict(self) -> dict[str, Any]:
+    def as_dict(self) -> SessionJson:
         """Both in plain JSON types, in the form of the HTTP API."""
-        return self.session.as_dict() | {"preferred_owner": self.preferred_owner}
+        return {**self.session.as_dict(), "preferred_owner": self.preferred_owner}
 
 
 def placed_from(data: Mapping[str, Any]) -> Placed:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 from raftstore.cli.target import Target
 from raftstore.compat.mapping import EPOCH
@@ -22,7 +22,7 @@ def weights_at_node(target: Target) -> dict[str, int]:
     if target.config.is_sticky:
         mapping = target.ask(lambda client: client.status()).get("mapping")
         if mapping is not None:
-            return {node["node_id"]: node["weight"] for node in mapping["nodes"]}
+            return {node["node_id"]: node["weight"] for node in cast("list[dict[str, Any]]", mapping["nodes"])}
     elif (now := target.ask(lambda client: client.cluster_map())) is not None:
         return now.weights
     return target.config.weights  # The cluster has not begun, or the node's release does not tell its weights.

@@ -35,7 +35,7 @@ def answer_of(config: ClusterConfig, node_id: str, cluster_map: ClusterMap | Non
     return about | {"epoch": EPOCH, "nodes": [node._asdict() for node in _nodes(weights)]}
 
 
-def sticky_mapping(config: ClusterConfig) -> dict[str, Any] | None:
+def sticky_mapping(config: ClusterConfig) -> dict[str, object] | None:
     """Return `mapping` of a node's status, which is None in the shared strategy.
 
     No node is marked as draining, because a draining node keeps its sessions and routers must still send them there.

@@ -43,6 +43,7 @@ from raftstore.ownership.records import (
     lease_length_ms,
 )
 from raftstore.ownership.sweep import LEFT_OVER, DueIndex
+from raftstore.status import HistogramStatus
 
 COMPARE_EVERY_MS = 60_000  # of cluster time. So often the nodes compare their states, and after each join.
 
@@ -475,7 +476,7 @@ class Histogram:
         self._counts[bisect_left(_BUCKETS_NS, duration_ns)] += 1
         self._sum_ns += duration_ns
 
-    def as_dict(self) -> dict[str, Any]:
+    def as_dict(self) -> HistogramStatus:
         """Return the upper bounds of the buckets in seconds, the count of each bucket, and the sum in seconds.
 
         The last bucket has no upper bound, so there is one more count than bounds.

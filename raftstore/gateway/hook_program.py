@@ -7,7 +7,7 @@ import contextlib
 import os
 import signal
 import tempfile
-from typing import Any
+from collections.abc import Mapping
 
 import orjson
 
@@ -31,7 +31,7 @@ class HookProgram:
         # To start a process blocks the event loop, on which the node may run too. So the loop turns between two starts.
         self._starting = asyncio.Lock()
 
-    async def call(self, what: str, session: dict[str, Any] | None = None) -> None:
+    async def call(self, what: str, session: Mapping[str, object] | None = None) -> None:
         """Return when the program has done this. Raises HookError if it fails or takes longer than RELEASE_MAX_S."""
         async with self._starting:
             process = await self._start(what, b"" if session is None else orjson.dumps(session) + b"\n")

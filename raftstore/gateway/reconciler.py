@@ -202,7 +202,7 @@ class Gateway(GateKeeper):
             return f"its data path fails: {complaint}"
         return "its data path does not answer" if self._patience < 0 else None
 
-    def _status(self) -> dict[str, Any]:
+    def _status(self) -> Any:
         newest = list(self._inside.copy().items())[-SHOWN_MAX:]  # Another thread may ask.
         troubles = list(self._complaints.copy().items())[-SHOWN_MAX:]
         refused = {s: {"problem": why} for s, why in troubles if s not in self._inside and self.node.owns(s)}

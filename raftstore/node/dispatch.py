@@ -35,6 +35,7 @@ from raftstore.node.callbacks import Calls
 from raftstore.node.session_lists import for_each, living_sessions
 from raftstore.node.upkeep import why_not_taken
 from raftstore.ownership import ATTACHED, to_session
+from raftstore.status import UnreleasedSession
 from raftstore.types import OpId, Reason, Session, SessionState, Table
 
 if TYPE_CHECKING:
@@ -228,7 +229,7 @@ class Releases:
         async with queue or nullcontext(), self._turns or nullcontext():
             yield
 
-    def unreleased(self) -> list[dict[str, str]]:
+    def unreleased(self) -> list[UnreleasedSession]:
         """Return the sessions that stay here because the application could not release them, for the node's status."""
         owned = self._node.core.owned
         self._problems = {session_id: why for session_id, why in self._problems.items() if session_id in owned}

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING
 
 from raftstore import ops
 from raftstore.core.proposals import Request, Requests
@@ -18,6 +19,7 @@ from raftstore.node.session_lists import (
 from raftstore.node.successors import successors
 from raftstore.node.upkeep import why_not_taken
 from raftstore.ownership.records import FROZEN, SessionRecord
+from raftstore.status import DrainProgress
 from raftstore.types import Reason
 
 if TYPE_CHECKING:
@@ -37,13 +39,13 @@ class Drain:
     def __init__(self, node: Runtime) -> None:
         self._node = node
         self._requests = node.requests
-        self._progress: dict[str, Any] = {}
+        self._progress: DrainProgress | None = None
 
-    def progress(self) -> dict[str, Any] | None:
+    def progress(self) -> DrainProgress | None:
         """Return how far the last drain is, for the node's status. None means that there was none."""
-        return self._progress.copy() or None
+        return None if self._progress is None else self._progress.copy()
 
-    async def run(self, requests: Requests, end_in_ms: int | None) -> dict[str, Any]:
+    async def run(self, requests: Requests, end_in_ms: int | None) -> DrainProgress:
         """Let the node take no new sessions, and move the ones that it has to the live nodes.
 
         Raises Rejected if there is no other live node. A session that cannot be moved is counted as failed.
@@ -54,25 +56,25 @@ class Drain:
         node = self._node
         if end_in_ms is not None:
             raise InvalidArgument("end_in_ms", "is for the sticky strategy only, because here the sessions move")
-        if self._progress.get("running"):
+        if self._progress is not None and self._progress["running"]:
             raise Rejected(Reason.NODE_DRAINING)
         if refusal := why_not_taken(node.core):  # Otherwise the missing majority would look like a missing target.
             raise refusal
         if not successors(node, without=node.node_id).weights:
             raise Rejected(Reason.NODE_NOT_LIVE, detail="no other node can take sessions now")
         self._requests = requests.for_upkeep()
-        progress = self._progress = {"running": True, "moved": 0, "failed": 0, "remaining": 0, "last_problem": None}
+        progress: DrainProgress = {"running": True, "moved": 0, "failed": 0, "remaining": 0, "last_problem": None}
+        self._progress = progress
         try:
             await node.execute(self._requests.make(ops.drain))
             mine = [record.session_id async for record in living_sessions(node, node.node_id)]
             progress["remaining"] = len(mine)
-            await for_each(mine, self._hand_over)
+            await for_each(mine, partial(self._hand_over, progress))
         finally:
             progress["running"] = False
         return progress
 
-    async def _hand_over(self, session_id: str) -> bool:
-        progress = self._progress
+    async def _hand_over(self, progress: DrainProgress, session_id: str) -> bool:
         try:
             if await self._move_away(session_id):
                 progress["moved"] += 1
@@ -130,14 +132,14 @@ class Emptying:
         self._ending: asyncio.Task[None] | None = None
         self._last_problem: str | None = None
 
-    def progress(self) -> dict[str, Any] | None:
+    def progress(self) -> DrainProgress | None:
         """Return how many sessions are left and when the node is empty at the latest, for the node's status.
 
         None means that the node is not being emptied.
         """
         return self._progress() if self._has_begun else None
 
-    def _progress(self) -> dict[str, Any]:
+    def _progress(self) -> DrainProgress:
         machine = self._node.machine
         remaining = machine.tally.owned.get(self._node.node_id, 0)
         end_ms = self._last_end_ms if self._end_at_ms is None else min(self._last_end_ms, self._end_at_ms)
@@ -147,7 +149,7 @@ class Emptying:
             "last_problem": self._last_problem,
         }
 
-    async def run(self, requests: Requests, end_in_ms: int | None) -> dict[str, Any]:
+    async def run(self, requests: Requests, end_in_ms: int | None) -> DrainProgress:
         """Take no new sessions, and end the others after `end_in_ms` milliseconds.
 
         With None the others keep their time to live. Returns at once. It may be called again, and the last call counts.

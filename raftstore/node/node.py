@@ -45,6 +45,7 @@ from raftstore.node.successors import placement_of, successors
 from raftstore.ownership import to_session
 from raftstore.routing import Placement
 from raftstore.session_ops import SessionOps
+from raftstore.status import DrainProgress, Explanation, FailoverResult, GatewayStatus, Outcome, Status
 from raftstore.storage.snapshot_format import SnapshotHeader, encode_file
 from raftstore.storage.wal_format import digest16
 from raftstore.system.clock import Clock, SystemClock
@@ -104,7 +105,7 @@ class Node(SessionOps):
         self._requests = self._runtime.requests
         # A gateway in this process sets these: what `status()` tells besides, why it can serve no clients now, and
         # whether the node may say goodbye. Others may serve its clients as soon as they hear that.
-        self.more_status: Callable[[], dict[str, Any]] = dict
+        self.more_status: Callable[[], GatewayStatus] = GatewayStatus
         self.why_not_serving: Callable[[], str | None] = lambda: None
         self.may_say_goodbye = True
         self._bridge: Bridge  # since the start
@@ -363,16 +364,17 @@ class Node(SessionOps):
         """
         return await self._bridge.run(self._opened().listings.page(owner, state, limit, after))
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> Status:
         """What this node knows about itself and the cluster, as plain JSON types."""
         why_not_serving = self.why_not_serving()
-        return self._call(lambda runtime: status.node_status(runtime, why_not_serving)) | self.more_status()
+        of_node = self._call(lambda runtime: status.node_status(runtime, why_not_serving))
+        return {**of_node, **self.more_status()}
 
-    def explain(self, session_id: str) -> dict[str, Any]:
+    def explain(self, session_id: str) -> Explanation:
         """Who owns the session, since when, and why a reattach at this node would be refused, as plain JSON types."""
         return self._call(lambda runtime: status.explain(runtime, session_id))
 
-    def outcome(self, op_id: OpId) -> dict[str, Any] | None:
+    def outcome(self, op_id: OpId) -> Outcome | None:
         """What became of an operation after OutcomeUnknown. `outcome` in the answer is "unknown" until that is decided.
 
         Ask the node that was asked for the operation, because others do not know it and return None. A node forgets
@@ -426,7 +428,7 @@ class Node(SessionOps):
         return expected_version + 1
 
     # --- steering ----------------------------------------------------------------------------------------------------
-    async def drain(self, *, end_in_ms: int | None = None) -> Mapping[str, Any]:
+    async def drain(self, *, end_in_ms: int | None = None) -> DrainProgress:
         """Take no new sessions and move all to the other nodes. Returns how many moved and failed.
 
         With strategy "sticky" sessions cannot move. The node prolongs none, so they end with the time to live that they
@@ -436,7 +438,7 @@ class Node(SessionOps):
         ops.Number("end_in_ms", optional=True).validate(end_in_ms)
         return await self._bridge.run(self._opened().drain.run(self._requests, end_in_ms))
 
-    async def failover_all(self, owner: str) -> Mapping[str, Any]:
+    async def failover_all(self, owner: str) -> FailoverResult:
         """Take over all sessions of a node that is gone, and spread them over the living nodes by their weights.
 
         Returns how many each node has taken, how many were refused, and the last problem. With `takeover = "auto"` the

@@ -48,6 +48,7 @@ from raftstore.node.takeover import Takeovers
 from raftstore.node.upkeep import why_not_taken
 from raftstore.ownership import ATTACHED, Machine, SessionRecord, to_session
 from raftstore.ownership.records import FROZEN
+from raftstore.status import SecurityEvent
 from raftstore.storage.worker import CLOSE_MAX_S
 from raftstore.system.clock import Clock
 from raftstore.transport.links import PeerLinks
@@ -73,7 +74,7 @@ class Runtime(Callers):
         self.clock = clock
         self.requests = Requests(config, self.present_map)
         self.listings = Listings(lambda: self.machine)
-        self.security_events: deque[dict[str, Any]] = deque(maxlen=SECURITY_EVENTS_MAX)
+        self.security_events: deque[SecurityEvent] = deque(maxlen=SECURITY_EVENTS_MAX)
         self.failed: tuple[str, str] | None = None
         self.answers_ready: Callable[[], None] = lambda: None  # sends the answers that have gathered to the callers
         self._handing_over: set[asyncio.Task[None]] = set()

@@ -6,7 +6,7 @@ application see the same. The functions run on the node's event loop, unless the
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raftstore.compat.mapping import sticky_mapping
 from raftstore.core.proposals import BEFORE_PROPOSAL
@@ -15,7 +15,7 @@ from raftstore.ops import SESSION_ID
 from raftstore.ownership import to_session
 from raftstore.ownership.records import acts_until_ms
 from raftstore.raft.seams import CANDIDATE, LEADER
-from raftstore.transport.interfaces import PeerInfo
+from raftstore.status import Explanation, LeaseStatus, Outcome, OutcomeKind, PeerStatus, Role, Status
 from raftstore.types import OpId, Reason, Session
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ def get_session(runtime: Runtime, session_id: str) -> Session:
     raise Rejected(Reason.SESSION_NOT_FOUND)
 
 
-def role(runtime: Runtime) -> str:
+def role(runtime: Runtime) -> Role:
     """Return "leader", "follower" or "candidate", or "learner" for a node whose vote does not count.
 
     A node that belongs to no cluster yet is "new".
@@ -57,10 +57,12 @@ def role(runtime: Runtime) -> str:
         return "new"
     if not raft.has_seat:
         return "learner"
-    return {LEADER: "leader", CANDIDATE: "candidate"}.get(raft.role, "follower")
+    if raft.role == LEADER:
+        return "leader"
+    return "candidate" if raft.role == CANDIDATE else "follower"
 
 
-def node_status(runtime: Runtime, why_not_serving: str | None = None) -> dict[str, Any]:
+def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
     """Return everything that an operator asks first. `why_not_serving` is what a gateway in this process says."""
     core, raft, machine = runtime.core, runtime.core.raft, runtime.machine
     refusal = runtime.core.why_refused()
@@ -89,7 +91,7 @@ def node_status(runtime: Runtime, why_not_serving: str | None = None) -> dict[st
         "sessions_owned": len(core.owned),
         "sessions_total": len(machine.sessions),
         "sessions_ended": machine.tally.ended,
-        "sessions_max": machine.params["sessions_max"],
+        "sessions_max": int(machine.params["sessions_max"]),
         "floor": machine.floor,
         "chain_head": machine.head.hex(),
         "chain_index": machine.index,
@@ -113,15 +115,23 @@ def node_status(runtime: Runtime, why_not_serving: str | None = None) -> dict[st
     }
 
 
-def _peers(runtime: Runtime) -> list[dict[str, Any]]:
-    rows, unknown = runtime.core.raft.peer_status(), dict.fromkeys(PeerInfo._fields)
-    for row in rows:
-        info = runtime.links.peer_info(row["node"])
-        row.update(unknown if info is None else {**info._asdict(), "incarnation": f"{info.incarnation:016x}"})
+def _peers(runtime: Runtime) -> list[PeerStatus]:
+    rows: list[PeerStatus] = []
+    for replication in runtime.core.raft.peer_status():
+        link = runtime.links.peer_info(replication["node"])
+        rows.append(
+            {
+                **replication,
+                "incarnation": None if link is None else f"{link.incarnation:016x}",
+                "address": None if link is None else link.address,
+                "rtt_us": None if link is None else link.rtt_us,
+                "queued_bytes": None if link is None else link.queued_bytes,
+            }
+        )
     return rows
 
 
-def _nodes(runtime: Runtime) -> list[dict[str, Any]]:
+def _nodes(runtime: Runtime) -> list[LeaseStatus]:
     now_ms, tally = runtime.core.cluster_clock.now_ms(), runtime.machine.tally
     return [
         {
@@ -157,7 +167,7 @@ def _counters(runtime: Runtime) -> dict[str, int]:
     }
 
 
-def explain(runtime: Runtime, session_id: str) -> dict[str, Any]:
+def explain(runtime: Runtime, session_id: str) -> Explanation:
     """Return who owns the session, and why a reattach at this node would be refused now.
 
     This replica answers, without asking the other nodes.
@@ -188,13 +198,14 @@ def explain(runtime: Runtime, session_id: str) -> dict[str, Any]:
     }
 
 
-def outcome(runtime: Runtime, op_id: OpId) -> dict[str, Any] | None:
+def outcome(runtime: Runtime, op_id: OpId) -> Outcome | None:
     """Return what became of an operation of this very process. None means that it is another one's, or forgotten."""
     if (op_id.node_id, op_id.incarnation) != (runtime.node_id, runtime.incarnation):
         return None
     answer = runtime.core.proposals.outcome(op_id.seq)
     if answer is None:
         return None
+    kind: OutcomeKind
     if not answer.decided:
         kind = "unknown"
     elif answer.reason is None:

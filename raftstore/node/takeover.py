@@ -20,7 +20,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raftstore import ops
 from raftstore.core.proposals import BEFORE_PROPOSAL, Answer, Ticket
@@ -37,6 +37,7 @@ from raftstore.node.successors import successors
 from raftstore.node.upkeep import why_not_taken
 from raftstore.ownership import ATTACHED, SessionRecord, to_session
 from raftstore.ownership.ungated import may_serve
+from raftstore.status import FailoverResult
 from raftstore.types import Reason
 
 if TYPE_CHECKING:
@@ -101,7 +102,7 @@ class Takeovers:
         for task in self._under_way.values():
             task.cancel()
 
-    async def order(self, gone: str, asked_by: str | None) -> dict[str, Any]:
+    async def order(self, gone: str, asked_by: str | None) -> FailoverResult:
         """Let all nodes take over from this one, because an operator wants that. See `Node.failover_all`."""
         core, machine = self._node.core, self._node.machine
         if gone not in machine.nodes and GATEWAYS + gone not in machine.table.entries:

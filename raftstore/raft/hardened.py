@@ -29,6 +29,7 @@ from raftstore.raft.election import Message
 from raftstore.raft.journal import NEW_MAP, NO_OP, REGULAR, HardenedJournal
 from raftstore.raft.seams import FOLLOWER, LEADER, Peer, RaftTiming
 from raftstore.raft.snapshots import Snapshots, SnapshotStore
+from raftstore.status import PeerReplication
 from raftstore.system.clock import Clock
 
 TERM_LEAP_MAX = 1 << 32  # No member can have missed so many elections, because they would take more than 40 years.
@@ -299,7 +300,7 @@ class HardenedSyncObj(Snapshots):
             if progress.is_reliable and self.is_connected(peer)
         }
 
-    def peer_status(self) -> list[dict[str, Any]]:
+    def peer_status(self) -> list[PeerReplication]:
         """Return one row for each other member, for people and metrics.
 
         A leader also says how far the member's log is. Other nodes only know whether the member is connected.
@@ -308,7 +309,7 @@ class HardenedSyncObj(Snapshots):
         rows = []
         for peer in self.peer_ids:
             progress = self._progress.get(peer)
-            row: dict[str, Any] = {"node": peer, "connected": self.is_connected(peer)}
+            row: PeerReplication = {"node": peer, "connected": self.is_connected(peer)}
             if progress is not None:
                 row["match_index"] = progress.match
                 row["lag"] = self.journal.last_index - progress.match

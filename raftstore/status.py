@@ -1,0 +1,229 @@
+"""The types of a node's status and of the other answers that `Node` and the HTTP API give as plain JSON.
+
+At run time all of them are plain dictionaries. A key is `NotRequired` if some nodes leave it out, and its comment says
+which ones. Times that end in `_ms` are milliseconds.
+"""
+
+# No `from __future__ import annotations` here, because it hides `NotRequired` from `__optional_keys__`.
+from typing import Literal, NotRequired, TypedDict
+
+Role = Literal["leader", "follower", "candidate", "learner", "new"]
+OutcomeKind = Literal["unknown", "committed", "unavailable", "rejected"]
+
+
+class PeerReplication(TypedDict):
+    """What Raft knows about another member. These are the first keys of `PeerStatus`."""
+
+    node: str  #: The id of the peer.
+    connected: bool  #: Whether this node has a connection to it.
+    match_index: NotRequired[int]  #: The last log index that the peer has. Only the leader tells it.
+    lag: NotRequired[int]  #: How many log entries the peer lacks. Only the leader tells it.
+    last_contact_ms: NotRequired[int]  #: The time since the peer's last message. Only the leader tells it.
+    voter: NotRequired[bool]  #: Whether the peer's vote counts. Only the leader tells it.
+
+
+class PeerStatus(PeerReplication):
+    """Another member of the cluster and the connection to it, as this node sees them. One row of `Status.peers`."""
+
+    incarnation: str | None  #: The random name of the peer's process, or None without a connection.
+    address: str | None  #: The address of the connection, or None without one.
+    rtt_us: int | None  #: The last round-trip time in microseconds, or None before the first one is measured.
+    queued_bytes: int | None  #: How much waits to be sent to the peer, or None without a connection.
+
+
+class LeaseStatus(TypedDict):
+    """A node and its lease, as the replicated state has them. One row of `Status.nodes`."""
+
+    node: str  #: The id of the node.
+    incarnation: str  #: The random name of the process that holds the lease, or held it last.
+    live: bool  #: Whether its lease has not expired and it has not left.
+    draining: bool  #: Whether it takes no new sessions.
+    left: bool  #: Whether it has given up its lease in a graceful shutdown.
+    lease_until_ms: int  #: When its lease expires, in cluster time.
+    lease_remaining_ms: int  #: The time until then, or 0.
+    may_act_ms: int  #: For how long the node, or a former process of it, may still act for a session.
+    sessions: int  #: How many sessions it owns.
+    attached: int  #: How many of them have a binding.
+
+
+class HistogramStatus(TypedDict):
+    """How long something has taken. One value of `Status.histograms`."""
+
+    le: list[float]  #: The upper bound of each bucket, in seconds.
+    counts: list[int]  #: The count of each bucket. The last one has no upper bound, so there is one more than bounds.
+    sum: float  #: The sum of all durations, in seconds.
+
+
+class SecurityEvent(TypedDict):
+    """Something unusual that the node has also logged. One row of `Status.security_events`."""
+
+    kind: str  #: What has happened, as a code.
+    detail: str  #: A sentence for people.
+    wall_ms: int  #: When it happened, as Unix time.
+
+
+class UnreleasedSession(TypedDict):
+    """A session that stays here because the program could not release it. One row of `Status.unreleased`."""
+
+    session_id: str  #: The id of the session.
+    problem: str  #: Why the release has failed.
+
+
+class DrainProgress(TypedDict):
+    """How far a drain is. `Node.drain` returns it, and `Status.drain` shows it."""
+
+    running: NotRequired[bool]  #: Whether the drain is still moving sessions. Only with the shared strategy.
+    moved: NotRequired[int]  #: How many sessions have moved. Only with the shared strategy.
+    failed: NotRequired[int]  #: How many could not be moved. Only with the shared strategy.
+    remaining: int  #: How many sessions are left.
+    empty_in_ms: NotRequired[int]  #: When the node is empty at the latest. Only with the sticky strategy.
+    last_problem: str | None  #: The last session that could not be moved or ended, and why.
+
+
+class ClientStatus(TypedDict, total=False):
+    """A VPN client at this gateway. One value of `Status.clients`. It has either `problem` or some of the others."""
+
+    arrived_at: int  #: When the gateway installed the client in its data path, as Unix time in seconds.
+    silent_s: int  #: For how many seconds the client has sent nothing here. Only while it is silent.
+    last_handshake: int  #: The client's last handshake, as Unix time in seconds. Only with WireGuard.
+    problem: str  #: Why the gateway does not serve the client, although this node owns its session.
+
+
+class GatewayStatus(TypedDict, total=False):
+    """The keys that a gateway adds to the status of its node. A node without a gateway has none of them."""
+
+    clients: dict[str, ClientStatus]  #: The newest clients of this gateway, by the ids of their sessions.
+    waits_for: list[str]  #: The lost gateways without a gate whose clients wait for `raftstore failover`.
+    warnings: list[str]  #: What is wrong with the machine, without moving a client. Older releases leave it out.
+
+
+class Status(GatewayStatus):
+    """What a node knows about itself and the cluster. `Node.status` and `GET /v1/status` return it."""
+
+    cluster: str  #: The name of the cluster.
+    members: list[str]  #: The ids of all members in the cluster map. It is empty before the bootstrap.
+    map_version: int  #: The version of the cluster map, or 0 before the bootstrap.
+    level: int  #: The protocol level at which the cluster works, or 0 before the bootstrap.
+    level_max: int  #: The highest protocol level that this node's release speaks.
+    node: str  #: The id of this node.
+    incarnation: str  #: The random name that this process chose at its start.
+    role: Role  #: Its role in Raft. A "learner" has no vote, and a "new" node belongs to no cluster yet.
+    is_witness: bool  #: Whether this node only votes and never owns a session.
+    leader: str | None  #: The id of the leader, if this node knows one.
+    term: int  #: The Raft term.
+    commit_index: int  #: The last log index that this node knows to be committed.
+    applied_index: int  #: The last log index that it has applied.
+    last_index: int  #: The last index of its log.
+    quorum: bool  #: Whether it knows a leader that has a majority.
+    ready: bool  #: Whether it takes operations now, and its gateway, if it has one, can serve clients.
+    not_ready: str | None  #: Why it is not ready, or None.
+    lease_remaining_ms: int  #: The time until its lease expires, or 0.
+    cluster_time_ms: int  #: The cluster time, which begins at the bootstrap and is not the time of day.
+    sessions_owned: int  #: For how many sessions this node may act.
+    sessions_total: int  #: How many sessions the cluster has, including tombstones.
+    sessions_ended: int  #: How many of them are tombstones: sessions that have ended and are still remembered.
+    sessions_max: int  #: The limit for `sessions_total`.
+    floor: int  #: The greatest version of all sessions that were forgotten.
+    chain_head: str  #: The head of the hash chain over all applied entries, in hexadecimal digits.
+    chain_index: int  #: The log index of that head. Nodes with the same index must have the same head.
+    event_seq: int  #: The number of the newest audit event.
+    peers: list[PeerStatus]  #: The other members, and the connections to them.
+    nodes: list[LeaseStatus]  #: All nodes that have had a lease, including this one.
+    counters: dict[str, int]  #: Counts since the start of this process. `/metrics` shows the same ones.
+    histograms: dict[str, HistogramStatus]  #: The latencies "op_latency_seconds" and "log_sync_seconds".
+    certificate_end_ms: int | None  #: When this node's certificate expires, as Unix time. None without TLS.
+    authority: str | None  #: The CA that has signed this node's certificate. None without TLS.
+    authorities: list[str] | None  #: All CAs that this node trusts. None without TLS.
+    security_events: list[SecurityEvent]  #: The newest unusual events.
+    unreleased: list[UnreleasedSession]  #: The sessions that the program could not release.
+    drain: DrainProgress | None  #: How far the last drain is, or None if there was none.
+    stopped: str | None  #: Why this node has stopped serving for good, or None.
+    strategy: str  #: "shared" or "sticky".
+    mapping: NotRequired[dict[str, object] | None]  #: Deprecated: the weights of a sticky cluster, for old routers.
+
+
+class BindingJson(TypedDict):
+    """A `Binding` in an answer."""
+
+    transport_id: str  #: A name for the connection.
+    proto: str  #: The protocol, such as "udp".
+    remote: str  #: The client's address.
+
+
+class SessionJson(TypedDict):
+    """A `Session` in an answer. Its times are cluster time."""
+
+    session_id: str  #: Its name.
+    state: str  #: "ATTACHED", "RECOVERING", "FROZEN" or "TERMINATED".
+    owner: str  #: The only node that may act for it.
+    epoch: int  #: The fencing token. It grows with each change of owner.
+    state_version: int  #: Grows by one with each change. The next change has to name it.
+    binding: BindingJson | None  #: The connection to the client, if there is one.
+    created_at_ms: int  #: When it was created.
+    expires_at_ms: int  #: When it expires unless it is renewed. Once it is TERMINATED, when it may be forgotten.
+    reattach_by_ms: int | None  #: Until when the client may reattach, in the state RECOVERING.
+    freeze_by_ms: int | None  #: Until when its new owner has to resume it, in the state FROZEN.
+    target: str | None  #: The node to which it is being moved.
+    reason: str | None  #: Why it is in this state, if somebody said so.
+    policy: str  #: "deny" or "terminate": what happens to it when its owner is lost.
+    last_binding: BindingJson | None  #: `binding`, or the last one before it was lost.
+    preferred_owner: NotRequired[str | None]  #: The node where it had better be. Only the HTTP API adds it.
+
+
+class Explanation(TypedDict):
+    """Who owns a session, and why a reattach at this node would be refused. `Node.explain` returns it."""
+
+    session: SessionJson | None  #: The session, or None if this node does not know it.
+    owner: str | None  #: The node that owns it.
+    owned_since_index: int | None  #: The log index since which that node owns it.
+    owned_here: bool  #: Whether this node may act for it now.
+    reattach_here: str  #: Whether a reattach at this node would be accepted, in words.
+    reason: str | None  #: The reason code with which it would be refused, or None.
+    detail: str  #: A sentence for people about that reason.
+    replica_index: int  #: The last log index that this node has applied.
+    node: str  #: The id of the node that answers.
+    preferred_owner: NotRequired[str | None]  #: Where to create it. Only the HTTP API adds it, if there is no session.
+
+
+class Outcome(TypedDict):
+    """What became of an operation after `OutcomeUnknown`. `Node.outcome` returns it."""
+
+    op_id: NotRequired[str]  #: The id of the operation. Only the HTTP API adds it.
+    outcome: OutcomeKind  #: "committed", "rejected" or "unavailable". It is "unknown" until that is decided.
+    reason: str | None  #: The reason code, unless the operation was committed.
+    session: SessionJson | None  #: The session as the operation has left or found it.
+    log_index: int | None  #: The log index of the operation, if it has reached the log.
+
+
+class FailoverResult(TypedDict):
+    """What became of the sessions of a lost node. `Node.failover_all` returns it."""
+
+    taken: dict[str, int]  #: How many sessions each node has taken over.
+    refused: int  #: How many still belong to the lost node.
+    last_problem: str | None  #: The last refusal, or None.
+
+
+class DrainAnswer(DrainProgress):
+    """The answer to `POST /v1/node/drain`, which `Client.drain` returns."""
+
+    outcome: Literal["draining", "drained"]  #: It is "drained" if no session remains.
+
+
+class FailoverAnswer(FailoverResult):
+    """The answer to `POST /v1/failover`, which `Client.failover_all` returns."""
+
+    outcome: Literal["taken over"]  #: Always the same.
+
+
+class TransferAnswer(TypedDict):
+    """The answer to `POST /v1/leader/transfer`, which `Client.transfer_leadership` returns."""
+
+    outcome: Literal["transferred"]  #: Always the same.
+    leader: str  #: The id of the new leader.
+
+
+class IsolateAnswer(TypedDict):
+    """The answer to `POST /v1/debug/isolate`, which `Client.isolate` returns."""
+
+    outcome: Literal["isolated"]  #: Always the same.
+    peers: list[str]  #: The nodes from which this one is cut off now.
