@@ -117,8 +117,8 @@ def pytest_collection_finish() -> None:
 def fast_starts() -> Iterator[None]:
     """Let the nodes of local clusters start faster."""
     from raftstore.local import SMALL_DISK  # not at the top, because aiohttp needs the settings above
-    from tests.effort import SMALL_LOG
-    from tests.prepared import PreparedProcess
+    from tests.support.effort import SMALL_LOG
+    from tests.support.prepared import PreparedProcess
 
     # The process that makes the copies has its socket in a temporary directory. Make that directory now, because some
     # tests change where temporary files go, and remove that place afterwards.

@@ -18,7 +18,8 @@ from raftstore.gateway import hook, lifecycle
 from raftstore.hook import GatedPlace, Hook, HookError
 from raftstore.node import dispatch
 from raftstore.node.gateway_reports import GatewayReport
-from tests.gateway.data_path import TIMING, FakeGate, end, now, remove_member, until, write_reserved
+from tests.support.data_path import TIMING, FakeGate, end, now, remove_member, write_reserved
+from tests.support.waiting import until
 
 PHONE = Binding("t1", "udp", "198.51.100.7:1194")
 SCRIPT = """#!/bin/sh

@@ -15,8 +15,9 @@ from raftstore import Node, SessionState, local_cluster
 from raftstore.gateway import hook, hook_program, lifecycle
 from raftstore.hook import PROGRAMS_AT_ONCE, GatedPlace, Hook
 from raftstore.node import dispatch
-from tests.gateway.data_path import cut_off, end, now, order_failover, until
 from tests.gateway.test_overload import fill_disk
+from tests.support.data_path import cut_off, end, now, order_failover
+from tests.support.waiting import until
 from tests.test_hook import PHONE, TestGate
 
 pytestmark = pytest.mark.usefixtures("without_tls")

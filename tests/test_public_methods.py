@@ -11,7 +11,7 @@ from typing import Any
 from raftstore import BlockingNode, Node
 from raftstore.admin.schema import OPS
 from raftstore.client import Client
-from tests.admin.fake_node import FakeNode
+from tests.support.fake_node import FakeNode
 
 NOT_FOR_THREADS = {"not_running": "makes the error that BlockingNode itself raises"}
 NOT_FOR_CLIENTS = {

@@ -14,8 +14,9 @@ from raftstore.config import Address, ApiEndpoint
 from raftstore.errors import Unavailable
 from raftstore.transport.tls import client_context
 from raftstore.types import Reason
-from tests.admin.fake_node import FakeNode
-from tests.admin.serving import LOOPS, Api, Pki, run_on, serving, until
+from tests.support.fake_node import FakeNode
+from tests.support.serving import LOOPS, Api, Pki, run_on, serving
+from tests.support.waiting import until
 
 
 def test_each_client_has_its_own_bound_on_listings(tmp_path: Path) -> None:

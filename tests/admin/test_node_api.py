@@ -12,8 +12,9 @@ import pytest
 from raftstore.admin import audit_stream
 from raftstore.errors import Unavailable
 from raftstore.types import OpId, Reason
-from tests.admin.fake_node import FakeNode
-from tests.admin.serving import Served, serving, until
+from tests.support.fake_node import FakeNode
+from tests.support.serving import Served, serving
+from tests.support.waiting import until
 
 
 def test_status_names_the_leader(tmp_path: Path) -> None:

@@ -16,9 +16,9 @@ from raftstore.errors import InvalidArgument, Rejected
 from raftstore.local import LocalNode, blocking_local_cluster, free_ports
 from raftstore.routing import Placement, mint
 from raftstore.types import OpId, Reason, Session
-from tests.admin.fake_node import FakeNode
-from tests.admin.serving import serving
-from tests.effort import SMALL_STORAGE
+from tests.support.effort import SMALL_STORAGE
+from tests.support.fake_node import FakeNode
+from tests.support.serving import serving
 
 BINDING = {"transport_id": "t1", "proto": "udp", "remote": "198.51.100.7:51820"}
 WEIGHTS = {"vpn-1": 1, "vpn-2": 0, "vpn-3": 5}

@@ -20,8 +20,9 @@ from raftstore.session_ops import SESSION_OPS
 from raftstore.transport.certs import issue_node
 from raftstore.transport.tls import client_context
 from raftstore.types import Binding
-from tests.admin.fake_node import FakeNode
-from tests.admin.serving import LOOPS, WAIT_S, Api, Pki, run_on, serving, until
+from tests.support.fake_node import FakeNode
+from tests.support.serving import LOOPS, WAIT_S, Api, Pki, run_on, serving
+from tests.support.waiting import until
 
 PHONE = Binding("tunnel-1", "udp", "198.51.100.7:51820")
 V = {"expected_version": 1}

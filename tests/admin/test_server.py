@@ -21,8 +21,9 @@ from raftstore.config import Address, ApiEndpoint
 from raftstore.errors import TransportError
 from raftstore.transport import counters
 from raftstore.transport.tls import client_context
-from tests.admin.fake_node import FakeNode
-from tests.admin.serving import LOOPS, WAIT_S, Api, Pki, Served, run_on, serving, until
+from tests.support.fake_node import FakeNode
+from tests.support.serving import LOOPS, WAIT_S, Api, Pki, Served, run_on, serving
+from tests.support.waiting import until
 
 
 @pytest.mark.parametrize("loop", LOOPS)

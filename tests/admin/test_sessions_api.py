@@ -12,8 +12,9 @@ import pytest
 from raftstore.admin import schema
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
 from raftstore.types import Binding, OpId, Reason
-from tests.admin.fake_node import FakeNode
-from tests.admin.serving import Served, serving, until
+from tests.support.fake_node import FakeNode
+from tests.support.serving import Served, serving
+from tests.support.waiting import until
 
 BINDING = {"transport_id": "t1", "proto": "udp", "remote": "198.51.100.7:51820"}
 

@@ -6,9 +6,9 @@ import random
 import threading
 
 import pytest
-from audit_rig import FaultyDisk, Rig, history
 
 from raftstore.audit.trail import Pace
+from tests.audit.audit_rig import FaultyDisk, Rig, history
 
 
 @pytest.mark.parametrize("file_bytes_max", [1 << 20, 1500])

@@ -4,7 +4,6 @@ import json
 import zlib
 
 import pytest
-from audit_rig import Rig, history
 
 from raftstore.audit.layouts import DATA_FORMAT_1, PRESENT
 from raftstore.audit.lines import event_line, header_line
@@ -13,6 +12,7 @@ from raftstore.audit.trail import AuditTrail
 from raftstore.config.tables import AuditTable
 from raftstore.errors import FormatError
 from raftstore.ownership.events import GENESIS_HEAD, chain_next, pack_events
+from tests.audit.audit_rig import Rig, history
 
 
 def everything(rig):

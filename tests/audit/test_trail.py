@@ -7,13 +7,13 @@ import stat
 from pathlib import Path
 
 import pytest
-from audit_rig import Rig, history
 
 from raftstore.audit.lines import batch_lines, event_line
 from raftstore.audit.verify import verify_files
 from raftstore.errors import StorageError
 from raftstore.ownership.events import EVENT_NAMES, GENESIS_HEAD
 from raftstore.system.disk import OsDisk
+from tests.audit.audit_rig import Rig, history
 
 
 def test_every_event_is_one_line_and_the_chain_verifies(tmp_path: Path) -> None:

@@ -20,10 +20,10 @@ from raftstore.config.tables import AuditTable
 from raftstore.ownership.events import EVENT_CODES, FIELDS, GENESIS_HEAD, chain_next, pack_events
 from raftstore.ownership.records import ATTACHED, FROZEN, RECOVERING, TERMINATED
 from raftstore.system.disk import OsDisk
-from tests.cli.conftest import CONFIG, cli
+from tests.support.fake_cluster import CONFIG, cli
 
 if TYPE_CHECKING:
-    from tests.cli.conftest import FakeCluster
+    from tests.support.fake_cluster import FakeCluster
 
 EVENING_MS = 1_766_001_600_000  # 2025-12-17 20:00 UTC
 Batch = Sequence[dict[str, Any]]

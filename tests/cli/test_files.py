@@ -30,8 +30,8 @@ from raftstore.local import free_ports, python_environment
 from raftstore.storage.store import Store
 from raftstore.system.disk import OsDisk
 from raftstore.transport.tls import TlsFiles, check_files
-from tests.cli.conftest import cli
-from tests.effort import SMALL_LOG
+from tests.support.effort import SMALL_LOG
+from tests.support.fake_cluster import cli
 
 WAIT_S = 30.0  # The longest that a test waits. It is generous, because machines are shared.
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.cli.conftest import FakeCluster
+from tests.support.fake_cluster import FakeCluster
 
 
 @pytest.mark.parametrize(

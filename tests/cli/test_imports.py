@@ -12,7 +12,7 @@ import pytest
 import raftstore
 
 if TYPE_CHECKING:
-    from tests.cli.conftest import FakeCluster
+    from tests.support.fake_cluster import FakeCluster
 
 PROGRAM = """
 import sys

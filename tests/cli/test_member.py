@@ -21,11 +21,11 @@ from raftstore.config import ClusterConfig
 from raftstore.errors import ChangeUnknown
 from raftstore.members import LEARNER, VOTER, WITNESS, ClusterMap, Member
 from raftstore.transport.tls import TlsFiles, check_files
-from tests.admin.fake_node import first_map
-from tests.cli.conftest import CONFIG, cli
+from tests.support.fake_cluster import CONFIG, cli
+from tests.support.fake_node import first_map
 
 if TYPE_CHECKING:
-    from tests.cli.conftest import FakeCluster
+    from tests.support.fake_cluster import FakeCluster
 
 NEW = "127.0.0.1:7409"
 

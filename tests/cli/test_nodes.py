@@ -18,12 +18,13 @@ from raftstore.config import Address, ApiEndpoint
 from raftstore.transport.certs import issue_node
 from raftstore.transport.tls import server_context
 from raftstore.types import OpId
-from tests.admin.fake_node import FakeNode
-from tests.admin.serving import Api, Pki, until
-from tests.cli.conftest import CONFIG, cli
+from tests.support.fake_cluster import CONFIG, cli
+from tests.support.fake_node import FakeNode
+from tests.support.serving import Api, Pki
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
-    from tests.cli.conftest import FakeCluster
+    from tests.support.fake_cluster import FakeCluster
 
 
 def test_status_fits_into_80_columns(cluster: FakeCluster) -> None:

@@ -19,12 +19,12 @@ from aiohttp import web
 from raftstore.cli.page import Watch, application
 from raftstore.cli.target import Target
 from raftstore.page import history
-from tests.cli.conftest import cli
-from tests.jepsen_like import browser as browsers
-from tests.jepsen_like.browser import Browser
+from tests.support import browser as browsers
+from tests.support.browser import Browser
+from tests.support.fake_cluster import cli
 
 if TYPE_CHECKING:
-    from tests.cli.conftest import FakeCluster
+    from tests.support.fake_cluster import FakeCluster
 
 TOKEN = "the-token"
 MARKUP = "<img/src=x/onerror=document.title='broken'>"  # a session id that the API allows

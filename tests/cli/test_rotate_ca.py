@@ -16,10 +16,10 @@ from raftstore.cli.target import Target
 from raftstore.transport import certs
 from raftstore.transport.certs import OPERATOR, Issued, create_ca, issue_client, issue_node
 from raftstore.transport.tls import TlsContexts, TlsFiles, certificates_in, short
-from tests.admin.fake_node import first_map
+from tests.support.fake_node import first_map
 
 if TYPE_CHECKING:
-    from tests.cli.conftest import FakeCluster
+    from tests.support.fake_cluster import FakeCluster
 
 
 class Machines:

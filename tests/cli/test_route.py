@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftstore.routing import FORMS, Placement, mint
-from tests.admin.fake_node import first_map
-from tests.cli.conftest import CONFIG, cli
+from tests.support.fake_cluster import CONFIG, cli
+from tests.support.fake_node import first_map
 
 if TYPE_CHECKING:
-    from tests.cli.conftest import FakeCluster
+    from tests.support.fake_cluster import FakeCluster
 
 EQUAL = Placement({"vpn-1": 1, "vpn-2": 1, "vpn-3": 1})
 

@@ -16,7 +16,7 @@ from raftstore.routing import Placement
 from raftstore.types import Binding, OpId, Reason, SessionState
 
 if TYPE_CHECKING:
-    from tests.cli.conftest import FakeCluster
+    from tests.support.fake_cluster import FakeCluster
 
 
 def test_a_session_is_moved_through_its_states(cluster: FakeCluster) -> None:

@@ -27,9 +27,9 @@ from raftstore.storage.values import HardState
 from raftstore.storage.wal_format import digest16
 from raftstore.system.disk import OsDisk
 from raftstore.types import Reason
-from tests.cli.conftest import CONFIG, cli
-from tests.effort import SMALL_LOG
-from tests.machine_support import encode_batch, encode_map, pack
+from tests.support.effort import SMALL_LOG
+from tests.support.fake_cluster import CONFIG, cli
+from tests.support.machines import encode_batch, encode_map, pack
 
 BINDING = ("t1", "udp", "198.51.100.7:51820")
 

@@ -5,7 +5,7 @@ import pytest
 from raftstore.errors import Unavailable
 from raftstore.members import LEARNER, Member
 from raftstore.types import Reason
-from tests.admin.fake_node import first_map
+from tests.support.fake_node import first_map
 
 
 @pytest.fixture

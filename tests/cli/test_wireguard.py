@@ -19,11 +19,11 @@ from raftstore.errors import Rejected
 from raftstore.types import Binding, Reason, Session, SessionState
 from raftstore.wireguard import clients
 from raftstore.wireguard.clients import CLIENTS, ClientEntry, clients_in
-from tests.admin.fake_node import first_map
-from tests.cli.conftest import cli
+from tests.support.fake_cluster import cli
+from tests.support.fake_node import first_map
 
 if TYPE_CHECKING:
-    from tests.cli.conftest import FakeCluster
+    from tests.support.fake_cluster import FakeCluster
 
 SERVER_KEY = clients.new_key()
 SERVER = clients.public_key(SERVER_KEY)

@@ -15,8 +15,9 @@ from raftstore.client import Client, NoAnswer, Placed, RequestFailed, Unreachabl
 from raftstore.client.reading import placed_from, session_from
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
 from raftstore.types import Binding, OpId, Reason, Session, SessionState, Table
-from tests.admin.fake_node import FakeNode
-from tests.admin.serving import serving, until
+from tests.support.fake_node import FakeNode
+from tests.support.serving import serving
+from tests.support.waiting import until
 
 BINDING = Binding("t1", "udp", "198.51.100.7:51820")
 

@@ -15,9 +15,9 @@ from raftstore import BlockingNode
 from raftstore.compat.routing import Mapping, map_text
 from raftstore.config import ClusterConfig
 from raftstore.local import free_ports, loopback_nodes, write_config
-from tests.admin.fake_node import first_map
-from tests.cli.conftest import cli
 from tests.compat.test_routing import VECTORS
+from tests.support.fake_cluster import cli
+from tests.support.fake_node import first_map
 
 OLD = r"--cert|--key|--ca-key|--insecure|--interval|--rounds|--from-node|\|json\]\s+Print a map|mapping|bench"
 

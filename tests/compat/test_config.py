@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftstore import ClusterConfig, ConfigError, Node
-from tests.cli.conftest import cli
+from tests.support.fake_cluster import cli
 
 EXAMPLE = Path(__file__).with_name("cluster_07bbe2d.conf")
 

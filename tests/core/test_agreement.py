@@ -6,7 +6,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from virtual_cluster import BINDING, VirtualNode, World, ready_world, requests_of
 
 from raftstore import ops
 from raftstore.core import agreement as module
@@ -16,6 +15,7 @@ from raftstore.ownership import Machine
 from raftstore.ownership.sessions import ReplicaDiverged
 from raftstore.ownership.snapshot import state_sum
 from raftstore.types import Reason
+from tests.support.virtual_cluster import BINDING, VirtualNode, World, ready_world, requests_of
 
 LEASE_MS = 3_000
 SEATS = {"a": 1, "b": 2, "c": 3}

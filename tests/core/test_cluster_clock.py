@@ -1,11 +1,11 @@
 """Cluster time at one node: it is never ahead of the truth, and jumps only after a stop of the whole cluster."""
 
 import pytest
-from node_parts import FakeClock, ReplicaRig
-from virtual_cluster import MS, ready_world
 
 from raftstore import ops
 from raftstore.core.lease import ClusterClock
+from tests.support.node_parts import FakeClock, ReplicaRig
+from tests.support.virtual_cluster import MS, ready_world
 
 DAY_MS = 86_400_000
 

@@ -13,11 +13,11 @@ from random import Random
 from typing import NamedTuple
 
 import pytest
-from virtual_cluster import BINDING, Caller, VirtualNode, World, requests_of
 
 from raftstore.core.proposals import Request
 from raftstore.ownership.events import EVENT_NAMES, FIELDS
-from tests.effort import some_of
+from tests.support.effort import some_of
+from tests.support.virtual_cluster import BINDING, Caller, VirtualNode, World, requests_of
 
 SESSIONS = [f"s{i}" for i in range(4)]
 RUN_MS = 25_000

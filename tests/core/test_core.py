@@ -7,7 +7,6 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from virtual_cluster import BINDING, VirtualNode, World, make_config, ready_world, requests_of
 
 from raftstore import ops
 from raftstore.core import peer_exchange as node_messages
@@ -19,6 +18,7 @@ from raftstore.ownership.batches import pack_group, pack_op
 from raftstore.raft.messages import decode
 from raftstore.raft.seams import LEADER
 from raftstore.types import Reason, SessionState
+from tests.support.virtual_cluster import BINDING, VirtualNode, World, make_config, ready_world, requests_of
 
 
 def leader_and_others(world: World) -> tuple[VirtualNode, list[VirtualNode]]:

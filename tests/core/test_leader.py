@@ -3,9 +3,6 @@
 from types import SimpleNamespace
 from typing import Any
 
-from node_parts import ReplicaRig
-from virtual_cluster import BINDING, asked, ready_world, requests_of
-
 from raftstore import ops
 from raftstore.config.tables import LimitsTable
 from raftstore.core.leader import ENTRIES_IN_FLIGHT_MAX, FORGET_AFTER_MS, FORWARDED_GROUPS_MAX, LeaderDuties
@@ -13,7 +10,9 @@ from raftstore.core.proposals import Answer, Request
 from raftstore.ownership import batches
 from raftstore.ownership.batches import pack_op
 from raftstore.raft.seams import FOLLOWER, LEADER
-from tests.machine_support import pack
+from tests.support.machines import pack
+from tests.support.node_parts import ReplicaRig
+from tests.support.virtual_cluster import BINDING, asked, ready_world, requests_of
 
 
 class FakeRaft:

@@ -3,11 +3,10 @@
 from types import SimpleNamespace
 from typing import Any
 
-from node_parts import MS, FakeClock
-
 from raftstore.core.lease import LEASE_LAPSED, REFUSED_MAX, LeaseKeeper, Owned
 from raftstore.core.proposals import Answer, Callback
 from raftstore.types import Reason
+from tests.support.node_parts import MS, FakeClock
 
 LEASE_NS = 2_970 * MS
 OK = Answer(True, None)

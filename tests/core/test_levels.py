@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from virtual_cluster import MS, Caller, VirtualNode, World, asked, requests_of
 
 from jepsen_like.sim.releases import NEW, OLD, as_read_by, is_new_heartbeat, two_releases
 from raftstore import ops
@@ -18,6 +17,7 @@ from raftstore.errors import Unavailable
 from raftstore.members import LEVEL_MIN, ClusterMap
 from raftstore.raft.journal import REGULAR
 from raftstore.types import OpId
+from tests.support.virtual_cluster import MS, Caller, VirtualNode, World, asked, requests_of
 
 
 class Gateway(VirtualNode):

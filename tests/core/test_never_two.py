@@ -1,10 +1,10 @@
 """A session never has two owners. Tests this promise in a whole cluster on virtual time, through many faults."""
 
 import pytest
-from virtual_cluster import BINDING, World, make_config, ready_world, requests_of
 
 from raftstore.core.proposals import Ticket
 from raftstore.types import Reason, SessionState
+from tests.support.virtual_cluster import BINDING, World, make_config, ready_world, requests_of
 
 LEASE_MS = 3_000
 

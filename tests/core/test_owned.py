@@ -3,9 +3,8 @@
 import gc
 from collections.abc import Callable
 
-from node_parts import MS, FakeClock
-
 from raftstore.core.lease import Owned
+from tests.support.node_parts import MS, FakeClock
 
 FAR_NS = 2**60
 

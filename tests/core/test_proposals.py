@@ -1,13 +1,13 @@
 """Operations on their way: each has one number and one answer, and may be sent several times."""
 
 import pytest
-from node_parts import MS, FakeClock
 
 from raftstore import ops
 from raftstore.core import proposals as module
 from raftstore.core.proposals import Answer, Proposals, Request, Ticket
 from raftstore.ownership.batches import unpack
 from raftstore.types import Reason
+from tests.support.node_parts import MS, FakeClock
 
 COMMITTED = Answer(True, None, None, 7)
 

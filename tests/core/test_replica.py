@@ -1,13 +1,13 @@
 """What an applied entry means for this process: what it owns or loses, and late commits."""
 
 import pytest
-from node_parts import INCARNATION, ME, MEMBERS, MS, REQUESTS, ReplicaRig
-from virtual_cluster import BINDING
 
 from raftstore import ops
 from raftstore.core.proposals import Answer, Request
 from raftstore.types import Reason, SessionState
-from tests.machine_support import pack
+from tests.support.machines import pack
+from tests.support.node_parts import INCARNATION, ME, MEMBERS, MS, REQUESTS, ReplicaRig
+from tests.support.virtual_cluster import BINDING
 
 WIRE = tuple(BINDING)
 

@@ -1,12 +1,11 @@
 """A snapshot replaces entries that this replica never saw. What does the node still own, and who gets which answer?"""
 
-from node_parts import INCARNATION, ME, REQUESTS, ReplicaRig
-from virtual_cluster import BINDING
-
 from raftstore import ops
 from raftstore.core.proposals import Request
 from raftstore.types import Reason
-from tests.machine_support import pack
+from tests.support.machines import pack
+from tests.support.node_parts import INCARNATION, ME, REQUESTS, ReplicaRig
+from tests.support.virtual_cluster import BINDING
 
 WIRE = tuple(BINDING)
 

@@ -4,14 +4,14 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from node_parts import REQUESTS
-from virtual_cluster import BINDING, make_config
 
 from raftstore import ops
 from raftstore.core.proposals import Request, Requests
 from raftstore.errors import InvalidArgument
 from raftstore.members import ClusterMap, Member
 from raftstore.types import Binding
+from tests.support.node_parts import REQUESTS
+from tests.support.virtual_cluster import BINDING, make_config
 
 BAD_IDS = ["", "x" * 65, "caf\u00e9", "a\nb", "tab\t", None, 7, b"s", ["s"]]
 BAD_VERSIONS = [-1, 2**63, 1.0, "1", None, True]

@@ -11,12 +11,12 @@ from __future__ import annotations
 from random import Random
 
 import pytest
-from virtual_cluster import BINDING, MS, Caller, VirtualNode, World, requests_of
 
 from raftstore.core.core import Core
 from raftstore.core.proposals import Answer, Request, Ticket
 from raftstore.ownership.events import EVENT_NAMES, FIELDS
 from raftstore.ownership.records import FROZEN
+from tests.support.virtual_cluster import BINDING, MS, Caller, VirtualNode, World, requests_of
 
 DRIFT_PPM = 10_000
 ROUNDS = 6

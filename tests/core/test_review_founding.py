@@ -10,10 +10,10 @@ from __future__ import annotations
 from random import Random
 
 import pytest
-from test_cluster_schedules import Told, judge
-from virtual_cluster import BINDING, MS, VirtualNode, World, requests_of
 
-from tests.effort import some_of
+from tests.core.test_cluster_schedules import Told, judge
+from tests.support.effort import some_of
+from tests.support.virtual_cluster import BINDING, MS, VirtualNode, World, requests_of
 
 SEEDS = some_of(range(1, 41))
 DRIFT_PPM = 10_000

@@ -12,7 +12,7 @@ import pytest
 from raftstore import Binding, Reason, SessionState, Unavailable, local_cluster
 from raftstore.gateway import lifecycle, reconciler
 from raftstore.node import dispatch
-from tests.gateway.data_path import (
+from tests.support.data_path import (
     PATIENCE_S,
     TIMING,
     DataPath,
@@ -25,9 +25,9 @@ from tests.gateway.data_path import (
     live,
     names_for,
     serve,
-    until,
     until_session,
 )
+from tests.support.waiting import until
 
 # --- the life of a client --------------------------------------------------------------------------------------------
 

@@ -13,7 +13,7 @@ from raftstore.gate import FOR_GOOD, Gate, GateError
 from raftstore.gateway import lifecycle
 from raftstore.node import dispatch
 from raftstore.node.gateway_reports import GatewayReport
-from tests.gateway.data_path import (
+from tests.support.data_path import (
     TIMING,
     DataPath,
     FakeGate,
@@ -28,8 +28,8 @@ from tests.gateway.data_path import (
     order_failover,
     remove_member,
     serve,
-    until,
 )
+from tests.support.waiting import until
 
 
 def test_the_gate_stays_as_it_is_while_a_stranger_is_in_the_data_path() -> None:

@@ -7,7 +7,8 @@ import asyncio
 import pytest
 
 from raftstore.cli import status
-from tests.gateway.data_path import DataPath, gateways, until
+from tests.support.data_path import DataPath, gateways
+from tests.support.waiting import until
 
 
 def test_a_warning_is_shown_and_logged_once_and_the_gateway_stays_ready(caplog: pytest.LogCaptureFixture) -> None:

@@ -9,7 +9,8 @@ import pytest
 
 from raftstore import InvalidArgument, Node, Reason, Rejected, local_cluster
 from raftstore.node.gateway_reports import GATEWAYS, GatewayReport
-from tests.gateway.data_path import end, gateways, order_failover, serve, until, write_reserved
+from tests.support.data_path import end, gateways, order_failover, serve, write_reserved
+from tests.support.waiting import until
 from tests.test_hook import PHONE, Vpn
 
 PATIENCE_MS = 20_000

@@ -1,14 +1,8 @@
 """Gives the tests of this directory clusters of the stock class and of ours, on a virtual clock."""
 
-import sys
-from pathlib import Path
-
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parent))
-sys.path.insert(0, str(Path(__file__).parents[1] / "raft"))
-
-from harness import Ours, Stock, virtual_stock_time
+from tests.hazards.harness import Ours, Stock, virtual_stock_time
 
 
 @pytest.fixture(autouse=True)

@@ -8,9 +8,9 @@ the history.
 
 from __future__ import annotations
 
-from hazard_links import Told
-from our_driver import Ours
-from stock_driver import Stock, StockSessions, StockTransport, virtual_stock_time
+from tests.hazards.hazard_links import Told
+from tests.hazards.our_driver import Ours
+from tests.hazards.stock_driver import Stock, StockSessions, StockTransport, virtual_stock_time
 
 __all__ = [
     "Driver",

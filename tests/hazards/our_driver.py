@@ -7,12 +7,12 @@ import random
 from typing import Any
 
 import msgpack
-from hazard_links import OK, Links, Told
-from raft_cluster import MS, Member, MemoryStorage, first_map
 
 from raftstore.raft.hardened import HardenedSyncObj
 from raftstore.raft.messages import decode, encode
 from raftstore.raft.seams import CANDIDATE, LEADER, RaftTiming
+from tests.hazards.hazard_links import OK, Links, Told
+from tests.support.raft_cluster import MS, Member, MemoryStorage, first_map
 
 
 class Ours(Links):

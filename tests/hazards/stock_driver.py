@@ -10,10 +10,11 @@ from pathlib import Path
 from typing import Any
 
 import pysyncobj.syncobj as stock_module
-from hazard_links import Links, Told
 from pysyncobj import SyncObj, SyncObjConf, replicated
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
+
+from tests.hazards.hazard_links import Links, Told
 
 
 class StockClock:

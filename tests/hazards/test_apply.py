@@ -10,15 +10,15 @@ from typing import Any
 
 import msgpack
 import pytest
-from harness import Driver
 from pysyncobj import syncobj as stock_module
-from raft_messages import Alone, append, entry
 
 from raftstore.codec import MalformedMessage
 from raftstore.ownership import Machine
 from raftstore.raft.messages import decode, encode
 from raftstore.raft.seams import InvariantViolation
-from tests.machine_support import outcome
+from tests.hazards.harness import Driver
+from tests.support.machines import outcome
+from tests.support.raft_messages import Alone, append, entry
 
 
 class Touch:

@@ -8,10 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from harness import Ours, Stock, Told, two_owners
 from pysyncobj import journal as stock_journal
-from raft_cluster import MemoryStorage
-from raft_messages import entry
 
 import raftstore
 from raftstore.errors import CorruptionError, StorageError
@@ -19,6 +16,9 @@ from raftstore.raft.journal import HardenedJournal
 from raftstore.storage.store import Store
 from raftstore.storage.values import HardState, Limits
 from raftstore.system.disk import OsDisk
+from tests.hazards.harness import Ours, Stock, Told, two_owners
+from tests.support.raft_cluster import MemoryStorage
+from tests.support.raft_messages import entry
 
 SMALL = Limits(segment_bytes=12288, record_bytes_max=2000, group_bytes_max=4000)
 

@@ -7,7 +7,6 @@ import time
 
 import msgpack
 import pytest
-from harness import Driver, StockTransport, Told
 from pysyncobj import SyncObj, SyncObjConf
 from pysyncobj import syncobj as stock_module
 from pysyncobj.node import Node
@@ -15,6 +14,7 @@ from pysyncobj.node import Node
 from raftstore.codec import MalformedMessage
 from raftstore.raft.messages import decode, encode
 from raftstore.raft.seams import InvariantViolation
+from tests.hazards.harness import Driver, StockTransport, Told
 
 
 def test_h10_an_isolated_leader_stops_claiming_to_lead(stock, ours):

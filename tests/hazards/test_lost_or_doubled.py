@@ -1,10 +1,10 @@
 """Defects that lose acknowledged entries or give one session two owners (H1, H2, H3, H4, H20, H21, H23)."""
 
 import pytest
-from harness import Driver, Told, two_owners
 from pysyncobj.node import Node
 
 from raftstore.raft.seams import CANDIDATE, InvariantViolation
+from tests.hazards.harness import Driver, Told, two_owners
 
 
 def test_h1_snapshot_messages_commit_nothing(stock, ours):

@@ -1,14 +1,10 @@
-"""Lets the tests of this directory import `real_cluster`, and shows what the nodes logged when a test fails."""
+"""Gives the tests of this directory real nodes, and shows what the nodes logged when a test fails."""
 
-import sys
 from collections.abc import Generator, Iterator
-from pathlib import Path
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parent))
-
-from real_cluster import RealCluster
+from tests.integration.real_cluster import RealCluster
 
 
 @pytest.fixture(scope="module")

@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Any, Self
 
 import aiohttp
-from real_waiting import WAIT_S, until
 
 from raftstore.audit.lines import parse_line
 from raftstore.audit.read import list_files
@@ -25,8 +24,9 @@ from raftstore.audit.verify import VerifyReport, compare, verify_files
 from raftstore.client import Client
 from raftstore.config import ClusterConfig
 from raftstore.local import LocalProcesses, loopback_nodes, write_config
-from tests import prepared
-from tests.effort import SMALL_STORAGE
+from tests.integration.real_waiting import WAIT_S, until
+from tests.support import prepared
+from tests.support.effort import SMALL_STORAGE
 
 STOP_TIMEOUT_S = 15.0
 VERIFY_EVERY_S = 0.1  # Each time all audit files are read from the beginning.

@@ -11,10 +11,9 @@ import random
 from collections import defaultdict
 from itertools import pairwise
 
-from real_waiting import binding, until
-
 from raftstore.client import NoAnswer, Unreachable
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
+from tests.integration.real_waiting import binding, until
 
 CALLERS = 24
 WATCHERS = 4

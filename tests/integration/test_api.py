@@ -3,10 +3,9 @@
 import asyncio
 import json
 
-from real_waiting import binding, created, outcome_of, until
-
 from raftstore.errors import Rejected
 from raftstore.types import Reason, SessionState
+from tests.integration.real_waiting import binding, created, outcome_of, until
 
 BIND = {"transport_id": "t1", "proto": "udp", "remote": "198.51.100.7:51820"}
 

@@ -15,11 +15,11 @@ from pathlib import Path
 import aiohttp
 import pytest
 from aiohttp import web
-from real_waiting import until
 
 import raftstore
 from raftstore.local import free_ports
 from raftstore.routing import mint
+from tests.integration.real_waiting import until
 
 DOCS = Path(__file__).parents[2] / "docs" / "routing.md"
 # Not every user has these directories in PATH.

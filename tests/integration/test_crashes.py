@@ -3,9 +3,9 @@
 import asyncio
 
 import pytest
-from real_waiting import binding, created, until
 
 from raftstore.errors import RaftstoreError
+from tests.integration.real_waiting import binding, created, until
 
 LOADERS_PER_NODE = 8
 ACKNOWLEDGED_MIN = 300  # Before each kill.

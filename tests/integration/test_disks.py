@@ -3,9 +3,8 @@
 import asyncio
 import resource
 
-from real_waiting import binding, created, outcome_of, until
-
 from raftstore.errors import RaftstoreError
+from tests.integration.real_waiting import binding, created, outcome_of, until
 
 FILE_BYTES_MAX = 65_536  # If a file would get larger, the write fails, as on a full disk.
 SHORT_OF_BYTES = 1 << 40

@@ -11,11 +11,11 @@ import subprocess
 import sys
 
 import pytest
-from real_cluster import RealCluster
-from real_waiting import WAIT_S, created, until
-from storm import Storm, check
 
 from raftstore.local import free_ports, python_environment
+from tests.integration.real_cluster import RealCluster
+from tests.integration.real_waiting import WAIT_S, created, until
+from tests.integration.storm import Storm, check
 
 CALLERS = 6  # So few do not keep the machine so busy that new nodes and commands have to wait.
 

@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 
 import raftstore
-from tests.poisoned import POISONED
+from tests.support.poisoned import POISONED
 
 RUN = (
     POISONED

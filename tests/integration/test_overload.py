@@ -10,8 +10,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from real_cluster import RealCluster
-from real_waiting import WAIT_S, created
+
+from tests.integration.real_cluster import RealCluster
+from tests.integration.real_waiting import WAIT_S, created
 
 CALLERS = 10_000
 PENDING_OPS_MAX = 64

@@ -9,11 +9,11 @@ import stat
 import subprocess
 
 import pytest
-from real_waiting import WAIT_S, binding, created, until
 
 from raftstore.cli.snapshot import GONE
 from raftstore.local import LocalProcesses
-from tests import prepared
+from tests.integration.real_waiting import WAIT_S, binding, created, until
+from tests.support import prepared
 
 SESSIONS = 12
 ABOVE = 10**15  # Versions of the former cluster are small numbers, and those of a restored one begin above this.

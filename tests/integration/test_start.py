@@ -4,7 +4,8 @@ import socket
 from collections.abc import Iterator
 
 import pytest
-from real_cluster import RealCluster
+
+from tests.integration.real_cluster import RealCluster
 
 
 @pytest.fixture

@@ -6,13 +6,13 @@ from collections.abc import Iterator
 
 import pytest
 from click.testing import CliRunner, Result
-from real_cluster import RealCluster
-from real_waiting import binding, until
 
 from raftstore.cli.main import main
 from raftstore.client import Client
 from raftstore.errors import InvalidArgument, Rejected
 from raftstore.types import Reason, Session
+from tests.integration.real_cluster import RealCluster
+from tests.integration.real_waiting import binding, until
 
 
 @pytest.fixture(scope="module")

@@ -8,8 +8,9 @@ from collections import Counter
 from types import SimpleNamespace
 
 import pytest
-from real_cluster import RealCluster
-from storm import Storm, account, check
+
+from tests.integration.real_cluster import RealCluster
+from tests.integration.storm import Storm, account, check
 
 
 @pytest.mark.parametrize("seed", [20_261_121])

@@ -8,14 +8,13 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from typing import Any
 
-from real_waiting import WAIT_S, created
-
 from raftstore.cli.wireguard import change_table
 from raftstore.client import Client
 from raftstore.local import LocalProcesses
 from raftstore.types import SessionState
 from raftstore.wireguard.clients import CLIENTS, ClientEntry, clients_in, free_addresses, new_key
-from tests import prepared
+from tests.integration.real_waiting import WAIT_S, created
+from tests.support import prepared
 
 OPERATORS = 9
 GATEWAYS = '\n[wireguard]\naddress = "198.51.100.10"\nclients = ["10.0.0.128/25", "fd00::8:0/112"]\n'

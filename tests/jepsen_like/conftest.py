@@ -5,8 +5,8 @@ import pytest
 from jepsen_like.bench import plot
 from jepsen_like.bench.peers.raftstore import STORAGE
 from jepsen_like.report import plots
-from tests.effort import SMALL_LOG
-from tests.prepared import PreparedCallers, PreparedProcess
+from tests.support.effort import SMALL_LOG
+from tests.support.prepared import PreparedCallers, PreparedProcess
 
 
 @pytest.fixture

@@ -10,9 +10,9 @@ import pytest
 
 from jepsen_like.checkers import dual_owner
 from jepsen_like.report import plots, write_report
-from tests.jepsen_like import browser as browsers
-from tests.jepsen_like.browser import Browser
 from tests.jepsen_like.runs_on_disk import history, two_owners, write_run
+from tests.support import browser as browsers
+from tests.support.browser import Browser
 
 pytestmark = pytest.mark.skipif(browsers.path() is None, reason=browsers.MISSING)
 

@@ -14,7 +14,7 @@ from raftstore.members import KnownMap
 from raftstore.transport.counters import LinkEvent
 from raftstore.transport.hello import LocalIdentity
 from raftstore.transport.interfaces import Endpoint, LinkLimits
-from tests.transport.support import Recorder
+from tests.support.links import Recorder
 
 CLUSTER_ID = "ab" * 16
 ANYWHERE = (Endpoint("127.0.0.1", 1),)

@@ -18,7 +18,7 @@ from jepsen_like.sim.run import Options, Result, plan_of, run_plan, run_seed
 from raftstore.ownership import sessions
 from raftstore.ownership.machine import Machine, Step
 from raftstore.ownership.sessions import Sessions
-from tests.effort import some_of
+from tests.support.effort import some_of
 
 ROOT = Path(__file__).resolve().parents[2]
 SHORT = Options(time_limit_s=12)

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from virtual_cluster import BINDING
 
 from raftstore.config import ClusterConfig
 from raftstore.local import LocalNode, free_ports
@@ -15,7 +14,8 @@ from raftstore.node import blocking
 from raftstore.node.blocking import BlockingNode
 from raftstore.node.node import Node
 from raftstore.system.disk import OsDisk
-from tests.effort import SMALL_STORAGE
+from tests.support.effort import SMALL_STORAGE
+from tests.support.virtual_cluster import BINDING
 
 PATIENCE_S = 30.0
 
@@ -33,13 +33,6 @@ def blocking_node(config: ClusterConfig, *, api: bool = False) -> BlockingNode:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(blocking, "Node", LocalNode)
         return BlockingNode(config, "vpn-1", insecure=True, api=api)
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    """Wait until the condition holds."""
-    async with asyncio.timeout(PATIENCE_S):
-        while not condition():  # noqa: ASYNC110 - another thread makes the condition true
-            await asyncio.sleep(0.005)
 
 
 async def cancelled_create(node: Node) -> None:

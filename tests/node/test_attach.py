@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from one_node import until
 
 from raftstore import Binding, Node, OpId, OutcomeUnknown, Reason, Rejected, Session, SessionState, local_cluster, ops
 from raftstore.cli.run import Resumer
@@ -16,7 +15,8 @@ from raftstore.core import core
 from raftstore.core.peer_exchange import HandOverRequest
 from raftstore.node.hand_over import hand_over
 from tests import test_hook
-from tests.gateway import data_path
+from tests.support import data_path
+from tests.support.waiting import until
 
 HOME, AWAY = Binding("t1", "udp", "198.51.100.7:51820"), Binding("t2", "udp", "203.0.113.9:4500")
 PATIENCE_MS = 20_000

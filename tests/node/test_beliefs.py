@@ -7,11 +7,11 @@ import random
 from contextlib import suppress
 
 import pytest
-from one_node import until
-from virtual_cluster import BINDING
 
 from raftstore import Node, OpId, RaftstoreError, Session, SessionState, local_cluster
 from raftstore.core import core
+from tests.support.virtual_cluster import BINDING
+from tests.support.waiting import until
 
 SESSIONS = ("a", "b")
 ROUNDS = 8

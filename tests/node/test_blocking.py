@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from one_node import PATIENCE_S, blocking_node, cancelled_create, config_in
 
 from raftstore.errors import Unavailable
 from raftstore.types import OpId, Reason, Session
+from tests.node.one_node import PATIENCE_S, blocking_node, cancelled_create, config_in
 
 
 def test_a_thread_keeps_a_binding_that_committed_late(tmp_path: Path) -> None:

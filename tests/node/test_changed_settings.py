@@ -6,14 +6,14 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from one_node import until
-from virtual_cluster import BINDING, World, make_config, requests_of
 
 from raftstore.config import ClusterConfig
 from raftstore.local import LocalNode, free_ports
 from raftstore.members import ClusterMap
 from raftstore.node.node import Node
 from raftstore.node.runtime import Runtime
+from tests.support.virtual_cluster import BINDING, World, make_config, requests_of
+from tests.support.waiting import until
 
 SLOW = {
     "election_timeout_min_ms": 3_000,

@@ -10,7 +10,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from one_node import config_in
 
 from jepsen_like.sim import plan as plans
 from jepsen_like.sim.run import Simulation
@@ -20,6 +19,7 @@ from raftstore.local import LocalNode
 from raftstore.node.persistence import LOOKS_PER_S, STALLED_AFTER_S, DiskWatch
 from raftstore.storage.worker import BACKLOG_BYTES_MAX, Worker
 from raftstore.system.descriptors import RESERVE
+from tests.node.one_node import config_in
 
 S = 1_000_000_000
 HANGS_AT_S = 10

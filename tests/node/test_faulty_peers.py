@@ -12,8 +12,6 @@ from queue import SimpleQueue
 from typing import Any
 
 import pytest
-from one_node import config_in, until
-from virtual_cluster import BINDING, ready_world, requests_of
 
 from raftstore import ops
 from raftstore.codec import is_bool, is_bytes, is_entries
@@ -28,8 +26,11 @@ from raftstore.storage.store import Store
 from raftstore.storage.values import HardState, Limits, SnapshotInfo
 from raftstore.storage.worker import StorageWorker
 from raftstore.system.disk import OsDisk, OsFile
-from tests.effort import SMALL_LOG
-from tests.machine_support import encode_batch, encode_map, pack
+from tests.node.one_node import config_in
+from tests.support.effort import SMALL_LOG
+from tests.support.machines import encode_batch, encode_map, pack
+from tests.support.virtual_cluster import BINDING, ready_world, requests_of
+from tests.support.waiting import until
 
 U64_MAX = 2**64 - 1
 PATIENCE_S = 20

@@ -13,7 +13,7 @@ from raftstore.local import free_ports, local_cluster
 from raftstore.members import LEVEL_MAX
 from raftstore.storage.start_mark import FILE_NAME, read_mark
 from raftstore.system.disk import OsDisk
-from tests.cli.conftest import cli
+from tests.support.fake_cluster import cli
 
 WAIT_S = 60
 SETTINGS = "\n[storage]\nwal_segment_bytes = 4194304\ndisk_free_min_bytes = 16777216\n[timing]\nlease_ttl_ms = 1200\n"

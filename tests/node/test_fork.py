@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from forking_gateway import config_in
 
 from raftstore.core.lease import Owned
 from raftstore.local import LocalNode, free_ports
+from tests.node.forking_gateway import config_in
 
 GATEWAY = Path(__file__).parent / "forking_gateway.py"
 PATIENCE_S = 60

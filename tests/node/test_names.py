@@ -3,10 +3,10 @@
 import asyncio
 
 import pytest
-from virtual_cluster import BINDING
 
 from raftstore import local_cluster
 from raftstore.errors import InvalidArgument
+from tests.support.virtual_cluster import BINDING
 
 
 def test_every_step_names_whoever_has_asked() -> None:

@@ -7,8 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from one_node import PATIENCE_S, DiskThatFails, blocking_node, cancelled_create, config_in, until
-from virtual_cluster import BINDING
 
 from raftstore import ops
 from raftstore.client import Client, Unreachable
@@ -21,6 +19,9 @@ from raftstore.node.dispatch import Dispatcher
 from raftstore.node.environment import Environment
 from raftstore.node.node import Node
 from raftstore.types import OpId, Reason, Session, SessionState
+from tests.node.one_node import PATIENCE_S, DiskThatFails, blocking_node, cancelled_create, config_in
+from tests.support.virtual_cluster import BINDING
+from tests.support.waiting import until
 
 
 def test_a_session_s_life_through_the_api(tmp_path: Path) -> None:

@@ -4,8 +4,6 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
-from node_parts import INCARNATION, ME, REQUESTS, ReplicaRig
-from virtual_cluster import BINDING
 
 from raftstore import ops
 from raftstore.core.proposals import Answer, Request, error_of
@@ -18,6 +16,8 @@ from raftstore.node.session_lists import SESSIONS_AT_ONCE
 from raftstore.node.successors import successors
 from raftstore.ownership import Machine
 from raftstore.types import OpId, Reason, SessionState
+from tests.support.node_parts import INCARNATION, ME, REQUESTS, ReplicaRig
+from tests.support.virtual_cluster import BINDING
 
 
 class OneNode:

@@ -7,13 +7,14 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from one_node import PATIENCE_S, config_in, until
 
 from raftstore.errors import Unavailable
 from raftstore.local import LocalNode
 from raftstore.node.bridge import INBOX_MAX
 from raftstore.node.node import Node
 from raftstore.types import Reason, Session
+from tests.node.one_node import PATIENCE_S, config_in
+from tests.support.waiting import until
 
 Waiters = list[Callable[[bool], None]]
 

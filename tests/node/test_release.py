@@ -6,11 +6,12 @@ from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 import pytest
-from one_node import PATIENCE_S, until
-from virtual_cluster import BINDING
 
 from raftstore import Node, Reason, Rejected, Session, SessionState, Unavailable, local_cluster
 from raftstore.node import dispatch
+from tests.node.one_node import PATIENCE_S
+from tests.support.virtual_cluster import BINDING
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 

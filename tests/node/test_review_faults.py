@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from virtual_cluster import BINDING, VirtualNode, World, ready_world, requests_of
-
 from raftstore.core.proposals import Answer, Ticket
 from raftstore.node.runtime import Runtime
 from raftstore.types import SessionState
-from tests.effort import some_of
+from tests.support.effort import some_of
+from tests.support.virtual_cluster import BINDING, VirtualNode, World, ready_world, requests_of
 
 
 def bound(world: World, node: VirtualNode) -> None:

@@ -7,13 +7,14 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from one_node import blocking_node, config_in, until
 
 from raftstore.errors import InvalidArgument, Rejected
 from raftstore.local import LocalNode, local_cluster
 from raftstore.node.dispatch import Dispatcher
 from raftstore.ownership import nodes
 from raftstore.types import Reason, Table
+from tests.node.one_node import blocking_node, config_in
+from tests.support.waiting import until
 
 
 def test_all_nodes_know_the_table() -> None:

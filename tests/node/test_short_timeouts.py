@@ -1,7 +1,8 @@
 """No timeouts that the cluster accepts can stop it beyond repair."""
 
 import pytest
-from virtual_cluster import World, asked, make_config, ready_world
+
+from tests.support.virtual_cluster import World, asked, make_config, ready_world
 
 SHORT = {"election_timeout_min_ms": 20, "election_timeout_max_ms": 40, "heartbeat_interval_ms": 5}
 USUAL = {"election_timeout_min_ms": 300, "election_timeout_max_ms": 600, "heartbeat_interval_ms": 75}

@@ -5,7 +5,6 @@ import threading
 from typing import Any
 
 import pytest
-from node_parts import MS, FakeClock
 
 from raftstore.config import Address
 from raftstore.core import peer_exchange
@@ -13,6 +12,7 @@ from raftstore.core.core import addresses_of
 from raftstore.core.peer_exchange import ReadRequests
 from raftstore.node.bridge import Bridge, Inbox
 from raftstore.node.environment import Watchdog
+from tests.support.node_parts import MS, FakeClock
 
 # --- linearizable reads
 

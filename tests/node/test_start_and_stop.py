@@ -8,8 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from one_node import PATIENCE_S, DiskThatFails, config_in, until
-from virtual_cluster import BINDING
 
 from raftstore import ops
 from raftstore.audit.trail import AuditTrail
@@ -21,6 +19,9 @@ from raftstore.node.persistence import Persistence
 from raftstore.ownership.events import RecentEvents
 from raftstore.storage import worker
 from raftstore.types import Reason, SessionState
+from tests.node.one_node import PATIENCE_S, DiskThatFails, config_in
+from tests.support.virtual_cluster import BINDING
+from tests.support.waiting import until
 
 
 @pytest.mark.plain

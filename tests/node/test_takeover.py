@@ -5,15 +5,15 @@ from collections import Counter
 from typing import Any
 
 import pytest
-from one_node import until
-from virtual_cluster import BINDING
 
 from raftstore import Node, Reason, Rejected, Session, SessionState, local_cluster
 from raftstore.core.replica import Replica
 from raftstore.errors import InvalidArgument
 from raftstore.node.gateway_reports import GATEWAYS
 from raftstore.node.takeover import Takeovers
-from tests.gateway.data_path import write_reserved
+from tests.support.data_path import write_reserved
+from tests.support.virtual_cluster import BINDING
+from tests.support.waiting import until
 
 TIMING = {"lease_ttl_ms": 1_200}  # The tests wait until a lost node may not act any more.
 NAMES = [f"s{i}" for i in range(12)]

@@ -11,7 +11,7 @@ from raftstore import ops
 from raftstore.members import Member, Setting
 from raftstore.ownership.machine import Machine, Step
 from raftstore.ownership.records import SessionRecord
-from tests.machine_support import check_change, check_state, drop_forgotten, encode_batch, encode_map, pack, records_of
+from tests.support.machines import check_change, check_state, drop_forgotten, encode_batch, encode_map, pack, records_of
 
 INCARNATIONS = {"a": 101, "b": 202, "c": 303}
 BINDING = ("t1", "udp", "198.51.100.7:51820")

@@ -20,7 +20,7 @@ from raftstore.ownership.events import (
     pack_events,
 )
 from raftstore.ownership.machine import STAMP_LEAP_MAX_MS
-from tests.machine_support import encode_batch, pack, records_of
+from tests.support.machines import encode_batch, pack, records_of
 
 B1 = ("t1", "udp", "198.51.100.7:51820")
 FAR_MS = 2**50

@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftstore import ops
 from raftstore.ownership import Machine, records
 from raftstore.types import Reason
-from tests.machine_support import pack, state_digest
+from tests.support.machines import pack, state_digest
 
 B1 = ("t1", "udp", "198.51.100.7:51820")
 B2 = ("t2", "udp", "198.51.100.8:51820")

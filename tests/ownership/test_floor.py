@@ -6,7 +6,7 @@ from raftstore import ops
 from raftstore.ownership.events import event_as_dict
 from raftstore.ownership.snapshot import FrozenState, restore
 from raftstore.ownership.sweep import DueIndex
-from tests.machine_support import records_of
+from tests.support.machines import records_of
 
 B1, B2 = ("t1", "udp", "198.51.100.7:51820"), ("t2", "tcp", "203.0.113.9:4500")
 LEASE_MS, KEEP_MS = 3_030, 86_400_000

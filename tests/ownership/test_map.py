@@ -15,7 +15,7 @@ from raftstore.ownership.machine import HANDLERS, STAMP_LEAP_MAX_MS, Machine
 from raftstore.ownership.records import DEFAULTS
 from raftstore.ownership.snapshot import FrozenState, restore
 from raftstore.types import Reason
-from tests.machine_support import check_state, encode_map, outcome, state_digest
+from tests.support.machines import check_state, encode_map, outcome, state_digest
 
 B1 = ("t1", "udp", "198.51.100.7:51820")
 LEASE_MS = 3_030  # 3000 ms and one percent of drift

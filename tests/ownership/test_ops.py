@@ -15,7 +15,7 @@ from raftstore.ops import is_well_formed
 from raftstore.ownership import batches
 from raftstore.session_ops import SESSION_OPS, SessionOps
 from raftstore.types import Binding
-from tests.machine_support import encode_batch, pack
+from tests.support.machines import encode_batch, pack
 
 B1 = Binding("t1", "udp", "198.51.100.7:51820")
 

@@ -8,7 +8,7 @@ from raftstore import ops
 from raftstore.members import MapEntry, Member, pack_map_entry, read_map_entry
 from raftstore.ownership.events import EVENT_NAMES, chain_next
 from raftstore.ownership.recovery import begin_again
-from tests.machine_support import check_state, encode_map
+from tests.support.machines import check_state, encode_map
 
 B1 = ("t1", "udp", "198.51.100.7:51820")
 WALL_MS = 1_700_000_000_000

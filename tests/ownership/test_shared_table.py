@@ -13,8 +13,8 @@ from raftstore.ownership.events import event_as_dict
 from raftstore.ownership.recovery import begin_again
 from raftstore.ownership.snapshot import FrozenState, restore, state_sum
 from raftstore.types import Table
-from tests.machine_support import encode_batch, pack, state_digest
 from tests.ownership.test_recovery import WALL_MS, map_with
+from tests.support.machines import encode_batch, pack, state_digest
 
 CREATES = ("a", 101, 0, [pack(ops.create, 99, 2**50, "s", ("t1", "udp", "198.51.100.7:51820"), 600_000)])
 

@@ -23,7 +23,7 @@ from raftstore.ownership.snapshot import (
 )
 from raftstore.storage.values import Limits
 from raftstore.types import Table
-from tests.machine_support import check_state, outcome, pack, records_of, state_digest
+from tests.support.machines import check_state, outcome, pack, records_of, state_digest
 
 B1 = ("t1", "udp", "198.51.100.7:51820")
 

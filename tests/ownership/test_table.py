@@ -9,7 +9,7 @@ from raftstore.ownership.records import to_binding, to_session
 from raftstore.ownership.snapshot import REASONS
 from raftstore.ownership.transitions import TABLE
 from raftstore.types import Reason
-from tests.machine_support import pack
+from tests.support.machines import pack
 
 B1 = ("t1", "udp", "198.51.100.7:51820")
 B2 = ("t2", "tcp", "203.0.113.9:4500")

@@ -11,7 +11,7 @@ from raftstore.ownership.recovery import begin_again
 from raftstore.ownership.sweep import DueIndex
 from raftstore.ownership.ungated import RELEASE_PATIENCE_MS, is_held, ungated_nodes
 from raftstore.types import Table
-from tests.machine_support import encode_map
+from tests.support.machines import encode_map
 
 B1 = ("t1", "udp", "198.51.100.7:51820")
 UNGATED = GatewayReport(f"{101:016x}", has_gate=False)

@@ -18,8 +18,8 @@ from raftstore.ownership import Machine
 from raftstore.ownership.records import ATTACHED, SessionRecord
 from raftstore.ownership.snapshot import FrozenState, restore
 from raftstore.ownership.sweep import DueIndex
-from tests.effort import some_of
-from tests.machine_support import check_state, encode_batch, encode_map, pack
+from tests.support.effort import some_of
+from tests.support.machines import check_state, encode_batch, encode_map, pack
 
 BINDING = ("t1", "udp", "198.51.100.7:51820")
 LEASE_MS = 3_030

@@ -19,8 +19,8 @@ from raftstore.ownership.machine import Machine, Step
 from raftstore.ownership.records import TERMINATED, SessionRecord
 from raftstore.ownership.transitions import TABLE
 from raftstore.types import POLICIES, Reason
-from tests.effort import some_of
-from tests.machine_support import (
+from tests.support.effort import some_of
+from tests.support.machines import (
     check_change,
     check_state,
     drop_forgotten,

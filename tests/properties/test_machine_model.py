@@ -18,8 +18,8 @@ from raftstore.ownership.records import SessionRecord, params_of, to_session
 from raftstore.ownership.recovery import begin_again
 from raftstore.ownership.snapshot import FrozenState, restore
 from raftstore.ownership.sweep import SLOT_MS, DueIndex, overdue
-from tests.effort import some_of
-from tests.machine_support import check_change, check_state, encode_batch, pack, records_of, state_digest
+from tests.support.effort import some_of
+from tests.support.machines import check_change, check_state, encode_batch, pack, records_of, state_digest
 
 B1, B2 = ("t1", "udp", "198.51.100.7:51820"), ("t2", "tcp", "203.0.113.9:4500")
 WINDOW, FREEZE, LEASE, KEEP = 120_000, 10_000, 3_030, 9_000

@@ -4,15 +4,15 @@ A failure names its mode and seed. `raft_schedules.run(seed, mode)` repeats it.
 """
 
 import pytest
-import raft_cluster
-from raft_schedules import MODES, Checker, SafetyViolation, run
 
 from raftstore.members import why_not_change
 from raftstore.raft.hardened import HardenedSyncObj
 from raftstore.raft.journal import HardenedJournal
 from raftstore.raft.messages import Outbox
 from raftstore.raft.seams import LEADER
-from tests.effort import some_of
+from tests.support import raft_cluster
+from tests.support.effort import some_of
+from tests.support.raft_schedules import MODES, Checker, SafetyViolation, run
 
 SEEDS = range(9, 21)
 

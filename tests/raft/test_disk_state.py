@@ -1,10 +1,10 @@
 """What a member does while its disk is in trouble, and how the others go on without it."""
 
 import pytest
-from raft_cluster import MS, Cluster
 
 from raftstore.raft.journal import DiskState
 from raftstore.raft.seams import LEADER
+from tests.support.raft_cluster import MS, Cluster
 
 
 def elected(seed: int):

@@ -1,10 +1,10 @@
 """Elections: Raft paper, sections 5.1, 5.2 and 5.4.1; dissertation, sections 4.2.3 and 9.6."""
 
 import pytest
-from raft_cluster import MS, Cluster
-from raft_messages import Alone, append, chunks, entry, heartbeat, pre_vote, request_vote, vote
 
 from raftstore.raft.seams import CANDIDATE, FOLLOWER, LEADER, InvariantViolation
+from tests.support.raft_cluster import MS, Cluster
+from tests.support.raft_messages import Alone, append, chunks, entry, heartbeat, pre_vote, request_vote, vote
 
 
 def granted(answers):

@@ -1,12 +1,12 @@
 """The log in memory, and how it tracks which entries are durable (journal.py)."""
 
 import pytest
-from raft_cluster import MemoryStorage
-from raft_messages import entry
 
 from raftstore.errors import StorageError
 from raftstore.raft.journal import ENTRY_OVERHEAD_BYTES, HardenedJournal
 from raftstore.storage.values import SnapshotInfo
+from tests.support.raft_cluster import MemoryStorage
+from tests.support.raft_messages import entry
 
 
 def journal(count=0, base=0):

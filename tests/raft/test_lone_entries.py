@@ -1,8 +1,9 @@
 """If there is only one entry, the leader first sends it to just enough followers for a majority (replication.py)."""
 
 import pytest
-from raft_cluster import MS, TIMING, Cluster
-from raft_messages import Alone, ack
+
+from tests.support.raft_cluster import MS, TIMING, Cluster
+from tests.support.raft_messages import Alone, ack
 
 PATIENCE_NS = TIMING.lone_answer_max_ns
 

@@ -4,11 +4,11 @@ Dissertation, chapter 4. In place of its servers there are data directories (raf
 """
 
 import pytest
-from raft_cluster import ELECTION_MS, LEASED, MS, Cluster, MapMember, Member, first_map
-from raft_messages import Alone, ack, append, chunks, entry, heartbeat, map_entry, request_vote, vote
 
 from raftstore.members import LEARNER, ClusterMap
 from raftstore.raft.seams import FOLLOWER, LEADER
+from tests.support.raft_cluster import ELECTION_MS, LEASED, MS, Cluster, MapMember, Member, first_map
+from tests.support.raft_messages import Alone, ack, append, chunks, entry, heartbeat, map_entry, request_vote, vote
 
 SLOW = first_map("abc").with_settings({ELECTION_MS: 900})  # version 2
 SMALL = SLOW.without_member("c")  # version 3

@@ -1,13 +1,13 @@
 """When each Raft message may leave, and which values its fields may have."""
 
 import pytest
-from raft_cluster import MemoryStorage, first_map
-from raft_messages import ack, append, entry, heartbeat, request_vote, vote
 
 from raftstore.codec import MalformedMessage, MessageCodec
 from raftstore.raft import messages
 from raftstore.raft.journal import HardenedJournal
 from raftstore.raft.messages import SCHEMAS, Outbox, decode, encode
+from tests.support.raft_cluster import MemoryStorage, first_map
+from tests.support.raft_messages import ack, append, entry, heartbeat, request_vote, vote
 
 
 class Peer:

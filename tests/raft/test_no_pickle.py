@@ -5,15 +5,12 @@ import sys
 from pathlib import Path
 
 import raftstore
-from tests.poisoned import POISONED
+from tests.support.poisoned import POISONED
 
 RUN = (
     POISONED
     + """
-import sys
-
-sys.path.insert(0, sys.argv[1])
-from raft_cluster import Cluster
+from tests.support.raft_cluster import Cluster
 
 cluster = Cluster(seed=1)
 leader = cluster.elect()
@@ -42,10 +39,9 @@ print("done")
 
 def test_a_cluster_runs_where_unpickling_is_poisoned():
     """Unpickling raises an error here. Three nodes still commit, install a snapshot and restart."""
-    here = Path(__file__).parent
     run = subprocess.run(
-        [sys.executable, "-c", RUN, str(here)],
-        cwd=Path(raftstore.__file__).parents[1],
+        [sys.executable, "-c", RUN],
+        cwd=Path(__file__).parents[2],
         capture_output=True,
         text=True,
         timeout=60,

@@ -3,10 +3,10 @@
 from dataclasses import replace
 
 import pytest
-from raft_cluster import LEASED, MS, Cluster
-from raft_messages import Alone, ack, append, entry, heartbeat, pre_vote, request_vote
 
 from raftstore.raft.seams import LEADER
+from tests.support.raft_cluster import LEASED, MS, Cluster
+from tests.support.raft_messages import Alone, ack, append, entry, heartbeat, pre_vote, request_vote
 
 
 def leading(ids: str = "abc") -> Alone:

@@ -1,9 +1,8 @@
 """Linearizable reads: Raft paper, section 8; dissertation, section 6.4."""
 
-from raft_cluster import LEASED, MS, Cluster
-from raft_messages import Alone, ack, append, heartbeat
-
 from raftstore.raft.seams import FOLLOWER
+from tests.support.raft_cluster import LEASED, MS, Cluster
+from tests.support.raft_messages import Alone, ack, append, heartbeat
 
 
 def answer_probe(node: Alone, peer: str, probe: int, term: int = 1) -> None:

@@ -1,10 +1,10 @@
 """Replication and commit: Raft paper, sections 5.3 and 5.4.2, figure 8."""
 
 import pytest
-from raft_cluster import MS, Cluster
-from raft_messages import Alone, ack, append, entry, heartbeat
 
 from raftstore.raft.seams import LEADER, InvariantViolation, RaftTiming
+from tests.support.raft_cluster import MS, Cluster
+from tests.support.raft_messages import Alone, ack, append, entry, heartbeat
 
 
 def answers(messages):

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from raft_cluster import Cluster, first_map
-
 from raftstore.members import MapEntry, pack_map_entry
 from raftstore.raft.journal import NEW_MAP
+from tests.support.raft_cluster import Cluster, first_map
 
 
 def put_back(cluster: Cluster, node_id: str, *, version: int = 1, cluster_id: str = "d" * 32) -> None:

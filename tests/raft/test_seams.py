@@ -2,9 +2,9 @@
 
 import pytest
 from pysyncobj import SyncObj
-from raft_messages import Alone
 
 from raftstore.raft.seams import IN_CONSTRUCTOR, STILL_USED, InvariantViolation
+from tests.support.raft_messages import Alone
 
 NAMES = {
     "role": "raftState",

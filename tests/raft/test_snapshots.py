@@ -1,10 +1,10 @@
 """Snapshot transfer and compaction: Raft paper, section 7."""
 
 import pytest
-from raft_cluster import MS, Cluster
-from raft_messages import Alone, ack, append, chunks, entry, heartbeat
 
 from raftstore.raft.seams import InvariantViolation, RaftTiming
+from tests.support.raft_cluster import MS, Cluster
+from tests.support.raft_messages import Alone, ack, append, chunks, entry, heartbeat
 
 STATE = [[index, b"value %d" % index] for index in range(1, 9)]
 

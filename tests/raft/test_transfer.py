@@ -1,8 +1,7 @@
 """Leadership transfer: dissertation, section 3.10."""
 
-from raft_cluster import MS, Cluster
-
 from raftstore.raft.seams import LEADER
+from tests.support.raft_cluster import MS, Cluster
 
 
 def test_hands_over_to_the_chosen_member_quickly():

@@ -6,11 +6,10 @@ import random
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 
-from fake_disk import FakeDisk, PowerLoss
-from storage_scenes import entry, open_store
-
 from raftstore.storage.store import Store
 from raftstore.storage.values import Entry, HardState, Recovered, SnapshotInfo
+from tests.storage.fake_disk import FakeDisk, PowerLoss
+from tests.storage.storage_scenes import entry, open_store
 
 
 @dataclass

@@ -7,8 +7,10 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 import pytest
-from fake_disk import FakeDisk, PowerLoss
-from storage_histories import (
+
+from raftstore.storage.values import Entry, HardState
+from tests.storage.fake_disk import FakeDisk, PowerLoss
+from tests.storage.storage_histories import (
     Expected,
     Operation,
     check,
@@ -18,9 +20,7 @@ from storage_histories import (
     run_until_power_loss,
     write_snapshot,
 )
-from storage_scenes import DATA, entries, entry, open_store
-
-from raftstore.storage.values import Entry, HardState
+from tests.storage.storage_scenes import DATA, entries, entry, open_store
 
 
 def script() -> Iterator[Operation]:

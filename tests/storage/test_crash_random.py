@@ -7,12 +7,12 @@ import random
 from dataclasses import replace
 
 import pytest
-import storage_histories as known
-from fake_disk import FakeDisk, PowerLoss
-from storage_scenes import entry, open_store
 
 from raftstore.storage.values import HardState
-from tests.effort import some_of
+from tests.storage import storage_histories as known
+from tests.storage.fake_disk import FakeDisk, PowerLoss
+from tests.storage.storage_scenes import entry, open_store
+from tests.support.effort import some_of
 
 HISTORIES = 60
 STOPS = 12

@@ -10,9 +10,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from fake_disk import FakeDisk
 
 from raftstore.system.disk import Disk, OsDisk
+from tests.storage.fake_disk import FakeDisk
 
 
 @pytest.fixture(params=["os", "fake"])

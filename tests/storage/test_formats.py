@@ -8,7 +8,6 @@ from zlib import crc32
 
 import msgpack
 import pytest
-from storage_scenes import append, entries, open_store, ready_store
 
 from raftstore.errors import CorruptionError, FormatError
 from raftstore.storage import inspect, wal_format
@@ -16,6 +15,7 @@ from raftstore.storage.hard_state import SLOT_BYTES
 from raftstore.storage.snapshot_format import SnapshotHeader, check_file, encode_file, snapshot_name
 from raftstore.storage.values import SnapshotInfo
 from raftstore.system.disk import OsDisk
+from tests.storage.storage_scenes import append, entries, open_store, ready_store
 
 DISK = OsDisk()
 LEFT_OVER = f"{snapshot_name(5, 1)}.own.tmp"

@@ -5,12 +5,12 @@ from __future__ import annotations
 import random
 
 import pytest
-from fake_disk import FakeDisk, PowerLoss
-from storage_scenes import DATA, append, entries, open_store, ready_store
 
 from raftstore.errors import CorruptionError
 from raftstore.storage.hard_state import SLOT_BYTES
 from raftstore.storage.values import PARTIAL_WRITE, REMEDY, HardState
+from tests.storage.fake_disk import FakeDisk, PowerLoss
+from tests.storage.storage_scenes import DATA, append, entries, open_store, ready_store
 
 PATH = f"{DATA}/hard_state"
 VOTE = HardState(7, "n2")

@@ -6,14 +6,14 @@ import random
 from zlib import crc32
 
 import pytest
-from fake_disk import FakeDisk, PowerLoss
-from storage_scenes import DATA, SMALL, append, entries, open_store, ready_store
 
 from raftstore.config import STRATEGIES
 from raftstore.errors import CorruptionError, FormatError, StorageError
 from raftstore.storage.identity import Identity, format_version, read_identity, write_identity
 from raftstore.storage.store import Store
 from raftstore.storage.values import HardState
+from tests.storage.fake_disk import FakeDisk, PowerLoss
+from tests.storage.storage_scenes import DATA, SMALL, append, entries, open_store, ready_store
 
 PATH = f"{DATA}/identity"
 TEXT = b"""{"cluster": "c", "created_wall_ms": 1700000000000, "format_version": 3, "node_id": "n1", "store_id": 77,\

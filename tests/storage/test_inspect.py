@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from fake_disk import FakeDisk
-from storage_scenes import DATA, append, entries, open_store, ready_store
-
 from raftstore.storage.inspect import BAD, NOTE, OK, Finding, dump, verify
 from raftstore.storage.values import HardState
+from tests.storage.fake_disk import FakeDisk
+from tests.storage.storage_scenes import DATA, append, entries, open_store, ready_store
 
 
 def worked() -> FakeDisk:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import hashlib
 
 import pytest
-from fake_disk import FakeDisk
-from storage_scenes import DATA, append, entries, open_store, ready_store
 
 from raftstore.errors import CorruptionError, StorageError
 from raftstore.storage.snapshot_format import parse_name, snapshot_name
 from raftstore.storage.store import Store
 from raftstore.storage.values import REMEDY, SNAPSHOT_CORRUPT, HardState, SnapshotInfo
+from tests.storage.fake_disk import FakeDisk
+from tests.storage.storage_scenes import DATA, append, entries, open_store, ready_store
 
 FOLDER = f"{DATA}/snapshots"
 CHUNKS = [b"first" * 100, b"second" * 100, b"x"]

@@ -7,13 +7,13 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from fake_disk import FakeDisk
-from storage_scenes import DATA, append, entries, open_store, ready_store
 
 from raftstore.errors import CorruptionError, StorageError
 from raftstore.storage.store import Store
 from raftstore.storage.values import REMEDY, HardState, Recovered, SnapshotInfo
 from raftstore.system.disk import OsDisk
+from tests.storage.fake_disk import FakeDisk
+from tests.storage.storage_scenes import DATA, append, entries, open_store, ready_store
 
 
 def test_a_new_directory_holds_nothing_until_something_is_promised() -> None:

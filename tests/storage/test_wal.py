@@ -5,8 +5,6 @@ from __future__ import annotations
 import random
 
 import pytest
-from fake_disk import FakeDisk, PowerLoss
-from storage_scenes import DATA, append, entries, entry, open_store, ready_store
 
 from raftstore.errors import CorruptionError, StorageError
 from raftstore.storage.store import Store
@@ -21,6 +19,8 @@ from raftstore.storage.wal_format import (
     encode_group,
     find_group,
 )
+from tests.storage.fake_disk import FakeDisk, PowerLoss
+from tests.storage.storage_scenes import DATA, append, entries, entry, open_store, ready_store
 
 WAL = f"{DATA}/wal"
 

@@ -9,13 +9,13 @@ from dataclasses import replace
 from queue import SimpleQueue
 
 import pytest
-from fake_disk import FakeDisk
-from storage_scenes import SMALL, entries, open_store, ready_store
 
 from raftstore.errors import StorageError
 from raftstore.storage.store import Store
 from raftstore.storage.values import HardState, SnapshotInfo
 from raftstore.storage.worker import ASIDE_JOBS_MAX, JOB_BYTES, StorageWorker
+from tests.storage.fake_disk import FakeDisk
+from tests.storage.storage_scenes import SMALL, entries, open_store, ready_store
 
 PATIENCE_S = 20
 

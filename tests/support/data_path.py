@@ -20,6 +20,7 @@ from raftstore.gateway import Gateway, lifecycle
 from raftstore.node.gateway_reports import GATEWAYS, GatewayReport
 from raftstore.routing import Placement
 from raftstore.system.clock import SystemClock
+from tests.support.waiting import until
 
 TIMING = {"lease_ttl_ms": 1_200}  # Some tests wait until a lost gateway may not act any more.
 PATIENCE_S = 60.0
@@ -124,12 +125,6 @@ class DataPath(Gateway):
 
     def problem(self) -> str | None:
         return self.trouble
-
-
-async def until(condition: Callable[[], Any]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
-        while not condition():  # noqa: ASYNC110 - what it looks at has no event
-            await asyncio.sleep(POLL_S)
 
 
 async def until_session(path: DataPath, session_id: str, condition: Callable[[Session], bool]) -> Session:

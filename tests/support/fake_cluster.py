@@ -5,17 +5,16 @@ from __future__ import annotations
 import asyncio
 import json
 import threading
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
-import pytest
 from click.testing import CliRunner, Result
 
 from raftstore.admin.server import AdminServer
 from raftstore.cli.main import main
 from raftstore.config import ClusterConfig
-from tests.admin.fake_node import FakeNode
+from tests.support.fake_node import FakeNode
 
 WAIT_S = 30.0
 CONFIG = "".join(
@@ -87,12 +86,3 @@ def cli(*arguments: str) -> Result:
     if result.exception is not None and not isinstance(result.exception, SystemExit):
         raise result.exception
     return result
-
-
-@pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[FakeCluster]:
-    """Three running nodes; vpn-1 leads."""
-    fake = FakeCluster(tmp_path)
-    fake.start()
-    yield fake
-    fake.close()

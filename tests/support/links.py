@@ -7,7 +7,6 @@ import contextlib
 import dataclasses
 import random
 import ssl
-import time
 from collections.abc import AsyncIterator, Callable, Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -21,6 +20,7 @@ from raftstore.transport.hello import LocalIdentity, encode_hello
 from raftstore.transport.interfaces import Endpoint, LinkLimits
 from raftstore.transport.links import PeerLinks
 from raftstore.transport.tls import TlsFiles
+from tests.support.waiting import until
 
 CLUSTER = "test"
 CLUSTER_ID = "ab" * 16
@@ -37,14 +37,6 @@ QUICK = LinkLimits(
     relisten_ms=20,
     resolve_again_ms=20,
 )
-
-
-async def until(condition: Callable[[], object], what: str = "", timeout_s: float = 8.0) -> None:
-    """Wait until the condition holds. Raises AssertionError if it does not within the timeout."""
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline, f"did not happen: {what or condition}"
-        await asyncio.sleep(0.002)
 
 
 @dataclass

@@ -7,8 +7,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import msgpack
-from asked import Asked
-from virtual_cluster import make_config
 
 from raftstore import ops
 from raftstore.core.agreement import Agreement
@@ -18,7 +16,9 @@ from raftstore.core.replica import Replica
 from raftstore.members import Member
 from raftstore.ownership import Machine, SessionRecord
 from raftstore.ownership.snapshot import FrozenState, restore
-from tests.machine_support import encode_batch, encode_map, pack
+from tests.core.asked import Asked
+from tests.support.machines import encode_batch, encode_map, pack
+from tests.support.virtual_cluster import make_config
 
 MS = 1_000_000
 ME, INCARNATION = "vpn-1", 101

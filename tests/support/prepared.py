@@ -115,7 +115,7 @@ def _start_original() -> None:
     commands = ("audit", "member", "run", "session", "snapshot", "status", "wireguard")
     imports = [*(f"raftstore.cli.{name}" for name in commands), "cryptography.hazmat.backends.openssl", MODULES[1]]
     _context.set_forkserver_preload([*imports, __name__])
-    with patch.dict(os.environ, PYTHONPATH=str(Path(__file__).parents[1])):
+    with patch.dict(os.environ, PYTHONPATH=str(Path(__file__).parents[2])):
         forkserver.ensure_running()
 
 

@@ -11,8 +11,6 @@ from dataclasses import replace
 from random import Random
 from typing import Any
 
-from memory_storage import MS, MemoryStorage, VirtualClock
-
 from raftstore.members import (
     ClusterMap,
     LeaderView,
@@ -28,6 +26,7 @@ from raftstore.raft.journal import HardenedJournal
 from raftstore.raft.messages import Outbox, decode
 from raftstore.raft.seams import LEADER, RaftTiming
 from raftstore.storage.values import HardState, SnapshotInfo
+from tests.support.memory_storage import MS, MemoryStorage, VirtualClock
 
 TIMING = RaftTiming(
     heartbeat_interval_ns=50 * MS,

@@ -7,13 +7,13 @@ from hashlib import sha256
 from typing import Any
 
 import msgpack
-from memory_storage import MemoryStorage
-from raft_cluster import TIMING, Cluster, Member, first_map
 
 from raftstore.members import ClusterMap, MapEntry, pack_map_entry
 from raftstore.raft.journal import NEW_MAP, Entry
 from raftstore.raft.messages import decode, encode
 from raftstore.raft.seams import LEADER, RaftTiming
+from tests.support.memory_storage import MemoryStorage
+from tests.support.raft_cluster import TIMING, Cluster, Member, first_map
 
 
 def entry(index: int, term: int, payload: bytes = b"") -> Entry:

@@ -12,12 +12,11 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any
 
-from memory_storage import MemoryStorage
-from raft_cluster import ELECTION_MS, LEASED, MS, TIMING, Cluster, MapMember, Member
-
 from raftstore.members import LEARNER, VOTER
 from raftstore.raft.hardened import HardenedSyncObj
 from raftstore.raft.seams import LEADER
+from tests.support.memory_storage import MemoryStorage
+from tests.support.raft_cluster import ELECTION_MS, LEASED, MS, TIMING, Cluster, MapMember, Member
 
 
 class SafetyViolation(AssertionError):  # noqa: N818 - the name says what happened

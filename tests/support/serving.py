@@ -17,7 +17,7 @@ from raftstore.admin.server import AdminServer
 from raftstore.config import ApiEndpoint, ClusterConfig
 from raftstore.transport.certs import GATEWAY, OPERATOR, READ, create_ca, issue_client, issue_node
 from raftstore.transport.tls import TlsContexts, TlsFiles
-from tests.admin.fake_node import FakeNode
+from tests.support.fake_node import FakeNode
 
 WAIT_S = 30.0  # The longest that a test waits. It is generous, because machines are shared.
 
@@ -131,10 +131,3 @@ def run_on(loop_factory: Callable[[], asyncio.AbstractEventLoop], work: Coroutin
     """Like `asyncio.run`, but on a loop from this factory."""
     with asyncio.Runner(loop_factory=loop_factory) as runner:
         runner.run(work)
-
-
-async def until(condition: Any) -> None:
-    """Wait for a condition that something on the same event loop makes true."""
-    async with asyncio.timeout(WAIT_S):
-        while not condition():  # noqa: ASYNC110 - the code behind the conditions has no event to set
-            await asyncio.sleep(0)

@@ -13,9 +13,6 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from asked import Asked
-from virtual_disk import VirtualDisk
-
 from raftstore.config import Address, ClusterConfig
 from raftstore.core.core import Core
 from raftstore.core.proposals import Answer, Request, Requests, Ticket
@@ -25,7 +22,9 @@ from raftstore.node.environment import local_identity
 from raftstore.ownership import SessionRecord
 from raftstore.transport.hello import judge
 from raftstore.types import Binding
-from tests.machine_support import state_digest
+from tests.core.asked import Asked
+from tests.support.machines import state_digest
+from tests.support.virtual_disk import VirtualDisk
 
 MS = 1_000_000
 BINDING = Binding("t1", "udp", "198.51.100.7:4500")

@@ -21,7 +21,7 @@ from raftstore.raft.journal import DiskState, Entry, HardenedJournal
 from raftstore.storage.values import HardState, SnapshotInfo
 
 if TYPE_CHECKING:
-    from virtual_cluster import VirtualNode
+    from tests.support.virtual_cluster import VirtualNode
 
 MS = 1_000_000
 Done = Callable[[ClusterMap | None], None]

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import uvloop
 
-from tests.transport.support import Pki
+from tests.support.links import Pki
 
 Main = Callable[[], Awaitable[None]]
 

@@ -22,7 +22,8 @@ from raftstore.codec import FRAME_BYTES_MAX, FrameType, encode_frame, frame_head
 from raftstore.transport.counters import LinkEvent
 from raftstore.transport.interfaces import Endpoint
 from raftstore.transport.sockets import LOOKUPS_MAX, Resolver
-from tests.transport.support import QUICK, Pki, Stranger, linked, make, running, until
+from tests.support.links import QUICK, Pki, Stranger, linked, make, running
+from tests.support.waiting import until
 
 Run = Callable[[Callable[[], Any]], None]
 AB = ("a", "b")
@@ -247,7 +248,8 @@ def test_a_hanging_name_server_does_not_keep_a_process_from_ending() -> None:
     """The process does not wait for lookups that it has begun."""
     code = """
         import asyncio, socket, time
-        from tests.transport.support import NOWHERE, Endpoint, make, until
+        from tests.support.links import NOWHERE, Endpoint, make
+        from tests.support.waiting import until
         asked = []
         def hang(host, *rest, **more):
             asked.append(host)
@@ -347,7 +349,8 @@ def test_running_out_of_descriptors_passes_by_itself(pki: Pki) -> None:
     code = """
         import asyncio, logging, os, resource, socket, sys
         from pathlib import Path
-        from tests.transport.support import Pki, LinkEvent, TlsFiles, linked, make, running, until
+        from tests.support.links import Pki, LinkEvent, TlsFiles, linked, make, running
+        from tests.support.waiting import until
         logging.basicConfig(stream=sys.stdout, level=logging.WARNING)
 
         class Given(Pki):

@@ -19,19 +19,8 @@ from raftstore.transport.counters import LinkEvent
 from raftstore.transport.dialer import Dialer
 from raftstore.transport.interfaces import Endpoint, LinkLimits
 from raftstore.transport.tls import TlsContexts
-from tests.transport.support import (
-    ANY_PORT,
-    CLUSTER,
-    CLUSTER_ID,
-    QUICK,
-    Pki,
-    Stranger,
-    introduce,
-    linked,
-    make,
-    running,
-    until,
-)
+from tests.support.links import ANY_PORT, CLUSTER, CLUSTER_ID, QUICK, Pki, Stranger, introduce, linked, make, running
+from tests.support.waiting import until
 
 Run = Callable[[Callable[[], Any]], None]
 AB = ("a", "b")

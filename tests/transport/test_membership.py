@@ -11,7 +11,8 @@ import pytest
 from raftstore.codec import FrameType, encode_frame
 from raftstore.members import KnownMap
 from raftstore.transport.counters import LinkEvent
-from tests.transport.support import CLUSTER_ID, NOWHERE, QUICK, Pki, Stranger, linked, make, running, until
+from tests.support.links import CLUSTER_ID, NOWHERE, QUICK, Pki, Stranger, linked, make, running
+from tests.support.waiting import until
 
 Run = Callable[[Callable[[], Any]], None]
 AB = ("a", "b")

@@ -12,7 +12,8 @@ import pytest
 
 from raftstore.transport import counters
 from raftstore.transport.counters import LINES_MAX, PERIOD_S, LinkEvent, Notices
-from tests.transport.support import Pki, make, running, until
+from tests.support.links import Pki, make, running
+from tests.support.waiting import until
 
 
 class Timers:

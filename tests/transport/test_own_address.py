@@ -11,7 +11,8 @@ import pytest
 from raftstore.demo.namespace import Namespace
 from raftstore.system import programs
 from raftstore.transport.interfaces import Endpoint
-from tests.transport.support import QUICK, Pki, make, running, until
+from tests.support.links import QUICK, Pki, make, running
+from tests.support.waiting import until
 
 FIRST, SECOND, PORT = "192.0.2.1", "192.0.2.2", 7400
 NAMED = Endpoint("gateway.example", PORT)

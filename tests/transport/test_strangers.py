@@ -23,19 +23,8 @@ from raftstore.transport.certs import OPERATOR, Issued, issue_client, issue_node
 from raftstore.transport.counters import LinkEvent
 from raftstore.transport.hello import NEEDS_UPGRADE, RefusalReason
 from raftstore.transport.interfaces import Endpoint
-from tests.transport.support import (
-    CLUSTER,
-    CLUSTER_ID,
-    QUICK,
-    Peer,
-    Pki,
-    Stranger,
-    context,
-    linked,
-    make,
-    running,
-    until,
-)
+from tests.support.links import CLUSTER, CLUSTER_ID, QUICK, Peer, Pki, Stranger, context, linked, make, running
+from tests.support.waiting import until
 
 Run = Callable[[Callable[[], Any]], None]
 AB = ("a", "b")

@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key as
 from raftstore.errors import TransportError
 from raftstore.transport.certs import OPERATOR, READ, Issued, create_ca, issue_client, issue_node, read_revoked
 from raftstore.transport.tls import TlsContexts, TlsFiles, check_files, client_context, server_context
-from tests.transport.support import CLUSTER, Pki
+from tests.support.links import CLUSTER, Pki
 
 BEGAN = {"notBefore": "Dec 20 10:00:00 2026 GMT"}
 NOBODY = ("somebody", "read", None)
