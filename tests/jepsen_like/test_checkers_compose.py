@@ -1,0 +1,67 @@
+"""Tests of all checkers together."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from jepsen_like.checkers.compose import CHECKERS, check_all
+from jepsen_like.checkers.verdict import Valid, Verdict, worst
+from tests.jepsen_like import reference
+from tests.jepsen_like.reference import TEST
+from tests.jepsen_like.short_histories import at, numbered
+
+
+def test_the_worst_verdict_wins() -> None:
+    """False is worse than unknown, and unknown is worse than True.
+
+    Without any verdict that counts, a run does not pass.
+    """
+    assert worst([True, "unknown", False]) is False
+    assert worst([True, "unknown", True]) == "unknown"
+    assert worst([True, True]) is True
+    assert worst([True, "not checked"]) is True
+    assert worst(["not checked"]) == worst([]) == "unknown"
+
+
+def passed(*asked: Any) -> Valid:
+    return worst(verdict.valid for verdict in check_all(*asked).values())
+
+
+def test_a_checker_that_fails_is_unknown_and_the_others_still_run() -> None:
+    """The verdict keeps the last line of the error, for whoever repairs the checker."""
+
+    def broken(*_: Any) -> Verdict:
+        raise KeyError("epoch")
+
+    def fine(*_: Any) -> Verdict:
+        return Verdict(True, "fine")
+
+    verdicts = check_all([], TEST, None, {"broken": broken, "fine": fine})
+    assert (verdicts["broken"].valid, verdicts["broken"].errors) == ("unknown", ["KeyError: 'epoch'"])
+    assert verdicts["fine"].valid is True
+    assert verdicts["broken"].stats["seconds"] >= 0
+
+
+def test_all_checkers_pass_the_tiny_world() -> None:
+    """Each checker also reports how long it took. Availability has no limits to be judged by, and there is no table."""
+    run = reference.run(11, ops=400)
+    verdicts = check_all(run.history, TEST, run.finals)
+    expected = dict.fromkeys(CHECKERS, True) | dict.fromkeys(("availability", "shared_table", "eras"), "not checked")
+    assert {name: verdict.valid for name, verdict in verdicts.items()} == expected
+    assert all("seconds" in verdict.stats for verdict in verdicts.values())
+
+
+def test_a_run_names_the_questions_it_can_answer() -> None:
+    """If nobody observed the data path, the other checkers still give a verdict."""
+    run = reference.run(12)
+    history = [event for event in run.history if event["f"] not in ("owns", "packet")]
+    assert passed(history, TEST, run.finals) == "unknown"
+    names = [name for name in CHECKERS if name != "dual_owner"]
+    assert passed(history, TEST | {"checkers": names}, run.finals) is True
+
+
+def test_a_history_that_is_none_is_unknown() -> None:
+    """A history that cannot be read proves nothing."""
+    history = numbered(at(1, "ok", "get", process=1, key="s"))
+    assert passed(history, TEST, {}) == "unknown"
+    assert "index 0: process 1 completes what it never invoked" in check_all(history, TEST, {})["versions"].why

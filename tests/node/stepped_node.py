@@ -1,0 +1,49 @@
+"""A stand-in for a node, on which migration and drain run step by step."""
+
+from types import SimpleNamespace
+
+from raftstore.core.proposals import Answer, Request, error_of
+from raftstore.ownership import Machine
+from raftstore.types import OpId
+from tests.support.node_parts import INCARNATION, ME, REQUESTS, ReplicaRig
+from tests.support.virtual_cluster import BINDING
+
+
+class SteppedNode:
+    """A node for the procedures. Each operation is an entry of its own, and `before` can run others ahead of it."""
+
+    node_id = ME
+
+    def __init__(self) -> None:
+        self.rig = ReplicaRig()
+        self.rig.configure()
+        self.requests = REQUESTS
+        self.core = SimpleNamespace(why_not_taken=lambda: None)
+        self.kinds: list[str] = []
+        self.begun: list[str] = []
+        self.dead: set[str] = set()
+        self.before: dict[str, list[tuple[object, ...]]] = {}
+
+    @property
+    def machine(self) -> Machine:
+        return self.rig.replica.machine
+
+    async def execute(self, request: Request, *, begun: bool = False) -> Answer:
+        self.kinds.append(request.op.name)
+        if begun:
+            self.begun.append(request.op.name)
+        for node_id, op, *args in self.before.pop(request.op.name, []):
+            self.rig.by(node_id, op, *args)  # type: ignore[arg-type]
+        answer = self.rig.do(request)
+        if answer.reason is None:
+            return answer
+        raise error_of(answer, request, OpId(ME, INCARNATION, 0))
+
+    give_up = execute
+
+    def is_node_live(self, node_id: str) -> bool:
+        return node_id not in self.dead and not self.machine.nodes[node_id].draining
+
+    def create(self, *names: str) -> None:
+        for name in names:
+            assert self.rig.do(REQUESTS.create(name, BINDING, None, None, None)).reason is None
