@@ -5,7 +5,11 @@ from __future__ import annotations
 import re
 import runpy
 import shlex
+from collections.abc import Iterator, Sized
 from contextlib import suppress
+from dataclasses import MISSING, fields, is_dataclass
+from importlib import import_module
+from math import isclose
 from pathlib import Path
 
 import click
@@ -27,13 +31,55 @@ def test_the_readme_shows_an_example() -> None:
     assert program == (ROOT / "examples" / "gateway.py").read_text()
 
 
+# The units of docs/limits.md and the endings of names in the code, each in seconds, bytes or pieces.
+UNITS = {"ms": 0.001, "s": 1, "minutes": 60, "day": 86_400, "days": 86_400, "KiB": 2**10, "MiB": 2**20}
+ENDINGS = {"ns": 1e-9, "ms": 0.001}
+
+
+def described_limits() -> list[tuple[list[str], str]]:
+    """Return the names and the value of each row of docs/limits.md that begins with a name."""
+    rows = re.findall(r"^\| (`[^|]+) \| ([^|]+) \|", (ROOT / "docs" / "limits.md").read_text(), re.MULTILINE)
+    return [(re.findall(r"`(?:\w+\.)?(\w+)`", names), value) for names, value in rows]
+
+
+def quantities(text: str) -> Iterator[float]:
+    """Read the numbers of a text such as "64 messages, 8 MiB" or "2^32"."""
+    for digits, exponent, unit in re.findall(r"(\d+(?:,\d{3})*(?:\.\d+)?)(?:\^(\d+))? ?(\w*)", text):
+        yield float(digits.replace(",", "")) ** int(exponent or 1) * UNITS.get(unit, 1)
+
+
+def defined_values(name: str, sources: dict[str, str]) -> list[float]:
+    """Return the value of each constant and the default of each field that has this name. A series counts its items."""
+    values = []
+    for module_name, source in sources.items():
+        if name not in source or not re.search(rf"^ *{name}(: [^=\n]+)? = ", source, re.MULTILINE):
+            continue
+        members = vars(import_module(module_name))
+        if name in members:
+            values.append(members[name])
+        for member in members.values():
+            if is_dataclass(member) and member.__module__ == module_name:
+                values += [field.default for field in fields(member) if field.name == name]
+    factor = ENDINGS.get(name.lower().rpartition("_")[2], 1)
+    return [len(value) if isinstance(value, Sized) else value * factor for value in values if value is not MISSING]
+
+
 def test_every_limit_that_is_described_exists() -> None:
-    """Operators search the code for these names."""
-    page = (ROOT / "docs" / "limits.md").read_text()
-    names = set(re.findall(r"`(?:\w+\.)?(\w+_\w+)`", page)) - {"snapshot_every_entries"}
-    assert len(names) > 50
-    known = set(re.findall(r"\w+", code()))
-    assert names - known == set()
+    """Operators search the code for these names. A row gives their values in the order in which it names them."""
+    paths = [path.relative_to(ROOT) for path in (ROOT / "raftstore").rglob("*.py") if "compat" not in path.parts]
+    sources = {
+        ".".join(path.with_suffix("").parts).removesuffix(".__init__"): (ROOT / path).read_text() for path in paths
+    }
+    limits = described_limits()
+    assert len(limits) > 100
+    wrong = []
+    for names, text in limits:
+        stated = quantities(text)
+        for name in names:
+            values = defined_values(name, sources)
+            if not any(isclose(quantity, value) for quantity in stated for value in values):
+                wrong.append(f"{name} is {values or 'not defined'} in the code, and {text!r} in docs/limits.md")
+    assert wrong == []
 
 
 def test_every_planted_defect_is_described() -> None:
