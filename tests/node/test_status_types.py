@@ -6,13 +6,13 @@ from types import UnionType
 from typing import Literal, Union, get_args, get_origin, get_type_hints, is_typeddict
 
 import pytest
-from tests.effort import SMALL_STORAGE
 
 from raftstore.client import Client
 from raftstore.config import ClusterConfig
 from raftstore.local import LocalNode, free_ports
 from raftstore.status import DrainAnswer, Explanation, GatewayStatus, Status, TransferAnswer
 from raftstore.types import Binding, Session, SessionState
+from tests.support.effort import SMALL_STORAGE
 
 
 def conforms(value, kind) -> bool:
