@@ -9,13 +9,12 @@ from __future__ import annotations
 
 from random import Random
 
-import pytest
-
 from tests.core.test_cluster_schedules import Told, judge
 from tests.support.effort import some_of
 from tests.support.virtual_cluster import BINDING, MS, VirtualNode, World, requests_of
 
 SEEDS = some_of(range(1, 41))
+JUDGED_MIN = len(SEEDS) // 3  # About half of the clusters find a leader, and only these have a history to judge.
 DRIFT_PPM = 10_000
 
 
@@ -111,6 +110,7 @@ class Founding:
 
 
 def found(seed: int) -> bool:
+    """Disturb a founding. Returns whether the cluster found a leader, so that its history was judged."""
     cluster = Founding(seed)
     cluster.begin()
     for _ in range(cluster.rng.randint(40, 160)):
@@ -124,10 +124,14 @@ def found(seed: int) -> bool:
     return True
 
 
-@pytest.mark.parametrize("seed", SEEDS)
-def test_a_disturbed_founding_forks_nothing_and_loses_nothing(seed: int) -> None:
+def test_a_disturbed_founding_forks_nothing_and_loses_nothing() -> None:
     """Members that lost their directory meanwhile must not elect a leader that lacks acknowledged entries."""
-    found(seed)
+    judged = []
+    for seed in SEEDS:
+        print(f"seed {seed}")  # A failure shows this.
+        if found(seed):
+            judged.append(seed)
+    assert len(judged) >= JUDGED_MIN, f"only the seeds {judged} were judged"
 
 
 def test_a_founding_without_a_loss_ends_with_a_leader() -> None:

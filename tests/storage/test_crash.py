@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import pytest
 
+from raftstore.errors import StorageError
 from raftstore.storage.values import Entry, HardState
 from tests.storage.fake_disk import FakeDisk, PowerLoss
 from tests.storage.storage_histories import (
@@ -20,7 +21,7 @@ from tests.storage.storage_histories import (
     run_until_power_loss,
     write_snapshot,
 )
-from tests.storage.storage_scenes import DATA, entries, entry, open_store
+from tests.storage.storage_scenes import entries, entry, open_store
 
 
 def script() -> Iterator[Operation]:
@@ -124,16 +125,17 @@ def test_what_a_killed_process_left_in_memory_is_durable_once_recovered() -> Non
 
 def test_what_is_readable_after_a_failed_sync_is_durable_once_recovered() -> None:
     """Bytes can be readable although they never reached the disk. The next start writes them again."""
-    for call in range(1, count_calls(script()) + 1):
+    total = count_calls(script())
+    failures = 0
+    for call in range(1, total + 1):
         disk = FakeDisk()
         disk.fail_at = call
         try:
-            allowed = run_until_power_loss(disk, script())
-        except Exception:
-            disk = disk.kill()
-            _, found = open_store(disk)
-            _, again = open_store(disk.restart(random.Random(call)))
-            assert (again.entries, again.hard_state) == (found.entries, found.hard_state)
-        else:
-            assert allowed
-    assert disk.exists(DATA)
+            run_until_power_loss(disk, script())
+        except (OSError, StorageError, AssertionError):  # `receive` asserts that the snapshot was stored.
+            failures += 1
+        disk = disk.kill()
+        _, found = open_store(disk)
+        _, again = open_store(disk.restart(random.Random(call)))
+        assert (again.entries, again.hard_state) == (found.entries, found.hard_state), call
+    assert failures == total > 80, "each call that fails must end in an error"
