@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 from jepsen_like.checkers.trail import Trail, is_transition, merged, op_id, trails_of
 from jepsen_like.checkers.verdict import Errors, Verdict
-from jepsen_like.history import Event, Finals, Op, binding_of, finals_of, pair
+from jepsen_like.history import BINDS, Event, Finals, Op, binding_of, finals_of, pair
 
 NAME = "acknowledged"
 MISSING = "an acknowledged op is not in the audit trail as its caller was told"
@@ -30,7 +30,6 @@ LATE = "an op happened after its deadline"
 UNDONE = ("freeze", "thaw")  # what a refused migration may leave behind
 BY_ITSELF = "DRAIN"  # reason of freezes that nobody asked for
 AUTOMATIC = "AUTOMATIC_FAILOVER"  # reason of failovers that nobody asked for
-BINDS = ("create", "revive", "reattach", "resume", "failover")
 
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:

@@ -23,12 +23,11 @@ from typing import Any, NamedTuple
 
 from jepsen_like.checkers.dual_owner import Sight, gather, last_moment
 from jepsen_like.checkers.verdict import Errors, Verdict
-from jepsen_like.history import Event, Finals, Op, pair
+from jepsen_like.history import BINDS, Event, Finals, Op, pair
 
 NAME = "unconfirmed"
 NO_GROUND = "a node acted for a session, and no binding there was acknowledged"
 GIVES_UP = ("detach", "migrate", "freeze", "transfer", "terminate")
-BINDS = ("create", "revive", "reattach", "resume", "failover")
 FOR_EVER = 1 << 62
 
 Place = tuple[str | None, str | None]  # node, session
