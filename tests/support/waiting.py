@@ -1,4 +1,7 @@
-"""Waits for a condition that has no event to wait for. Every wait has a limit."""
+"""Waits for a condition that has no event to wait for.
+
+Tests without an event loop use `wait_until` of `jepsen_like.tunnel.user`.
+"""
 
 from __future__ import annotations
 
@@ -14,17 +17,5 @@ async def until(condition: Callable[[], object], what: str = "") -> None:
     """Wait until the condition holds, while the event loop runs. `what` names the condition in the failure."""
     deadline = time.monotonic() + PATIENCE_S
     while not condition():
-        _fail_after(deadline, what or condition)
+        assert time.monotonic() < deadline, f"This did not happen within {PATIENCE_S:g} s: {what or condition}"
         await asyncio.sleep(POLL_S)
-
-
-def blocking_until(condition: Callable[[], object], what: str = "") -> None:
-    """Do what `until` does, in a test without an event loop."""
-    deadline = time.monotonic() + PATIENCE_S
-    while not condition():
-        _fail_after(deadline, what or condition)
-        time.sleep(POLL_S)
-
-
-def _fail_after(deadline: float, what: object) -> None:
-    assert time.monotonic() < deadline, f"This did not happen within {PATIENCE_S:g} s: {what}"
