@@ -92,7 +92,7 @@ def test_outcomes_are_raised_as_the_node_raises_them(tmp_path: Path) -> None:
             with pytest.raises(OutcomeUnknown) as unknown:
                 await client.create("t")
             assert (unknown.value.op_id, unknown.value.session_id) == (OpId("vpn-1", 0xA1, 7), "t")
-            node.outcomes[OpId("vpn-1", 0xA1, 7)] = {"outcome": "committed"}
+            node.outcomes[OpId("vpn-1", 0xA1, 7)] = {"outcome": "committed", "session": None}
             found = await client.outcome(unknown.value.op_id)
             assert found is not None and found["outcome"] == "committed"
             assert await client.outcome(OpId("vpn-1", 0xA1, 8)) is None
