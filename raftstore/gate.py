@@ -13,7 +13,7 @@ lease. Small BPF programs on the network devices compare the two for each packet
 3. Never add a duration to a later look at the clock. If the process is stopped between reading and writing, it later
    writes a time that has passed, which does no harm. The kernel sees either the old deadline or the new one, because
    eight aligned bytes are written at once.
-4. To stop in good order, end the renewals, call `shut`, and only then tell the cluster that this node leaves.
+4. For a graceful shutdown, end the renewals, call `shut`, and only then tell the cluster that this node leaves.
 
 **What stays when this process ends:** the deadline, which is pinned in a bpffs, and the programs, which the devices
 hold. A restarted process finds the old deadline, which goes on to hold until `open_until` is called. `attach_tunnel`
@@ -27,12 +27,10 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import errno
 import fcntl
 import json
 import mmap
 import os
-import platform
 import re
 import socket
 import struct
@@ -40,34 +38,36 @@ import weakref
 import zlib
 from collections.abc import Iterable
 from ipaddress import ip_address, ip_network
-from typing import Any
 
 from raftstore.errors import InvalidArgument
+from raftstore.system import bpf
+from raftstore.system.bpf import BpfDeniedError, GateError
 from raftstore.system.clock import SystemClock
 from raftstore.system.disk import OsFile
 from raftstore.system.programs import HARDWARE_ADDRESS, CommandError, NotReadyYet, ask_device, run
+
+__all__ = [
+    "FOR_GOOD",
+    "OPEN_MAX_NS",
+    "BpfDeniedError",
+    "DeviceMissingError",
+    "Gate",
+    "GateError",
+    "find_obstacle",
+    "try_out",
+]
 
 OPEN_MAX_NS = 600 * 10**9  # No lease is longer. A later deadline is a mistake, such as the time of another clock.
 
 FOR_GOOD = (1 << 64) - 1  # the deadline of a gate on which nobody counts any more, because its node runs without one
 
 _LOCKS: dict[str, OsFile] = {}  # the gates that this process uses, each with an open file that locks it until the end
-_LIBC = ctypes.CDLL(None, use_errno=True)
-_BPF_CALLS = {"x86_64": 321, "aarch64": 280}  # the number of the system call
-_MAP_CREATE, _PROG_LOAD, _OBJ_PIN, _OBJ_GET = 0, 5, 6, 7
-_ARRAY, _MMAPABLE, _SCHED_CLS = 2, 1 << 10, 3
-_BPFFS_MAGIC = 0xCAFE4A11
+_MAP_VALUE_BYTES = 16  # the deadline and the version
 _LINK_HEADER_BYTES = {1: 14, 772: 14, 512: 0, 519: 0, 65534: 0}  # Ethernet, loopback, PPP, raw IP, devices like tun
 _IP_PROTOCOLS = {"tcp": 6, "udp": 17}
 
-# The programs are written in a small assembly language. `ldb`, `ldh` and `ldw` load 1, 2 or 4 bytes of the packet into
-# r0. If the packet is too short for that, it passes, because it cannot hold what the program looks for. A name that
-# ends in x has a register as its last operand. The numbers are those of
-# https://docs.kernel.org/bpf/standardization/instruction-set.html
-_CODES = {"mov": 0xB7, "movx": 0xBF, "add": 0x07, "and": 0x57, "lsh": 0x67, "call": 0x85, "exit": 0x95}
-_CODES |= {"ja": 0x05, "jeq": 0x15, "jne": 0x55, "jne32": 0x56, "jltx": 0xAD, "address": 0x18, "address2": 0x00}
-_CODES |= {"ldb": 0x30, "ldh": 0x28, "ldw": 0x20, "ldhx": 0x48, "read4": 0x61, "read8": 0x79}
-
+# The programs are in the assembly language of `raftstore/system/bpf.py`. A packet that is too short for a load passes,
+# because it cannot hold what the program looks for.
 _HEAD = """
         movx r6 r1                  # The instructions that load from the packet expect it in r6.
         read4 r0 r6 +16             # r0 = the protocol of the packet, which is IP even if there is a VLAN tag
@@ -118,14 +118,6 @@ pass:   mov r0 -1                   # Go on with the next filter of the device, 
 """
 
 
-class GateError(CommandError):
-    """The gate cannot work here. The message says what is missing and what to do."""
-
-
-class BpfDeniedError(GateError):
-    """This process may not use BPF."""
-
-
 class DeviceMissingError(GateError, NotReadyYet):
     """The network device does not exist. At boot it may appear later."""
 
@@ -156,13 +148,13 @@ class Gate:
         if not re.fullmatch(r"[A-Za-z0-9_-]{1,32}", name):
             raise InvalidArgument("name", "use 1 to 32 letters, digits, - and _")
         _check_clock()
-        _check_bpffs(bpffs)
+        bpf.check_bpffs(bpffs)
         path = f"{bpffs}/raftstore-{name}"
         try:
-            gate = cls(path, _bpf(_OBJ_GET, "=QII", ctypes.create_string_buffer(os.fsencode(path)), 0, 0))
+            gate = cls(path, bpf.open_pinned(path))
         except FileNotFoundError:
-            gate = cls(path, _new_map())
-            _pin(gate._map, path)
+            gate = cls(path, bpf.create_map(_MAP_VALUE_BYTES))
+            bpf.pin(gate._map, path)
         if not watch:
             _lock(path)
         return gate
@@ -227,7 +219,7 @@ class Gate:
             try:
                 with contextlib.suppress(FileNotFoundError):
                     os.unlink(path)  # An earlier process may have died three lines further on.
-                _pin(descriptor, path)
+                bpf.pin(descriptor, path)
             finally:
                 os.close(descriptor)
             where = ("dev", device, direction, "prio", "1", "handle", handle, "protocol", "all")
@@ -294,33 +286,20 @@ def _check_clock() -> None:
             raise GateError("the clock of this process is not the kernel's; run it outside of time namespaces")
 
 
-def _check_bpffs(bpffs: str) -> None:
-    about = ctypes.create_string_buffer(256)
-    if _LIBC.statfs(os.fsencode(bpffs), about) or int.from_bytes(about.raw[:4], "little") != _BPFFS_MAGIC:
-        raise GateError(f"{bpffs} is not a bpffs; run `mount -t bpf bpf {bpffs}`, which needs a kernel with BPF")
-
-
 def try_out(bpffs: str = "/sys/fs/bpf") -> None:
     """Raise GateError if no gate can work here. The program that this loads is not attached or pinned, and vanishes."""
     _check_clock()
-    _check_bpffs(bpffs)
-    deadline = _new_map()
+    bpf.check_bpffs(bpffs)
+    deadline = bpf.create_map(_MAP_VALUE_BYTES)
     try:
         os.close(_load("", {"deadline": deadline}))
     finally:
         os.close(deadline)
 
 
-def _new_map() -> int:
-    """Make the map that holds a deadline, and return its descriptor."""
-    return _bpf(_MAP_CREATE, "=IIIII", _ARRAY, 4, 16, 1, _MMAPABLE)
-
-
 def _load(program: str, values: dict[str, int]) -> int:
     """Load a program that gates the packets which `program` picks, and return its descriptor."""
-    code = _assemble((_HEAD + program + _CHECK).format(**values))
-    buffers = [ctypes.create_string_buffer(data) for data in (code, b"Apache-2.0")]
-    return _bpf(_PROG_LOAD, "=IIQQIIQII", _SCHED_CLS, len(code) // 8, *buffers, 0, 0, 0, 0, 0)
+    return bpf.load_filter(bpf.assemble((_HEAD + program + _CHECK).format(**values)))
 
 
 def _lock(path: str) -> None:
@@ -337,29 +316,6 @@ def _lock(path: str) -> None:
         _LOCKS[path] = opened
 
 
-def _bpf(command: int, layout: str, *fields: Any) -> int:
-    """Make the system call bpf(). A buffer among the fields stands for its address."""
-    number = _BPF_CALLS.get(platform.machine())
-    if number is None:
-        raise GateError(f"the gate runs on x86_64 and aarch64 only, and this machine is {platform.machine()}")
-    request = struct.pack(layout, *(field if isinstance(field, int) else ctypes.addressof(field) for field in fields))
-    result: int = _LIBC.syscall(ctypes.c_long(number), ctypes.c_long(command), request, ctypes.c_long(len(request)))
-    if result >= 0:
-        return result
-    code = ctypes.get_errno()
-    if code == errno.ENOENT:
-        raise FileNotFoundError
-    if code in (errno.EPERM, errno.EACCES):
-        advice = "run it as root outside of user namespaces, or with CAP_BPF and CAP_NET_ADMIN and a bpffs of its own"
-        raise BpfDeniedError(f"this process may not use BPF; {advice}")
-    raise GateError(f"the kernel refuses the gate ({os.strerror(code)}); it must be Linux 5.8 or later, with BPF")
-
-
-def _pin(descriptor: int, path: str) -> None:
-    """Give a program or a map a name in the bpffs."""
-    _bpf(_OBJ_PIN, "=QII", ctypes.create_string_buffer(os.fsencode(path)), descriptor, 0)
-
-
 def _link_type(device: str) -> int:
     """Return the kernel's number for the kind of this device, which tells where the IP header begins."""
     try:
@@ -367,23 +323,3 @@ def _link_type(device: str) -> int:
     except OSError:
         problem = f"there is no network device {device}; create it first, in this network namespace"
         raise DeviceMissingError(problem) from None
-
-
-def _assemble(text: str) -> bytes:
-    """Translate a program. Each operand is a label, a register, an offset (+n) or a number."""
-    lines: list[list[str]] = []
-    labels: dict[str, int] = {}
-    for line in text.splitlines():
-        label, colon, instruction = line.partition("#")[0].rpartition(":")
-        if colon:
-            labels[label] = len(lines)
-        if instruction.split():
-            lines.append(instruction.split())
-    code = b""
-    for at, (name, *words) in enumerate(lines):
-        target, source, *_ = [*(int(word[1:]) for word in words if word[0] == "r"), 0, 0]
-        jump = sum(labels[word] - at - 1 for word in words if word in labels)
-        offset = sum(int(word) for word in words if word[0] == "+")
-        number = sum(int(part, 0) for word in words if word[0] in "-0123456789" for part in word.split("+"))
-        code += struct.pack("<BBhI", _CODES[name], target | source << 4, jump + offset, number & 0xFFFFFFFF)
-    return code

@@ -1,0 +1,158 @@
+"""What the gate needs of eBPF: a small assembler, and the system call bpf() for maps, programs and pins.
+
+The programs are written in a small assembly language. A line has an optional label with a colon, an instruction with
+its operands, and an optional comment behind `#`. `ldb`, `ldh` and `ldw` load 1, 2 or 4 bytes of the packet into r0. If
+the packet is too short for that, the program ends and the packet passes. A name that ends in x has a register as its
+last operand.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import os
+import platform
+import struct
+
+from raftstore.system.programs import CommandError
+
+INSTRUCTION_BYTES = 8
+
+_LIBC = ctypes.CDLL(None, use_errno=True)
+_SYSCALL_NUMBERS = {"x86_64": 321, "aarch64": 280}
+
+# These have the names and the numbers of <linux/bpf.h> and <linux/magic.h>.
+_BPF_MAP_CREATE = 0
+_BPF_PROG_LOAD = 5
+_BPF_OBJ_PIN = 6
+_BPF_OBJ_GET = 7
+_BPF_MAP_TYPE_ARRAY = 2
+_BPF_PROG_TYPE_SCHED_CLS = 3
+_BPF_F_MMAPABLE = 1 << 10
+_BPF_FS_MAGIC = 0xCAFE4A11
+
+# The numbers are those of https://docs.kernel.org/bpf/standardization/instruction-set.html
+_OPCODES = {
+    # arithmetic
+    "mov": 0xB7,
+    "movx": 0xBF,
+    "add": 0x07,
+    "and": 0x57,
+    "lsh": 0x67,
+    # jumps
+    "call": 0x85,
+    "exit": 0x95,
+    "ja": 0x05,
+    "jeq": 0x15,
+    "jne": 0x55,
+    "jne32": 0x56,
+    "jltx": 0xAD,
+    # the two halves of the instruction that loads an address
+    "address": 0x18,
+    "address2": 0x00,
+    # loads from the packet
+    "ldb": 0x30,
+    "ldh": 0x28,
+    "ldw": 0x20,
+    "ldhx": 0x48,
+    # loads from memory
+    "read4": 0x61,
+    "read8": 0x79,
+}
+
+
+class GateError(CommandError):
+    """The gate cannot work here. The message says what is missing and what to do."""
+
+
+class BpfDeniedError(GateError):
+    """This process may not use BPF."""
+
+
+# -- the assembler -----------------------------------------------------------------------------------------------------
+
+
+def assemble(text: str) -> bytes:
+    """Translate a program into the instructions of the kernel."""
+    lines: list[list[str]] = []
+    labels: dict[str, int] = {}
+    for line in text.splitlines():
+        without_comment = line.partition("#")[0]
+        label, colon, instruction = without_comment.rpartition(":")
+        if colon:
+            labels[label] = len(lines)
+        if instruction.split():
+            lines.append(instruction.split())
+    return b"".join(_encode(name, operands, at, labels) for at, (name, *operands) in enumerate(lines))
+
+
+def _encode(name: str, operands: list[str], at: int, labels: dict[str, int]) -> bytes:
+    """Encode the instruction number `at`. Each operand is a label, a register, an offset (+n) or a sum of numbers."""
+    registers = []
+    offset = 0
+    immediate = 0
+    for word in operands:
+        if word in labels:
+            offset = labels[word] - at - 1
+        elif word.startswith("r"):
+            registers.append(int(word[1:]))
+        elif word.startswith("+"):
+            offset = int(word)
+        else:
+            immediate = sum(int(part, 0) for part in word.split("+"))
+    destination = registers[0] if registers else 0
+    source = registers[1] if len(registers) > 1 else 0
+    return struct.pack("<BBhI", _OPCODES[name], destination | source << 4, offset, immediate & 0xFFFFFFFF)
+
+
+# -- the kernel --------------------------------------------------------------------------------------------------------
+
+
+def check_bpffs(bpffs: str) -> None:
+    """Raise GateError unless the kernel's file system for BPF is mounted at this path."""
+    about = ctypes.create_string_buffer(256)
+    if _LIBC.statfs(os.fsencode(bpffs), about) or int.from_bytes(about.raw[:4], "little") != _BPF_FS_MAGIC:
+        raise GateError(f"{bpffs} is not a bpffs; run `mount -t bpf bpf {bpffs}`, which needs a kernel with BPF")
+
+
+def create_map(value_bytes: int) -> int:
+    """Make a map with one value that a process can mmap, and return its descriptor."""
+    key_bytes = 4
+    entries = 1
+    return _bpf(_BPF_MAP_CREATE, "=IIIII", _BPF_MAP_TYPE_ARRAY, key_bytes, value_bytes, entries, _BPF_F_MMAPABLE)
+
+
+def load_filter(code: bytes) -> int:
+    """Load a program that `tc` can attach to a device, and return its descriptor."""
+    instructions = ctypes.create_string_buffer(code)
+    licence = ctypes.create_string_buffer(b"Apache-2.0")
+    count = len(code) // INSTRUCTION_BYTES
+    return _bpf(_BPF_PROG_LOAD, "=IIQQIIQII", _BPF_PROG_TYPE_SCHED_CLS, count, instructions, licence, 0, 0, 0, 0, 0)
+
+
+def pin(descriptor: int, path: str) -> None:
+    """Give a program or a map a name in the bpffs."""
+    _bpf(_BPF_OBJ_PIN, "=QII", ctypes.create_string_buffer(os.fsencode(path)), descriptor, 0)
+
+
+def open_pinned(path: str) -> int:
+    """Return a descriptor of what has this name in the bpffs. Raises FileNotFoundError if nothing has it."""
+    return _bpf(_BPF_OBJ_GET, "=QII", ctypes.create_string_buffer(os.fsencode(path)), 0, 0)
+
+
+def _bpf(command: int, layout: str, *fields: int | ctypes.Array[ctypes.c_char]) -> int:
+    """Make the system call bpf(). A buffer among the fields stands for its address."""
+    number = _SYSCALL_NUMBERS.get(platform.machine())
+    if number is None:
+        raise GateError(f"the gate runs on x86_64 and aarch64 only, and this machine is {platform.machine()}")
+    request = struct.pack(layout, *(field if isinstance(field, int) else ctypes.addressof(field) for field in fields))
+    result: int = _LIBC.syscall(ctypes.c_long(number), ctypes.c_long(command), request, ctypes.c_long(len(request)))
+    if result >= 0:
+        return result
+    code = ctypes.get_errno()
+    if code == errno.ENOENT:
+        raise FileNotFoundError
+    if code in (errno.EPERM, errno.EACCES):
+        advice = "run it as root outside of user namespaces, or with CAP_BPF and CAP_NET_ADMIN and a bpffs of its own"
+        raise BpfDeniedError(f"this process may not use BPF; {advice}")
+    raise GateError(f"the kernel refuses the gate ({os.strerror(code)}); it must be Linux 5.8 or later, with BPF")
