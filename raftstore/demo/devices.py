@@ -13,6 +13,7 @@ from pathlib import Path
 
 from raftstore.demo.namespace import Namespace, wait_started
 from raftstore.local import ChildProcess
+from raftstore.system import error_texts
 from raftstore.system.programs import CommandError, run, which
 
 FORCE_WIREGUARD_GO = "RAFTSTORE_WIREGUARD_GO"  # the name of the environment variable
@@ -92,7 +93,7 @@ class KernelDevice(WireguardDevice):
         """Delete the device, unless it is gone already."""
         self.is_removed = True
         if self.host.is_running:
-            run("ip", "link", "delete", self.name, within=self.host.enter, ignore=["Cannot find device"])
+            run("ip", "link", "delete", self.name, within=self.host.enter, ignore=error_texts.NO_DEVICE)
 
 
 class UserspaceDevice(WireguardDevice):

@@ -12,9 +12,11 @@ import subprocess
 from collections.abc import Sequence
 
 from raftstore.errors import RaftstoreError
+from raftstore.system import error_texts
 
 COMMAND_TIMEOUT_S = 30.0
-FLAGS, HARDWARE_ADDRESS = 0x8913, 0x8927  # SIOCGIFFLAGS and SIOCGIFHWADDR
+FLAGS = 0x8913  # SIOCGIFFLAGS
+HARDWARE_ADDRESS = 0x8927  # SIOCGIFHWADDR
 
 PACKAGES = {"ip": "iproute2", "tc": "iproute2", "wg": "wireguard-tools", "ping": "iputils-ping"}
 _KEY = re.compile(r"[A-Za-z0-9+/]{42,}=")  # as WireGuard writes it
@@ -65,12 +67,13 @@ def run(*command: str, text: str = "", ignore: Sequence[str] = (), within: Seque
         )
     except subprocess.TimeoutExpired:
         raise NotReadyYet(f"`{shown}` did not end within {COMMAND_TIMEOUT_S:.0f} seconds") from None
-    said = [line for line in done.stderr.splitlines() if line.strip() and not line.startswith("Command failed")]
-    problems = [line for line in said if not any(known in line for known in ignore)]
+    lines = [line for line in done.stderr.splitlines() if line.strip()]
+    said = [line for line in lines if not line.startswith(error_texts.BATCH_LINE_FAILED)]
+    problems = [line for line in said if not error_texts.says(line, ignore)]
     if done.returncode == 0 or (said and not problems):
         return done.stdout
     problem = _without_keys(problems[0]) if problems else f"exit status {done.returncode}"
-    if "not permitted" in problem or "denied" in problem:
+    if error_texts.says(problem, error_texts.NO_PERMISSION):
         problem += "; run this as root, or with CAP_NET_ADMIN and CAP_NET_RAW"
     raise CommandError(f"`{shown}` failed: {problem}")
 

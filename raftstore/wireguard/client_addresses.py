@@ -13,12 +13,11 @@ import socket
 from collections.abc import Collection, Iterable
 from ipaddress import ip_address
 
+from raftstore.system import error_texts
 from raftstore.system.programs import HARDWARE_ADDRESS, ask_device, run
 from raftstore.wireguard import kernel
 from raftstore.wireguard.kernel import MAIN_TABLE, MARK, Network
 from raftstore.wireguard.neighbours import ARP, ASKS, BROADCAST, OVERRIDE, advertisement, arp, ndp_socket
-
-_GONE = ("No such process", "No such file or directory", "Cannot find device")
 
 
 class ClientAddresses:
@@ -51,7 +50,7 @@ class ClientAddresses:
         self._ours.update(addresses)
         # "replace" would destroy a route that somebody else has to the same address.
         lines = [f"route prepend {a} dev {self._tunnel}\n{self._proxy_command(a)}" for a in addresses]
-        run("ip", "-force", "-batch", "-", text="\n".join(lines), ignore=["File exists"])
+        run("ip", "-force", "-batch", "-", text="\n".join(lines), ignore=error_texts.ENTRY_EXISTS)
         self.announce(addresses)
 
     def _proxy_command(self, address: str) -> str:
@@ -65,7 +64,7 @@ class ClientAddresses:
         ours = self._ours.intersection(addresses)
         lines = [f"neigh del proxy {address} dev {self._inner}" for address in ours]
         lines += [f"route del {address} dev {self._tunnel}" for address in ours if has_tunnel]
-        run("ip", "-force", "-batch", "-", text="\n".join(lines), ignore=_GONE)
+        run("ip", "-force", "-batch", "-", text="\n".join(lines), ignore=error_texts.ENTRY_IS_GONE)
         self._ours -= ours
 
     def claimed(self) -> set[str]:

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from raftstore.config import WireguardTable
 from raftstore.config.tables import IPV4_MTU_MIN, IPV6_MTU_MIN
+from raftstore.system import error_texts
 from raftstore.system.programs import CommandError, run
 from raftstore.wireguard.clients import public_key
 from raftstore.wireguard.kernel import Link
@@ -48,7 +49,7 @@ class Device:
             try:
                 run("ip", "link", "add", name, "type", "wireguard")
             except CommandError as problem:
-                if "Unknown device type" not in str(problem) and "not supported" not in str(problem):
+                if not error_texts.says(problem, error_texts.UNKNOWN_DEVICE_TYPE):
                     raise
                 run("wireguard-go", name)
         self._number = socket.if_nametoindex(name)
@@ -86,7 +87,7 @@ class Device:
                 run("ip", "link", "set", "dev", self.name, "up")
                 changed.append(f"{self.name}, which was down")
         except CommandError as problem:
-            if "Address already in use" not in str(problem):
+            if not error_texts.says(problem, error_texts.PORT_IN_USE):
                 raise
             advice = "stop the program that has it, or set wireguard.port on all gateways to a port that is free"
             raise CommandError(f"UDP port {self._port} is in use; {advice}") from None

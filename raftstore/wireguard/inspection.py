@@ -13,6 +13,7 @@ from ipaddress import ip_address, ip_network
 from raftstore.config import WireguardTable
 from raftstore.errors import ConfigError
 from raftstore.gate import find_obstacle
+from raftstore.system import error_texts
 from raftstore.system.programs import CommandError, NotReadyYet, run
 from raftstore.wireguard import kernel
 from raftstore.wireguard.clients import public_key, read_key
@@ -75,7 +76,7 @@ def _why_foreign(link: Link, settings: WireguardTable) -> str:
     try:
         key = run("wg", "show", link.name, "public-key").strip()
     except CommandError as problem:
-        if "not supported" in str(problem) or "No such" in str(problem):
+        if error_texts.says(problem, error_texts.NO_WIREGUARD_DEVICE):
             return "is no WireGuard device"
         raise
     if key == "(none)":

@@ -20,6 +20,7 @@ from ipaddress import (
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from raftstore.system import error_texts
 from raftstore.system.programs import FLAGS, CommandError, NotReadyYet, ask_device, run
 
 Address = IPv4Address | IPv6Address
@@ -36,7 +37,6 @@ TABLES = Path("/proc/thread-self/net")
 
 _KERNEL_PROTOCOL = "2"
 _IFF_UP, _IFF_RUNNING = 0x1, 0x40
-_NO_RULES = ("not supported", "Dump terminated")  # The kernel is built without policy routing for this IP version.
 _RULE_DETAILS = {"priority", "protocol", "iif_detached", "sport_mask"}  # They do not tell one rule from another.
 
 
@@ -141,7 +141,7 @@ def rules(version: int) -> list[Rule]:
             fields={name: value for name, value in entry.items() if name not in _RULE_DETAILS},
             is_kept=entry.get("protocol") == _KERNEL_PROTOCOL,
         )
-        for entry in ip_json(f"-{version}", "-details", "rule", "show", ignore=_NO_RULES)
+        for entry in ip_json(f"-{version}", "-details", "rule", "show", ignore=error_texts.NO_POLICY_ROUTING)
     ]
 
 

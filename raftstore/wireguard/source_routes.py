@@ -12,6 +12,7 @@ import socket
 from collections.abc import Iterable
 from ipaddress import ip_address
 
+from raftstore.system import error_texts
 from raftstore.system.programs import run
 from raftstore.wireguard import kernel
 from raftstore.wireguard.findings import Finding, Severity
@@ -143,7 +144,7 @@ class SourceRoutes:
         places = [self._sample(c.destination) for c in copies if not c.destination.is_link_local][:PROBES_MAX]
         questions = "\n".join(f"route get {place} {self._selector()}" for place in places)
         # A place without a route is an error for `ip`. Here it is an answer, so every message is ignored.
-        said = run("ip", "-Numeric", "-json", "-force", "-batch", "-", text=questions, ignore=[""])
+        said = run("ip", "-Numeric", "-json", "-force", "-batch", "-", text=questions, ignore=error_texts.ANY_ERROR)
         answers = [answer for line in said.splitlines() if line.endswith("]") for answer in json.loads(line)]
         # An answer with a type is for an address of this machine, or for a broadcast.
         right = {answer["dst"] for answer in answers if answer.get("prefsrc") == self._source or "type" in answer}

@@ -7,6 +7,7 @@ import socket
 import struct
 from ipaddress import ip_address
 
+from raftstore.system import error_texts
 from raftstore.system.programs import run
 from raftstore.wireguard import kernel
 from raftstore.wireguard.neighbours import (
@@ -51,11 +52,19 @@ class VirtualIp:
         if self._address not in (address.ip for address in kernel.links()["lo"].addresses):
             # Without "nodad", an IPv6 address can be no source of a route until the kernel has looked for duplicates.
             flags = ["nodad"] if self._address.version == 6 else []
-            run("ip", "address", "add", str(self._address), "dev", "lo", *flags, ignore=["File exists", "assigned"])
+            run("ip", "address", "add", str(self._address), "dev", "lo", *flags, ignore=error_texts.ADDRESS_EXISTS)
             changed.append(f"the virtual IP {self._address}")
         if not self._listens():
             # A driver without a multicast filter, such as Xen's, calls this invalid. It passes everything on anyway.
-            run("ip", "maddress", "add", self._mac.hex(":"), "dev", self._outer, ignore=["exists", "Invalid argument"])
+            run(
+                "ip",
+                "maddress",
+                "add",
+                self._mac.hex(":"),
+                "dev",
+                self._outer,
+                ignore=error_texts.MAC_ADDRESS_NOT_ADDED,
+            )
             changed += [f"the multicast address {self._mac.hex(':')}"] if self._listens() else []
         return changed
 

@@ -1,0 +1,38 @@
+"""The error texts of `ip`, `wg` and `tc` that we expect, by what they mean.
+
+These programs tell their errors apart only in words, which `programs.run` gets in the locale "C". Each constant has the
+pieces of text that stand for one meaning. Give it to `run` as `ignore`, or ask `says` about an error.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+# any program
+NO_PERMISSION = ("not permitted", "denied")
+ANY_ERROR = ("",)
+
+# ip link
+NO_DEVICE = ("Cannot find device",)
+UNKNOWN_DEVICE_TYPE = ("Unknown device type", "not supported")  # The kernel lacks the module.
+
+# ip address, ip maddress
+ADDRESS_EXISTS = ("File exists", "assigned")
+MAC_ADDRESS_NOT_ADDED = ("exists", "Invalid argument")  # The device listens to it already, or has no MAC addresses.
+
+# ip route, ip neighbour, ip rule
+ENTRY_EXISTS = ("File exists",)
+ENTRY_IS_GONE = ("No such process", "No such file or directory", *NO_DEVICE)
+NO_POLICY_ROUTING = ("not supported", "Dump terminated")  # The kernel is built without it for this IP version.
+
+# wg
+NO_WIREGUARD_DEVICE = ("not supported", "No such")
+PORT_IN_USE = ("Address already in use",)  # `ip link set up` says it too, because the device binds its port then.
+
+# ip -batch, tc -batch
+BATCH_LINE_FAILED = "Command failed"  # This begins a line that follows the real error and only tells its place.
+
+
+def says(error: Exception | str, texts: Iterable[str]) -> bool:
+    """Return whether an error, or one line of it, contains one of these texts."""
+    return any(text in str(error) for text in texts)
