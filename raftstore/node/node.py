@@ -9,12 +9,11 @@ from __future__ import annotations
 import asyncio
 import copy
 import functools
-import importlib
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from uvloop import new_event_loop
 
@@ -51,6 +50,9 @@ from raftstore.storage.wal_format import digest16
 from raftstore.system.clock import Clock, SystemClock
 from raftstore.transport.tls import TlsContexts, TlsFiles
 from raftstore.types import Binding, OpId, Reason, Session, SessionState, Table
+
+if TYPE_CHECKING:
+    from raftstore.admin.server import AdminServer
 
 T = TypeVar("T")
 START_TIMEOUT_MS = 30_000
@@ -100,7 +102,7 @@ class Node(SessionOps):
         self._own_thread = own_thread
         self._api = api
         self._wait_for_address = wait_for_address
-        self._server: Any = None  # the AdminServer, if there is one
+        self._server: AdminServer | None = None
         self._runtime = Runtime(config, node_id, insecure, clock or SystemClock(), environment)
         self._requests = self._runtime.requests
         # A gateway in this process sets these: what `status()` tells besides, why it can serve no clients now, and
@@ -155,9 +157,10 @@ class Node(SessionOps):
         await self._bridge.close()
 
     async def _serve_api(self) -> None:
-        # The API is made of calls to a node, so this module cannot import it. Most programs do not need it either.
-        server = importlib.import_module("raftstore.admin.server")
-        self._server = server.AdminServer(self, wait_for_address=self._wait_for_address)
+        # The only import of an upper layer. It stands here because the API imports `Node`, and few programs need it.
+        from raftstore.admin.server import AdminServer
+
+        self._server = AdminServer(self, wait_for_address=self._wait_for_address)
         await self._server.start()
 
     def asked_by(self, name: str) -> Self:
