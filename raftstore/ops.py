@@ -36,6 +36,14 @@ TABLE_VALUE_BYTES_MAX: Final = 1_024
 TABLE_CHANGE_BYTES_MAX: Final = 1_536  # names and values in one operation, which must fit into the smallest log entry
 FREEZE_REASONS: Final = ("MIGRATION", "DRAIN")
 
+# The positions in an operation as the log keeps it. Code that needs the fields of one kind unpacks the whole list.
+NUMBER_AT: Final = 0
+SEQ_AT: Final = 1
+DEADLINE_AT: Final = 2
+FIELDS_AT: Final = 3  # where the fields begin
+SESSION_ID_AT: Final = 3  # in every operation on a session
+EXPECTED_VERSION_AT: Final = 4  # in every operation on a session that has not ended
+
 
 def is_id(value: object) -> bool:
     """Whether the value is a text of 1 to 64 printable ASCII characters without spaces."""
@@ -211,6 +219,7 @@ class Operation:
         self.fields = fields
         self.gives_up = gives_up
         names = [field.name for field in fields]
+        self._names = names
         self.is_of_session = "session_id" in names
         # The positions of these fields. 0 means that there is no such field, because the first field is never one.
         self.binding_at = names.index("binding") if "binding" in names else 0
@@ -219,6 +228,10 @@ class Operation:
         if number:
             assert number not in BY_NUMBER
             BY_NUMBER[number] = self
+
+    def position_of(self, name: str) -> int:
+        """Return where the field of this name stands among the fields."""
+        return self._names.index(name)
 
     def validate(self, fields: tuple[Any, ...]) -> None:
         """Raise InvalidArgument for the first field that may not hold its value. One that is left out holds None."""
@@ -279,15 +292,15 @@ def is_well_formed(found: Any, level: int) -> bool:
     if type(found) is not list:
         return False
     op: list[Any] = found  # Compiled code reads the items faster if it knows that this is a list.
-    if len(op) < 3 or type(op[0]) is not int:
+    if len(op) < FIELDS_AT or type(op[NUMBER_AT]) is not int:
         return False
-    kind = BY_NUMBER.get(op[0])
-    if kind is None or kind.level > level or len(op) != 3 + len(kind.fields):
+    kind = BY_NUMBER.get(op[NUMBER_AT])
+    if kind is None or kind.level > level or len(op) != FIELDS_AT + len(kind.fields):
         return False
-    if not (is_number(op[1], 1, SEQ_MAX) and is_number(op[2], 0, NUMBER_MAX)):
+    if not (is_number(op[SEQ_AT], 1, SEQ_MAX) and is_number(op[DEADLINE_AT], 0, NUMBER_MAX)):
         return False
     for at, field in enumerate(kind.fields):  # noqa: SIM110 - `all` is slower, and each replica checks each operation
-        if not field.allows(op[3 + at]):
+        if not field.allows(op[FIELDS_AT + at]):
             return False
     return True
 
@@ -299,8 +312,8 @@ def readable_id(op: Any, level: int) -> tuple[int, int]:
     """
     number = seq = 0
     if type(op) is list:
-        if op and type(op[0]) is int and op[0] in BY_NUMBER and BY_NUMBER[op[0]].level <= level:
-            number = op[0]
-        if len(op) > 1 and is_number(op[1], 1, SEQ_MAX):
-            seq = op[1]
+        if op and type(op[NUMBER_AT]) is int and op[NUMBER_AT] in BY_NUMBER and BY_NUMBER[op[NUMBER_AT]].level <= level:
+            number = op[NUMBER_AT]
+        if len(op) > SEQ_AT and is_number(op[SEQ_AT], 1, SEQ_MAX):
+            seq = op[SEQ_AT]
     return number, seq

@@ -137,6 +137,10 @@ class Request:
         self.gives_up = op.gives_up  # whether this node stops acting for the session before it sends the operation
         self.is_upkeep = False  # whether a gateway, a drain or a takeover asks, see raftstore/node/upkeep.py
 
+    def field(self, name: str) -> Any:
+        """Return the value of the field that has this name in the operation's definition."""
+        return self.fields[self.op.position_of(name)]
+
 
 class Requests:
     """Makes the requests of one node.

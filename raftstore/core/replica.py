@@ -255,7 +255,7 @@ class Replica:
         if request.deadline_ms is not None and request.deadline_ms < self.machine.clock_ms:
             return True
         record = None if request.session_id is None else self.machine.sessions.get(request.session_id)
-        return record is not None and bool(record.state_version > request.fields[1])
+        return record is not None and bool(record.state_version > request.field("expected_version"))
 
     def _expires_ns(self, record: SessionRecord, now_ns: int) -> int:
         """Return when the session's time to live ends, by this node's monotonic clock."""

@@ -35,7 +35,7 @@ def why_held(node: Runtime, request: Request) -> Answer | None:
         if record is not None:
             return None  # The machine refuses it.
     else:
-        version = request.fields[1 if request.op is ops.failover else -1]
+        version = request.field("expected_version")
         if record is None or record.state_version < version:
             reason = Reason.SESSION_NOT_FOUND if record is None else Reason.VERSION_MISMATCH
             return Answer(True, reason, record, detail=f"{node.node_id} has not seen version {version} of the session")

@@ -229,8 +229,8 @@ class Node(SessionOps):
     # --- operations: SessionOps has their methods ----------------------------------------------------------------
     def _do(self, op: ops.Operation, fields: tuple[Any, ...], timeout_ms: int | None) -> Awaitable[Session]:
         if op is ops.create:
-            session_id = self._runtime.id_of_new_session(fields[0], self._runtime.environment.entropy)
-            fields = (session_id, *fields[1:])
+            chosen_id, *others = fields
+            fields = (self._runtime.id_of_new_session(chosen_id, self._runtime.environment.entropy), *others)
         request = self._requests.make(op, fields, timeout_ms)
         runtime = self._opened()
         if op is ops.migrate:  # It takes several operations.

@@ -42,7 +42,11 @@ def pack_op(
 
 def who_asked(op: Any) -> tuple[str | None, Any]:
     """Return the name that a decoded operation carries, or None, and the operation without it."""
-    return (op[0], op[1]) if type(op) is list and len(op) == 2 and is_id(op[0]) else (None, op)
+    if type(op) is list and len(op) == 2:
+        name, asked = op
+        if is_id(name):
+            return name, asked
+    return None, op
 
 
 def pack_group(node_id: str, incarnation: int, low_seq: int, packed_ops: Sequence[bytes]) -> bytes:

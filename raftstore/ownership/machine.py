@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from raftstore import ops
 from raftstore.members import LEVEL_MIN, ClusterMap, MapEntry, difference, read_map_entry
-from raftstore.ops import is_well_formed, readable_id
+from raftstore.ops import DEADLINE_AT, NUMBER_AT, SEQ_AT, SESSION_ID_AT, is_well_formed, readable_id
 from raftstore.ownership import batches, nodes
 from raftstore.ownership.events import EVENT_CODES, GENESIS_HEAD, Event, Kind, chain_next, pack_events
 from raftstore.ownership.records import (
@@ -156,9 +156,9 @@ class Step:
         machine.event_seq = number = machine.event_seq + 1
         self.events.append(
             (
-                number, self.index, self.now_ms, self.wall_ms, EVENT_CODES[event], sid, self.node_id, op[0],
-                self.incarnation, op[1], from_state, state, owner, row[EPOCH_AT], row[VERSION_AT], reason, detail,
-                self.asked_by,
+                number, self.index, self.now_ms, self.wall_ms, EVENT_CODES[event], sid, self.node_id, op[NUMBER_AT],
+                self.incarnation, op[SEQ_AT], from_state, state, owner, row[EPOCH_AT], row[VERSION_AT], reason,
+                detail, self.asked_by,
             )
         )  # fmt: skip
         return (None, new)
@@ -174,7 +174,7 @@ class Step:
 
         The answer carries the current record, so that the caller learns what it did not know.
         """
-        self.note("Refused", op[0], op[1], None, reason, record, sid)
+        self.note("Refused", op[NUMBER_AT], op[SEQ_AT], None, reason, record, sid)
         return (reason, record)
 
     def note(
@@ -324,29 +324,29 @@ class Machine:
             step.asked_by, asked = batches.who_asked(found)
             # A malformed operation spoils only itself. The others in its group count.
             if not is_well_formed(asked, level):
-                named = readable_id(asked, level)
-                results.append((named[1], step.refuse([*named], Reason.MALFORMED)))
+                number, seq = readable_id(asked, level)
+                results.append((seq, step.refuse([number, seq], Reason.MALFORMED)))
                 continue
             op: Op = asked
             node = self.nodes.get(node_id)  # again for each operation, because the one before may have been the join
             if node is None or node.incarnation != incarnation:
-                results.append((op[1], self._newcomer(step, node, low_seq, op)))
+                results.append((op[SEQ_AT], self._newcomer(step, node, low_seq, op)))
             else:
-                results.append((op[1], self._apply_op(step, node, op)))
+                results.append((op[SEQ_AT], self._apply_op(step, node, op)))
         step.node_id, step.incarnation, step.asked_by = None, 0, None
         return (node_id, incarnation, results)
 
     def _apply_op(self, step: Step, node: NodeRecord, op: Op) -> Result:
         """Apply an operation from the current process of a node: checks 3 to 7, and then the operation itself."""
         memory = self.remembered[node.node_id]
-        seq = op[1]
+        seq = op[SEQ_AT]
         result = memory.results.get(seq)
         if result is not None:
             return result  # The node sent the operation again, for example to a new leader.
         if seq < memory.low_seq:
             return step.refuse(op, Reason.REQUEST_EXPIRED, None, _session_of(op))
-        kind = op[0]
-        if op[2] < step.now_ms:
+        kind = op[NUMBER_AT]
+        if op[DEADLINE_AT] < step.now_ms:
             result = step.refuse(op, Reason.REQUEST_EXPIRED, None, _session_of(op))
         elif node.left or (
             not self._may_own(node.node_id) if kind in _WITHOUT_LEASE else node.lease_until_ms <= step.now_ms
@@ -363,16 +363,16 @@ class Machine:
     def _newcomer(self, step: Step, node: NodeRecord | None, low_seq: int, op: Op) -> Result:
         """Answer a process that is not the current one of its node. Only the join of a new process can succeed."""
         # A process that was replaced may not join again, because that would fence its successor.
-        if op[0] != ops.join.number or (node is not None and step.incarnation in node.former):
+        if op[NUMBER_AT] != ops.join.number or (node is not None and step.incarnation in node.former):
             return step.refuse(op, nodes.why_stranger(node, step.incarnation), None, _session_of(op))
-        if op[1] < low_seq or op[2] < step.now_ms:
+        if op[SEQ_AT] < low_seq or op[DEADLINE_AT] < step.now_ms:
             return step.refuse(op, Reason.REQUEST_EXPIRED)
         assert step.node_id is not None
         if not self._may_own(step.node_id):
             return step.refuse(op, Reason.NODE_NOT_LIVE)
         result = nodes.join(step, node, step.node_id, step.incarnation, op)
         if result[0] is None:
-            self.remembered[step.node_id] = Remembered(low_seq, {op[1]: result})
+            self.remembered[step.node_id] = Remembered(low_seq, {op[SEQ_AT]: result})
         return result
 
     # -- reading -------------------------------------------------------------------------------------------------
@@ -406,4 +406,4 @@ class Machine:
 
 def _session_of(op: Op) -> str | None:
     """Return the id of the session that a well-formed operation is about, or None."""
-    return op[3] if ops.BY_NUMBER[op[0]].is_of_session else None
+    return op[SESSION_ID_AT] if ops.BY_NUMBER[op[NUMBER_AT]].is_of_session else None

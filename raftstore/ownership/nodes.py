@@ -25,6 +25,7 @@ from __future__ import annotations
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
+from raftstore.ops import NUMBER_AT, SEQ_AT
 from raftstore.ownership.batches import INCARNATION_MAX
 from raftstore.ownership.records import NodeRecord, Op, Result, is_lost, lease_length_ms
 from raftstore.types import Reason, Table
@@ -65,7 +66,7 @@ def join(step: Step, node: NodeRecord | None, node_id: str, incarnation: int, op
         fence_ms = max(node.fence_until_ms, node.lease_until_ms)
         joined = NodeRecord(node_id, incarnation, until_ms, fence_ms, False, False, former)
     _put(step, joined)
-    step.note("NodeJoined", op[0], op[1])
+    step.note("NodeJoined", op[NUMBER_AT], op[SEQ_AT])
     return _OK
 
 
@@ -87,7 +88,7 @@ def renew_lease(step: Step, actor: NodeRecord, op: Op) -> Result:
 def drain(step: Step, actor: NodeRecord, op: Op) -> Result:
     """Give the node no more sessions, until a new process joins for it."""
     _put(step, actor._replace(draining=True))
-    step.note("NodeDraining", op[0], op[1])
+    step.note("NodeDraining", op[NUMBER_AT], op[SEQ_AT])
     return _OK
 
 
@@ -97,7 +98,7 @@ def leave(step: Step, actor: NodeRecord, op: Op) -> Result:
     The process promises that it has stopped acting for every session and never will again.
     """
     _put(step, actor._replace(left=True, lease_until_ms=min(actor.lease_until_ms, step.now_ms)))
-    step.note("NodeLeft", op[0], op[1])
+    step.note("NodeLeft", op[NUMBER_AT], op[SEQ_AT])
     return _OK
 
 

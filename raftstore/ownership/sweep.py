@@ -21,6 +21,7 @@ from collections.abc import Iterable, Iterator
 from operator import length_hint
 from typing import TYPE_CHECKING
 
+from raftstore.ops import NUMBER_AT, SEQ_AT
 from raftstore.ownership.events import Kind
 from raftstore.ownership.nodes import forget_removed
 from raftstore.ownership.records import (
@@ -109,8 +110,9 @@ def sweep(step: Step, _actor: NodeRecord, op: Op) -> Result:
     A session that has changed since the leader looked, or is not due, stays as it is and gets no event. All tombstones
     that are forgotten have one event together.
     """
+    _, _, _, candidates = op
     forgotten = 0
-    for session_id, version in op[3]:
+    for session_id, version in candidates:
         record = step.sessions.get(session_id)
         if record is None or record.state_version != version:
             continue
@@ -122,7 +124,7 @@ def sweep(step: Step, _actor: NodeRecord, op: Op) -> Result:
             forgotten += 1
     forget_removed(step)
     if forgotten:
-        step.note("TombstonesForgotten", op[0], op[1], f"count={forgotten} floor={step.machine.floor}")
+        step.note("TombstonesForgotten", op[NUMBER_AT], op[SEQ_AT], f"count={forgotten} floor={step.machine.floor}")
     return (None, None)
 
 

@@ -71,6 +71,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftstore import ops
+from raftstore.ops import EXPECTED_VERSION_AT, NUMBER_AT, SESSION_ID_AT
 from raftstore.ownership import records as r
 from raftstore.ownership.events import Kind
 from raftstore.ownership.records import (
@@ -116,7 +117,7 @@ def standing(record: SessionRecord, now_ms: int) -> Reason | None:
 def _owner(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Reason | None:
     if record.owner != actor.node_id:
         return Reason.OWNERSHIP_CONFLICT
-    if record.state_version != op[4]:
+    if record.state_version != op[EXPECTED_VERSION_AT]:
         return Reason.VERSION_MISMATCH
     return succession(actor, record, step.now_ms)
 
@@ -133,10 +134,11 @@ def succession(owner: NodeRecord, record: SessionRecord, now_ms: int) -> Reason 
 
 
 def _operator(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Reason | None:
-    if not op[6]:
+    _, _, _, _session_id, expected_version, _reason, by_operator = op
+    if not by_operator:
         return _owner(step, actor, op, record)
     # This needs no proof that the owner has stopped. A terminated session gets no new owner, so there cannot be two.
-    return None if record.state_version == op[4] else Reason.VERSION_MISMATCH
+    return None if record.state_version == expected_version else Reason.VERSION_MISMATCH
 
 
 def _successor(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Reason | None:
@@ -144,7 +146,7 @@ def _successor(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> 
         return Reason.INVALID_TRANSITION
     lost = is_lost(step.nodes.get(record.owner), step.now_ms)
     # With a wrong version and a live owner, another node has most likely taken the session over a moment ago.
-    if record.state_version != op[4]:
+    if record.state_version != op[EXPECTED_VERSION_AT]:
         return Reason.VERSION_MISMATCH if lost else Reason.OWNERSHIP_CONFLICT
     return _still_served(step, actor, record) if lost else Reason.OWNER_STILL_LIVE
 
@@ -184,21 +186,21 @@ def _bind(
 
 
 def _reattach(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
+    _, _, _, _session_id, _version, binding, nonce = op
     # Each nonce must be greater than all before it, so that nobody can repeat a recorded request of the client.
-    nonce = op[6]
     if nonce is None:
         nonce = record.nonce
     elif nonce <= record.nonce:
         return step.refuse(op, Reason.REPLAY_DETECTED, record)
-    binding = op[5]
     new = attached(record, record.owner, record.epoch, actor.incarnation, "\n".join(binding), nonce)
     return step.commit(op, record, new, "Reattached", None, binding[0])
 
 
 def _detach(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
+    _, _, _, _session_id, _version, reason = op
     by_ms = step.soon_ms("reattach_window_ms")
-    new = recovering(record, record.owner, record.epoch, actor.incarnation, by_ms, op[5])
-    return step.commit(op, record, new, "Detached", op[5], None)
+    new = recovering(record, record.owner, record.epoch, actor.incarnation, by_ms, reason)
+    return step.commit(op, record, new, "Detached", reason, None)
 
 
 def _renew(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
@@ -207,14 +209,15 @@ def _renew(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Resu
     This leaves `owner_inc` alone. If an older process of the owner made the binding, the sweep must still find that
     out.
     """
-    if op[5] > step.machine.params["ttl_max_ms"]:
+    _, _, _, _session_id, _version, ttl_ms = op
+    if ttl_ms > step.machine.params["ttl_max_ms"]:
         return step.refuse(op, Reason.LIMIT_EXCEEDED, record)
-    new = record._replace(state_version=record.state_version + 1, expires_at_ms=step.now_ms + op[5])
+    new = record._replace(state_version=record.state_version + 1, expires_at_ms=step.now_ms + ttl_ms)
     return step.commit(op, record, new, "Renewed", None, None)
 
 
 def _freeze(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
-    reason, target = op[5], op[6]
+    _, _, _, _session_id, _version, reason, target = op
     if target == actor.node_id:
         return step.refuse(op, Reason.INVALID_TRANSITION, record)
     refusal = _can_take(step, target)
@@ -260,7 +263,8 @@ def _transfer(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> R
 def _resume(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
     if not record.transferred:
         return step.refuse(op, Reason.INVALID_TRANSITION, record)
-    return _bind(step, actor, op, record, "Resumed", op[5], None)
+    _, _, _, _session_id, _version, binding = op
+    return _bind(step, actor, op, record, "Resumed", binding, None)
 
 
 def _thaw(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
@@ -274,15 +278,18 @@ def _thaw(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Resul
 def _failover(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
     if actor.draining:
         return step.refuse(op, Reason.NODE_DRAINING, record)
-    return _bind(step, actor, op, record, "OwnerChanged", op[5], "AUTOMATIC_FAILOVER" if op[6] else "FAILOVER")
+    _, _, _, _session_id, _version, binding, automatic = op
+    reason = "AUTOMATIC_FAILOVER" if automatic else "FAILOVER"
+    return _bind(step, actor, op, record, "OwnerChanged", binding, reason)
 
 
 def _terminate(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
-    detail = "OPERATOR" if op[6] else None
+    _, _, _, _session_id, _version, reason, by_operator = op
+    detail = "OPERATOR" if by_operator else None
     # A process stops acting for a session before it proposes to end it. See `gives_up` in `raftstore/ops.py`.
     is_own = (actor.node_id, actor.incarnation) == (record.owner, record.owner_inc)
-    new = terminated(step, record, op[5], owner_has_stopped=is_own)
-    return step.commit(op, record, new, "Terminated", op[5], detail)
+    new = terminated(step, record, reason, owner_has_stopped=is_own)
+    return step.commit(op, record, new, "Terminated", reason, detail)
 
 
 # -- the table ---------------------------------------------------------------------------------------------------------
@@ -341,19 +348,19 @@ TABLE: Final[dict[int, Transition]] = {
 
 def change(step: Step, actor: NodeRecord, op: Op) -> Result:
     """Apply an operation to an existing session, if it passes checks 8 to 13."""
-    sid = op[3]
+    sid = op[SESSION_ID_AT]
     record = step.sessions.get(sid)
     if record is None:
         return step.refuse(op, Reason.SESSION_NOT_FOUND, None, sid)
     refusal = why_refused(step, actor, op, record)
     if refusal:
         return step.refuse(op, refusal, record)
-    return TABLE[op[0]].effect(step, actor, op, record)
+    return TABLE[op[NUMBER_AT]].effect(step, actor, op, record)
 
 
 def why_refused(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Reason | None:
     """Return the reason for a refusal if the operation fails one of the checks 9 to 12."""
-    row = TABLE[op[0]]
+    row = TABLE[op[NUMBER_AT]]
     return standing(record, step.now_ms) or row.authority(step, actor, op, record) or row.admits[record.state]
 
 
@@ -362,26 +369,28 @@ def create(step: Step, actor: NodeRecord, op: Op) -> Result:
 
     Its version and its epoch begin above the floor. So if the id was used before and forgotten, neither goes back.
     """
-    record = step.sessions.get(op[3])
+    sid = op[SESSION_ID_AT]
+    record = step.sessions.get(sid)
     if record is not None:
         return step.refuse(op, standing(record, step.now_ms) or Reason.SESSION_EXISTS, record)
     if len(step.sessions) >= int(step.machine.params["sessions_max"]):
-        return step.refuse(op, Reason.LIMIT_EXCEEDED, None, op[3])
+        return step.refuse(op, Reason.LIMIT_EXCEEDED, None, sid)
     refusal = _still_served(step, actor, None)
     if refusal:
-        return step.refuse(op, refusal, None, op[3])
-    return _begin(step, actor, op, None, step.machine.floor + 1, step.machine.floor + 1)
+        return step.refuse(op, refusal, None, sid)
+    return _new_session(step, actor, op, None, step.machine.floor + 1, step.machine.floor + 1)
 
 
 def revive(step: Step, actor: NodeRecord, op: Op) -> Result:
     """Begin an ended session again, if it stands at the expected version and its last owner has certainly stopped."""
-    record = step.sessions.get(op[3])
+    _, _, _, sid, _binding, _ttl_ms, _policy, expected_version = op
+    record = step.sessions.get(sid)
     if record is None:
-        return step.refuse(op, Reason.SESSION_NOT_FOUND, None, op[3])
+        return step.refuse(op, Reason.SESSION_NOT_FOUND, None, sid)
     refusal: Reason | None = None
     if record.state != r.TERMINATED:
         refusal = standing(record, step.now_ms) or Reason.SESSION_EXISTS
-    elif record.state_version != op[-1]:  # It stands behind all fields of `create`.
+    elif record.state_version != expected_version:
         refusal = Reason.VERSION_MISMATCH
     elif not has_stopped(record, step.now_ms, step.machine.jumped_ms):
         refusal = Reason.OWNER_STILL_LIVE
@@ -389,12 +398,12 @@ def revive(step: Step, actor: NodeRecord, op: Op) -> Result:
         refusal = _still_served(step, actor, record)
     if refusal:
         return step.refuse(op, refusal, record)
-    return _begin(step, actor, op, record, record.epoch + 1, record.state_version + 1)
+    return _new_session(step, actor, op, record, record.epoch + 1, record.state_version + 1)
 
 
-def _begin(step: Step, actor: NodeRecord, op: Op, old: SessionRecord | None, epoch: Any, version: Any) -> Result:
+def _new_session(step: Step, actor: NodeRecord, op: Op, old: SessionRecord | None, epoch: Any, version: Any) -> Result:
     """Make the actor the owner of a session that begins. It is ATTACHED with a binding, and RECOVERING without one."""
-    _, _, _, sid, binding, ttl_ms, policy = op[:7]
+    _, _, _, sid, binding, ttl_ms, policy = op[:7]  # `revive` has its expected version behind these.
     if actor.draining:
         return step.refuse(op, Reason.NODE_DRAINING, old, sid)
     params = step.machine.params

@@ -24,6 +24,7 @@ from raftstore.audit.layouts import DATA_FORMAT_1
 from raftstore.audit.lines import GAP_EVENT, Line, Stretch
 from raftstore.audit.read import read_events
 from raftstore.errors import StorageError
+from raftstore.ops import FIELDS_AT, NUMBER_AT, SEQ_AT, SESSION_ID_AT
 from raftstore.ownership.batches import BATCH_FORMAT, decode_batch
 from raftstore.ownership.events import Event, chain_next, pack_events
 from raftstore.raft.journal import REGULAR
@@ -138,9 +139,9 @@ class _Entry:
             sender = [node_id, incarnation, low_seq]
             translated: list[Any] = []
             for op in group:
-                if not (type(op) is list and len(op) >= 3 and type(op[0]) is int):
+                if not (type(op) is list and len(op) >= FIELDS_AT and type(op[NUMBER_AT]) is int):
                     raise InexactError("holds an operation that cannot be read")
-                if op[0] in WITHOUT_SESSION:
+                if op[NUMBER_AT] in WITHOUT_SESSION:
                     self._apply_piece([stamp_ms, wall_ms, None, [[*sender, translated]]])
                     translated = []
                     self._follow_audit(node_id, incarnation, op)
@@ -163,19 +164,19 @@ class _Entry:
     def _translate(self, op: list[Any], waiting: int) -> list[Any]:
         """Return today's form of an operation. `waiting` operations before it have not been applied yet."""
         state = self._state
-        if state.mapping_epoch and op[0] in STICKY_MOVES:
+        if state.mapping_epoch and op[NUMBER_AT] in STICKY_MOVES:
             raise InexactError("moves a sticky session, which this release cannot do")
-        if op[0] == ops.failover.number:
+        if op[NUMBER_AT] == ops.failover.number:
             return [*op, False]
-        if op[0] in (ops.create.number, CREATE_MAPPED):
-            at_epoch = op[-1] if op[0] == CREATE_MAPPED else 0
-            if at_epoch != state.mapping_epoch or op[3] in state.departed:
+        if op[NUMBER_AT] in (ops.create.number, CREATE_MAPPED):
+            at_epoch = op[-1] if op[NUMBER_AT] == CREATE_MAPPED else 0
+            if at_epoch != state.mapping_epoch or op[SESSION_ID_AT] in state.departed:
                 raise InexactError("creates a sticky session while the mapping changes")
             # The former machine counted sessions that had departed too, and had another order of its refusals.
             sessions = len(self._machine.sessions) + len(state.departed) + waiting
             if sessions >= int(self._machine.params["sessions_max"]) and self._told is None:
                 raise InexactError("creates a session at the limit sessions_max, and the audit files lack the entry")
-            return [ops.create.number, *(op[1:-1] if op[0] == CREATE_MAPPED else op[1:])]
+            return [ops.create.number, *(op[1:-1] if op[NUMBER_AT] == CREATE_MAPPED else op[1:])]
         return op
 
     def _follow_audit(self, node_id: str, incarnation: int, op: list[Any]) -> None:
@@ -186,13 +187,18 @@ class _Entry:
             return
         line = self._told[len(self._events)]
         event = DATA_FORMAT_1.event_of(line)
-        if event is None or (line["node"], line["incarnation"], line["seq"]) != (node_id, f"{incarnation:016x}", op[1]):
+        if event is None or (line["node"], line["incarnation"], line["seq"]) != (
+            node_id,
+            f"{incarnation:016x}",
+            op[SEQ_AT],
+        ):
             return  # The operation was a repetition, which has no event and no effect.
         self._events.append(event)
         self._machine.event_seq += 1
         if line["event"] == "Configured":
-            self._machine.params.update(op[3])
+            self._machine.params.update(op[FIELDS_AT])
         elif line["event"] == "MappingAdopted":
-            self._state.adopt(op[3], op[4])
+            epoch, nodes = op[FIELDS_AT : FIELDS_AT + 2]
+            self._state.adopt(epoch, nodes)
         elif line["event"] == "MappingSettled":
             self._state.is_settled = True
