@@ -33,7 +33,7 @@ from raftstore.core.proposals import Requests, Ticket
 from raftstore.core.replica import LATE_COMMIT
 from raftstore.errors import RaftstoreError, StorageError, Unavailable
 from raftstore.node import cluster_changes, waiting
-from raftstore.node.callers import Callers
+from raftstore.node.admission import Callers
 from raftstore.node.dispatch import Dispatcher, Releases
 from raftstore.node.drain import Drain, Emptying
 from raftstore.node.environment import Environment
