@@ -145,7 +145,7 @@ def _votes_of_former_campaigns(self: Any, peer: str, message: Any, now: int) -> 
         return
     self._votes.add(peer)
     if message["anchored"]:
-        self.witness_ms = max(self.witness_ms or 0, message["cluster_ms"])
+        self.voter_time_ms = max(self.voter_time_ms or 0, message["cluster_ms"])
     if len(self._votes) >= self.quorum:
         self._lead(now)
 

@@ -45,18 +45,18 @@ HEAD_TOO_LONG = _refusal(
 )
 
 
-class Places:
+class ConnectionSlots:
     """The callers that are served now, and the health checks beyond them.
 
-    At most `places_max` callers are served, and `places_of_one_max` of the same user. `identify` says who has opened a
+    At most `slots_max` callers are served, and `slots_of_one_max` of the same user. `identify` says who has opened a
     connection, or returns None if nobody may serve this caller. `serve` makes a new HTTP protocol for a caller.
-    `refused` is called for each caller that gets no place.
+    `refused` is called for each caller that gets no slot.
     """
 
     def __init__(
         self,
-        places_max: int,
-        places_of_one_max: int,
+        slots_max: int,
+        slots_of_one_max: int,
         identify: Callable[[Any], ApiUser | None],
         serve: Callable[[], asyncio.Protocol],
         refused: Callable[[], None],
@@ -67,13 +67,13 @@ class Places:
         self.taken: set[ApiConnection] = set()
         self._by_user: Counter[str] = Counter()  # how many places each user has
         self.checks: dict[asyncio.BaseProtocol, ApiConnection] = {}  # by HTTP protocol; the oldest comes first
-        self._places_max = places_max
-        self._places_of_one_max = places_of_one_max
+        self._slots_max = slots_max
+        self._slots_of_one_max = slots_of_one_max
 
     def take(self, caller: ApiConnection) -> bool:
         """Give the caller a place if one is free, and return whether it has one."""
         user = caller.user.name
-        if len(self.taken) >= self._places_max or self._by_user[user] >= self._places_of_one_max:
+        if len(self.taken) >= self._slots_max or self._by_user[user] >= self._slots_of_one_max:
             return False
         self.taken.add(caller)
         self._by_user[user] += 1
@@ -101,10 +101,10 @@ class ApiConnection(Accepted):
 
     user: ApiUser  # set when the head of the first request is here
 
-    def __init__(self, places: Places) -> None:
+    def __init__(self, slots: ConnectionSlots) -> None:
         super().__init__()
         self.left = asyncio.get_running_loop().create_future()  # cancelled when the caller has gone away
-        self._places = places
+        self._slots = slots
         self._head = b""
         self._http: asyncio.Protocol | None = None  # set when the caller is served
         self._is_refused = False
@@ -133,11 +133,11 @@ class ApiConnection(Accepted):
             self._http.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._places.leave(self)
+        self._slots.leave(self)
         self.left.cancel()
         self.end_greeting()
         if self._http is not None:
-            self._places.checks.pop(self._http, None)
+            self._slots.checks.pop(self._http, None)
             self._http.connection_lost(exc)
 
     # --- the first request
@@ -152,26 +152,26 @@ class ApiConnection(Accepted):
 
     def _decide(self) -> None:
         """The head is complete. Serve the caller, answer its health check, or refuse it."""
-        places = self._places
+        slots = self._slots
         if not self.identify():
             self._refuse(REVOKED)
-        elif places.take(self):
+        elif slots.take(self):
             self.end_greeting()
-            self._serve(places.serve())
+            self._serve(slots.serve())
         elif _HEALTH_CHECK.match(self._head):
-            if len(places.checks) >= CHECKS_MAX:
-                next(iter(places.checks.values())).hang_up()
+            if len(slots.checks) >= CHECKS_MAX:
+                next(iter(slots.checks.values())).hang_up()
             self._end_within(ANSWER_TIMEOUT_S)
-            http = places.serve()
-            places.checks[http] = self
+            http = slots.serve()
+            slots.checks[http] = self
             self._serve(http)
         else:
-            places.refused()
+            slots.refused()
             self._refuse(OVERLOADED)
 
     def identify(self) -> bool:
         """Find out who the caller is. Returns False if this caller may not be served."""
-        user = self._places.identify(self._transport.get_extra_info)
+        user = self._slots.identify(self._transport.get_extra_info)
         if user is not None:
             self.user = user
         return user is not None
@@ -198,7 +198,7 @@ class ApiConnection(Accepted):
     def hang_up(self) -> None:
         """End the connection now. If it is a health check, the next one can take its turn at once."""
         if self._http is not None:
-            self._places.checks.pop(self._http, None)
+            self._slots.checks.pop(self._http, None)
         self._transport.abort()
 
     def _end_within(self, seconds: float) -> None:

@@ -29,7 +29,7 @@ from aiohttp.http import HttpProcessingError
 from raftstore.admin import schema
 from raftstore.admin.answers import Handler, invalid, outcomes
 from raftstore.admin.audit_stream import AuditStream
-from raftstore.admin.callers import ApiConnection, Places
+from raftstore.admin.callers import ApiConnection, ConnectionSlots
 from raftstore.admin.metrics import ApiMetrics
 from raftstore.admin.nodes import NodeHandlers
 from raftstore.admin.roles import identify
@@ -97,24 +97,24 @@ class AdminServer:
         descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         if descriptors == resource.RLIM_INFINITY:
             descriptors = DESCRIPTORS_MAX
-        places_max = min(config.limits.api_connections_max, descriptors // 4)
+        slots_max = min(config.limits.api_connections_max, descriptors // 4)
         if endpoint.kind == "tcp":
             self._tls: TlsContexts | None = node.certificates
-            limits, places_of_one_max = TLS_LIMITS, -(-places_max // ONE_IN)
+            limits, slots_of_one_max = TLS_LIMITS, -(-slots_max // ONE_IN)
         else:
-            self._tls, limits, places_of_one_max = None, LOCAL_LIMITS, places_max
+            self._tls, limits, slots_of_one_max = None, LOCAL_LIMITS, slots_max
         self._node = node
         self._rights = (0, False)  # what the rights of callers depend on: `TlsContexts.look_again`, `Node.is_converted`
         self._timer: asyncio.TimerHandle | None = None
         self._metrics = ApiMetrics(node.status)
         self._stranger_notices = Notices(log)
         user_of = compat.plain_user if endpoint.kind == PLAIN_TCP else partial(identify, tls=self._tls, node=node)
-        self._places = Places(places_max, places_of_one_max, user_of, self._serve, self._metrics.refused.inc)
+        self._slots = ConnectionSlots(slots_max, slots_of_one_max, user_of, self._serve, self._metrics.refused.inc)
         self._listener = Listener(
             "the API",
             "api",
             bind,
-            partial(ApiConnection, self._places),
+            partial(ApiConnection, self._slots),
             tls=None if self._tls is None else self._tls.server,
             limits=replace(limits, strangers_max=min(descriptors // 2, limits.strangers_max)),
             count=lambda event: self._metrics.strangers.labels(event).inc(),
@@ -181,7 +181,7 @@ class AdminServer:
         if self._tls is not None:
             if self._rights != (seen := (self._tls.look_again(), self._node.is_converted)):
                 self._rights = seen
-                self._places.identify_again()
+                self._slots.identify_again()
             self._timer = asyncio.get_running_loop().call_later(REVOKED_LOOK_S, self._look_for_revoked)
 
     # ---- around every request
@@ -191,7 +191,7 @@ class AdminServer:
         """Measure the request for `/metrics`."""
         begun_ns = time.monotonic_ns()
         response = await handler(request)
-        if request.protocol in self._places.checks:
+        if request.protocol in self._slots.checks:
             response.force_close()  # this health check has no place, so it gets one answer only
         resource = request.match_info.route.resource
         route = "none" if resource is None else resource.canonical

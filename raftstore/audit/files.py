@@ -96,7 +96,7 @@ class AuditFiles:
         if self._file is None:
             header = header_line(self._cluster, self._node_id, stretches[0].first, prev_head, self._layout)
             count = self._fitting(stretches, len(header))
-            self._begin(stretches[0].first)
+            self._open_file(stretches[0].first)
             self._append(header + b"".join(stretch.data for stretch in stretches[:count]), is_new=True)
             self._remove_oldest()
         else:
@@ -123,7 +123,7 @@ class AuditFiles:
             count += 1
         return count
 
-    def _begin(self, first: int) -> None:
+    def _open_file(self, first: int) -> None:
         path = self.directory / file_name(first)
         if self._disk.exists(str(path)):
             raise FileExistsError(errno.EEXIST, "another process writes audit files here", str(path))

@@ -139,21 +139,21 @@ class LeaderDuties:
         if self._resume_term == raft.term:
             return False
         jump_ms = 0
-        if raft.witness_ms is None:
+        if raft.voter_time_ms is None:
             limit = int(machine.params["clock_resume_max_ms"])
             jump_ms, notice = self._cluster_clock.resume_jump_ms(machine.last_wall_ms, limit)
             if notice is not None:
                 self._core.observer.report("CLOCK_NOT_RESUMED", notice)
-        witness_ms = raft.witness_ms or 0
-        if witness_ms - machine.clock_ms > STAMP_LEAP_MAX_MS:
+        voter_time_ms = raft.voter_time_ms or 0
+        if voter_time_ms - machine.clock_ms > STAMP_LEAP_MAX_MS:
             self._core.observer.report(
                 "CLOCK_NOT_RESUMED",
-                f"a voter says that cluster time is {witness_ms} ms, but the last entry of the log is of "
+                f"a voter says that cluster time is {voter_time_ms} ms, but the last entry of the log is of "
                 f"{machine.clock_ms} ms, so that cannot be true; it was ignored; check the memory of the other nodes",
             )
-            witness_ms = 0
+            voter_time_ms = 0
         # The jump covers all the time since the last entry. What this node's own clock has counted since is part of it.
-        stamp_ms = machine.clock_ms if jump_ms else max(self.stamp_ms(), witness_ms)
+        stamp_ms = machine.clock_ms if jump_ms else max(self.stamp_ms(), voter_time_ms)
         batch = join_batch(stamp_ms, self._clock.wall_ms(), jump_ms, [])
         if raft.propose(batch) is None:
             return False

@@ -44,7 +44,7 @@ from raftstore.types import OpId, Reason
 ASK_AGAIN_S = 0.02  # how long a read waits before it asks again, if the leader could not confirm it
 
 
-class Callers:
+class Admission:
     """The part of a running node that deals with callers. `Runtime` adds the rest.
 
     The methods run on the node's event loop, unless they say otherwise.
@@ -121,7 +121,7 @@ class Callers:
         with self._counting:
             self.counters[f"refused:{reason}"] += 1
 
-    def begin(self, ticket: Ticket, deliver: Callable[[Answer], object]) -> None:
+    def submit_for_caller(self, ticket: Ticket, deliver: Callable[[Answer], object]) -> None:
         """Submit a caller's operation. `deliver` gets the answer on the node's loop, once."""
         ticket.deliver = deliver
         self.submit(ticket)
@@ -194,7 +194,7 @@ class Read:
 
     __slots__ = ("_deliver", "_expiry", "_is_over", "_node", "_timeout_ms")
 
-    def __init__(self, node: Callers, deliver: Callable[[Unavailable | None], object], timeout_ms: int) -> None:
+    def __init__(self, node: Admission, deliver: Callable[[Unavailable | None], object], timeout_ms: int) -> None:
         self._node = node
         self._deliver = deliver
         self._timeout_ms = timeout_ms

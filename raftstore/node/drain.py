@@ -121,7 +121,7 @@ class Drain:
         raise Rejected(Reason.SESSION_FROZEN, detail="it is still frozen for another move")
 
 
-class Emptying:
+class StickyDrain:
     """Empties a sticky node. Its sessions cannot move, so they end with their time to live, or at a given time."""
 
     def __init__(self, node: Runtime) -> None:

@@ -259,7 +259,7 @@ class Node(SessionOps):
             raise Unavailable(*refusal)
         ticket = Ticket(request)
         try:
-            answer = await self._bridge.ask(functools.partial(runtime.begin, ticket), STOPPED_BEFORE_ANSWER)
+            answer = await self._bridge.ask(functools.partial(runtime.submit_for_caller, ticket), STOPPED_BEFORE_ANSWER)
         except asyncio.CancelledError:
             self._bridge.inbox.post(lambda: runtime.caller_left(ticket))
             raise

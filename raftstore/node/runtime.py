@@ -33,9 +33,9 @@ from raftstore.core.proposals import Requests, Ticket
 from raftstore.core.replica import LATE_COMMIT
 from raftstore.errors import RaftstoreError, StorageError, Unavailable
 from raftstore.node import cluster_changes, waiting
-from raftstore.node.admission import Callers
+from raftstore.node.admission import Admission
 from raftstore.node.dispatch import Dispatcher, Releases
-from raftstore.node.drain import Drain, Emptying
+from raftstore.node.drain import Drain, StickyDrain
 from raftstore.node.environment import Environment
 from raftstore.node.first_start import begin_if_marked
 from raftstore.node.hand_over import hand_over
@@ -63,7 +63,7 @@ STOP_STEP_MS = 1_500  # how long each step of a stop in good order may take
 _RUNTIMES: WeakSet[Runtime] = WeakSet()  # all that this process has, so that a forked child can disable its copies
 
 
-class Runtime(Callers):
+class Runtime(Admission):
     """A running node. `Node` makes it. The methods run on the node's event loop, unless they say otherwise."""
 
     def __init__(
@@ -85,7 +85,7 @@ class Runtime(Callers):
         self.give_up = self.releases.give_up
         self.turns = SessionTurns()
         self.takeovers = Takeovers(self)
-        self.drain = Emptying(self) if config.is_sticky else Drain(self)
+        self.drain = StickyDrain(self) if config.is_sticky else Drain(self)
         self._opening = asyncio.Lock()
         self._stop_task: asyncio.Task[None] | None = None
         self._first_start: asyncio.Task[None] | None = None
@@ -219,7 +219,7 @@ class Runtime(Callers):
         core = self.core
         if self._first_start is not None:
             self._first_start.cancel()
-        if isinstance(self.drain, Emptying):
+        if isinstance(self.drain, StickyDrain):
             self.drain.cancel()
         if core.stopped is None:
             if drain and not self.config.is_sticky:  # a sticky node keeps its sessions while it is stopped

@@ -70,7 +70,7 @@ class Elections(Seams, ABC):
         self._votes: set[str] = set()  # who has voted for this node in this term. A set, so nobody counts twice (H4).
         # A new leader must know how long the cluster had no leader. Voters that know the cluster time tell it. This is
         # the latest time that one of them has told, or None if none of them knew it.
-        self.witness_ms: int | None = None
+        self.voter_time_ms: int | None = None
 
     # --- what the layers above implement --------------------------------------------------------------
     @abstractmethod
@@ -229,7 +229,7 @@ class Elections(Seams, ABC):
         self._set_role(CANDIDATE, None)
         self._set_term(self.term + 1, self.self_id)
         self._votes = {self.self_id}
-        self.witness_ms = None
+        self.voter_time_ms = None
         if self.quorum == 1:
             self._lead(now)
             return
@@ -273,7 +273,7 @@ class Elections(Seams, ABC):
             return
         self._votes.add(peer)
         if message["anchored"]:
-            self.witness_ms = max(self.witness_ms or 0, message["cluster_ms"])
+            self.voter_time_ms = max(self.voter_time_ms or 0, message["cluster_ms"])
         if len(self._votes) >= self.quorum:
             self._lead(now)
 

@@ -199,7 +199,7 @@ def test_nobody_can_hold_the_places_of_health_checks(
             writer.close()
             slow = [await begun(served, check[:-2] + b"Content-Length: 9\r\n\r\n") for _ in range(5)]
             assert await served.text("/livez") == (200, "ok\n")
-            assert len(served.server._places.checks) <= 2
+            assert len(served.server._slots.checks) <= 2
             for _, writer in slow:
                 writer.close()
 

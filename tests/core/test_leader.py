@@ -22,7 +22,7 @@ class FakeRaft:
         self.role = LEADER
         self.is_leader_ready = True
         self.is_transferring = False
-        self.witness_ms: int | None = None
+        self.voter_time_ms: int | None = None
         self.term = 3
         self.last_applied = 10
         self.proposed: list[list[Any]] = []
@@ -204,7 +204,7 @@ def test_a_leader_does_not_believe_a_voter_whose_cluster_time_is_years_ahead() -
     """Otherwise every disk would store that time, and cluster time never goes back."""
     rig = Rig()
     rig.replica_rig.cluster_clock.is_live = False
-    rig.raft.witness_ms = 2**53 - 1
+    rig.raft.voter_time_ms = 2**53 - 1
     assert rig.duties.propose()
     ((stamp_ms, _, _, _),) = rig.raft.proposed
     assert stamp_ms == 1_000 and rig.reports == ["CLOCK_NOT_RESUMED"]
@@ -226,7 +226,7 @@ def test_no_jump_when_a_voter_of_the_election_knew_the_time() -> None:
     rig = Rig()
     rig.replica_rig.cluster_clock.is_live = False
     rig.replica_rig.clock.wall += 5_000
-    rig.raft.witness_ms = 0
+    rig.raft.voter_time_ms = 0
     assert rig.duties.propose()
     assert rig.raft.proposed[0][2] == 0
 

@@ -8,7 +8,7 @@ from raftstore import ops
 from raftstore.core.proposals import Answer, Request
 from raftstore.errors import Rejected, Unavailable
 from raftstore.node import drain
-from raftstore.node.drain import Drain, Emptying
+from raftstore.node.drain import Drain, StickyDrain
 from raftstore.node.migration import migrate
 from raftstore.node.session_lists import SESSIONS_AT_ONCE
 from raftstore.types import Reason
@@ -124,7 +124,7 @@ def test_sessions_that_cannot_move_keep_their_time() -> None:
     node = SteppedNode()
     node.create("a", "b")
     assert node.rig.do(REQUESTS.renew("a", 1, 90_000, None)).reason is None
-    emptying = Emptying(node)
+    emptying = StickyDrain(node)
     progress = asyncio.run(emptying.run(node.requests, None))
     assert node.kinds == ["drain"]
     last_ms = node.rig.record("b").expires_at_ms
@@ -141,7 +141,7 @@ def test_sessions_that_cannot_move_are_ended_at_a_time_that_is_given() -> None:
     node.before["terminate"] = [("vpn-2", ops.terminate, "s0", 1, "POLICY", True)]
 
     async def work() -> None:
-        emptying = Emptying(node)
+        emptying = StickyDrain(node)
         assert (await emptying.run(node.requests, 60_000))["empty_in_ms"] == 60_000
         assert (await emptying.run(node.requests, 0))["remaining"] == len(names)
         async with asyncio.timeout(30):

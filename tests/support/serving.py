@@ -53,7 +53,7 @@ class Api(AdminServer):
     @property
     def connections(self) -> int:
         """How many callers have a place now."""
-        return len(self._places.taken)
+        return len(self._slots.taken)
 
 
 @dataclass
