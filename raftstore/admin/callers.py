@@ -1,14 +1,14 @@
-"""Decides which callers of the API get a place, and answers the others.
+"""Decides which callers of the API get a slot, and answers the others.
 
-A node serves only so many callers at once. A caller gets a place when the head of its first request has arrived, and
+A node serves only so many callers at once. A caller gets a slot when the head of its first request has arrived, and
 keeps it until it leaves or is idle for too long:
 
-    accepted -> TLS -> head of the first request -> a place is free: the caller is served
+    accepted -> TLS -> head of the first request -> a slot is free: the caller is served
                                                  -> none is free: a health check is answered, others get 503
 
-- A caller that sends nothing, or sends slowly, holds no place. Until it has one it counts as a stranger, and the
+- A caller that sends nothing, or sends slowly, holds no slot. Until it has one it counts as a stranger, and the
   listener closes the oldest strangers if there are too many.
-- A health check always gets its answer, even if no place is free, because a supervisor restarts a node that does not
+- A health check always gets its answer, even if no slot is free, because a supervisor restarts a node that does not
   answer. Such a check is answered once and in bounded time. If there are too many of them, a new one replaces the
   oldest.
 """
@@ -26,8 +26,8 @@ from raftstore.transport.tls import ApiUser
 
 HEAD_TIMEOUT_S = 5.0  # after TLS, the head of the first request must arrive within this time
 HEAD_BYTES_MAX = 16_384
-ANSWER_TIMEOUT_S = 3.0  # a caller without a place gets so much time for its answer
-CHECKS_MAX = 64  # so many health checks are answered at once when no place is free
+ANSWER_TIMEOUT_S = 3.0  # a caller without a slot gets so much time for its answer
+CHECKS_MAX = 64  # so many health checks are answered at once when no slot is free
 
 _HEALTH_CHECK = re.compile(rb"(GET|HEAD) /(livez|readyz|metrics|v1/status)[ ?]")
 
@@ -65,13 +65,13 @@ class ConnectionSlots:
         self.serve = serve
         self.refused = refused
         self.taken: set[ApiConnection] = set()
-        self._by_user: Counter[str] = Counter()  # how many places each user has
+        self._by_user: Counter[str] = Counter()  # how many slots each user has
         self.checks: dict[asyncio.BaseProtocol, ApiConnection] = {}  # by HTTP protocol; the oldest comes first
         self._slots_max = slots_max
         self._slots_of_one_max = slots_of_one_max
 
     def take(self, caller: ApiConnection) -> bool:
-        """Give the caller a place if one is free, and return whether it has one."""
+        """Give the caller a slot if one is free, and return whether it has one."""
         user = caller.user.name
         if len(self.taken) >= self._slots_max or self._by_user[user] >= self._slots_of_one_max:
             return False
@@ -80,7 +80,7 @@ class ConnectionSlots:
         return True
 
     def leave(self, caller: ApiConnection) -> None:
-        """Take the caller's place back, if it has one."""
+        """Take the caller's slot back, if it has one."""
         if caller in self.taken:
             self.taken.remove(caller)
             self._by_user -= Counter([caller.user.name])

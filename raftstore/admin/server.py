@@ -192,7 +192,7 @@ class AdminServer:
         begun_ns = time.monotonic_ns()
         response = await handler(request)
         if request.protocol in self._slots.checks:
-            response.force_close()  # this health check has no place, so it gets one answer only
+            response.force_close()  # this health check has no slot, so it gets one answer only
         resource = request.match_info.route.resource
         route = "none" if resource is None else resource.canonical
         self._metrics.requests.labels(route, str(response.status)).inc()

@@ -18,7 +18,7 @@ UNKNOWN_DEVICE_TYPE = ("Unknown device type", "not supported")  # The kernel lac
 
 # ip address, ip maddress
 ADDRESS_EXISTS = ("File exists", "assigned")
-MAC_ADDRESS_NOT_ADDED = ("exists", "Invalid argument")  # The device listens to it already, or has no MAC addresses.
+MAC_ADDRESS_NOT_ADDED = ("exists", "Invalid argument")  # The device has it already, or has no multicast filter.
 
 # ip route, ip neighbour, ip rule
 ENTRY_EXISTS = ("File exists",)
@@ -29,7 +29,7 @@ NO_POLICY_ROUTING = ("not supported", "Dump terminated")  # The kernel is built 
 NO_WIREGUARD_DEVICE = ("not supported", "No such")
 PORT_IN_USE = ("Address already in use",)  # `ip link set up` says it too, because the device binds its port then.
 
-# ip -batch, tc -batch
+# ip -batch
 BATCH_LINE_FAILED = "Command failed"  # This begins a line that follows the real error and only tells its place.
 
 
