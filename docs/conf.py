@@ -1,17 +1,21 @@
 """How Sphinx builds this site. CONTRIBUTING.md has the command."""
 
+import sys
+from pathlib import Path
 from typing import Any
 
 from pygments.lexers.special import TextLexer
 
 import raftstore
 
+sys.path.insert(0, str(Path(__file__).parent))  # for the extension in reference.py
+
 project = "raftstore"
 author = "raftstore developers"
 copyright = "raftstore developers"
 release = raftstore.__version__
 
-extensions = ["myst_parser", "sphinx.ext.autodoc"]
+extensions = ["myst_parser", "sphinx.ext.autodoc", "reference"]
 html_theme = "furo"
 html_title = "raftstore"
 html_show_sourcelink = False
@@ -21,8 +25,8 @@ default_role = "literal"  # docstrings put names between single backticks
 autodoc_member_order = "bysource"
 autodoc_preserve_defaults = True
 
-# Types that the site does not describe: those of Python itself, and those inside raftstore.
-nitpick_ignore_regex = [("py:.*", r"(collections|pathlib|asyncio|typing|raftstore\.\w+)\..*")]
+# Python's own types have no page here. Every type of raftstore that a signature names must have one.
+nitpick_ignore_regex = [("py:.*", r"(asyncio|collections|pathlib|ssl|typing)\..*")]
 
 
 def setup(app: Any) -> None:

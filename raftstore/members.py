@@ -43,11 +43,11 @@ Setting = int | str
 class Member(NamedTuple):
     """One node of the cluster."""
 
-    node_id: str
-    address: str  # where the other nodes reach it, as "host:port"
-    role: str = VOTER
-    weight: int = 1  # how many of the new sessions should begin there, compared with the others
-    store_id: int = 0  # the data directory that has this member's seat, or 0 if it has no seat
+    node_id: str  #: Its id.
+    address: str  #: Where the other nodes reach it, as "host:port".
+    role: str = VOTER  #: "voter", "learner" or "witness".
+    weight: int = 1  #: How many of the new sessions should begin there, compared with the others.
+    store_id: int = 0  #: The data directory that has this member's seat, or 0 if it has no seat.
 
     @property
     def votes(self) -> bool:
@@ -63,11 +63,11 @@ class Member(NamedTuple):
 class ClusterMap(NamedTuple):
     """Who belongs to the cluster, and the settings that all nodes share."""
 
-    version: int  # 1 at the founding, and one more with each change
-    cluster_id: str  # 32 random hex digits that tell this cluster from any other one of the same name
-    level: int  # the protocol level that all nodes speak
-    members: tuple[Member, ...]  # sorted by their ids
-    settings: tuple[tuple[str, Setting], ...]  # sorted by their names, such as "timing.lease_ttl_ms"
+    version: int  #: 1 at the bootstrap, and one more with each change.
+    cluster_id: str  #: 32 random hex digits that tell this cluster from any other one of the same name.
+    level: int  #: The protocol level that all nodes speak.
+    members: tuple[Member, ...]  #: Sorted by their ids.
+    settings: tuple[tuple[str, Setting], ...]  #: Sorted by their names, such as "timing.lease_ttl_ms".
 
     def member(self, node_id: str) -> Member | None:
         """Return the member with this id, or None."""

@@ -100,6 +100,6 @@ def _http_problem(request: web.Request, error: web.HTTPException) -> web.Respons
             response.headers["Allow"] = error.headers["Allow"]
             return response
         case web.HTTPNotFound():
-            return invalid("path", "does not exist; docs/run.md lists all paths", 404)
+            return invalid("path", "does not exist; docs/http.md lists all paths", 404)
         case _:
             return invalid("request", error.reason, error.status)

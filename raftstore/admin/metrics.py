@@ -60,6 +60,23 @@ _LABELS: Mapping[str, tuple[str, ...]] = {
     "event": ("kind",),
     "link": ("event",),
 }
+_COUNTERS: Mapping[str, str] = {
+    "ops": "Operations of this node that have an answer, by op and outcome",
+    "refused": "Operations that this node refused without proposing them, by reason",
+    "event": "Security events, by kind",
+    "link": "Events of the connections to peers, by event",
+    "fenced_sessions": "Sessions for which this node has stopped acting because it was fenced",
+    "batches": "Log entries with operations that this node has proposed as the leader",
+    "batched_ops": "Operations in the entries that this node has proposed as the leader",
+    "messages_dropped": "Raft messages that were dropped because too many waited for the disk",
+    "snapshots_installed": "Snapshots that this node has received from a leader and installed",
+    "snapshots_written": "Snapshots that this node has written",
+    "storage_jobs": "Jobs that this node has given to its storage threads",
+}
+_HISTOGRAMS: Mapping[str, str] = {
+    "op_latency_seconds": "Time from the submission of an operation to its answer",
+    "log_sync_seconds": "Time from the append of log entries until they are on disk",
+}
 
 
 def _gauges(status: Mapping[str, Any]) -> Iterator[Metric]:
@@ -95,7 +112,7 @@ def _counters(counters: Mapping[str, float]) -> Iterator[Metric]:
             continue
         name, *labels = key.split(":")
         if name not in families:
-            text = f"Count of {name.replace('_', ' ')}"
+            text = _COUNTERS.get(name, f"Count of {name.replace('_', ' ')}")
             families[name] = CounterMetricFamily(f"raftstore_{name}", text, labels=_LABELS.get(name, ()))
         families[name].add_metric(labels, value)
     yield from families.values()
@@ -109,7 +126,7 @@ def _histogram(name: str, value: Mapping[str, Any]) -> Metric:
     """
     bounds = [*map(repr, value["le"]), "+Inf"]
     buckets = list(zip(bounds, accumulate(value["counts"]), strict=True))
-    text = f"Distribution of {name.replace('_', ' ')}"
+    text = _HISTOGRAMS.get(name, f"Distribution of {name.replace('_', ' ')}")
     return HistogramMetricFamily(f"raftstore_{name}", text, buckets=buckets, sum_value=value["sum"])
 
 
@@ -146,3 +163,14 @@ class ApiMetrics(Collector):
     def page(self) -> bytes:
         """The text that Prometheus reads."""
         return generate_latest(self._registry)
+
+
+def describe_metrics() -> list[Metric]:
+    """Return every metric with its type and its explanation, for the manual. The values mean nothing."""
+    status = {
+        **{key: 0 for key, *_ in _GAUGES},
+        "peers": [],
+        "counters": dict.fromkeys((*_LEVELS, *_COUNTERS), 0),
+        "histograms": {name: {"le": [], "counts": [0], "sum": 0} for name in _HISTOGRAMS},
+    }
+    return list(ApiMetrics(lambda: status)._registry.collect())

@@ -7,6 +7,7 @@ from typing import Literal, Union, get_args, get_origin, get_type_hints, is_type
 
 import pytest
 
+from raftstore.admin.metrics import ApiMetrics, describe_metrics
 from raftstore.client import Client
 from raftstore.config import ClusterConfig
 from raftstore.local import LocalNode, free_ports
@@ -64,6 +65,8 @@ def test_the_answers_of_a_shared_cluster_have_the_declared_keys_and_types(tmp_pa
     for status in statuses:
         assert status.keys() == Status.__annotations__.keys() - GatewayStatus.__annotations__.keys()
         assert conforms(status, Status)
+        served = {metric.name for metric in ApiMetrics(status.copy).collect()}
+        assert served <= {metric.name for metric in describe_metrics()}  # The manual lists these.
 
 
 def test_the_status_of_a_draining_sticky_node_has_the_declared_keys_and_types(tmp_path):
