@@ -52,13 +52,13 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: '{{ $labels.peer }} cannot follow the leader'
-          description: 'Look at its disk, processor and network.'
+          description: 'Look at its disk, CPU and network.'
       - alert: RaftstoreManyElections
         expr: 'increase(raftstore_term[10m]) > 3'
         labels: { severity: ticket }
         annotations:
           summary: 'The leader changes again and again'
-          description: 'Look at the network and the processors.'
+          description: 'Look at the network and the CPUs.'
       - alert: RaftstoreSecurityEvent
         expr: 'raftstore_event_total{kind!~"AUDIT_GAP|SNAPSHOT_INSTALLED"} - (raftstore_event_total offset 5m or raftstore_event_total * 0) > 0'
         labels: { severity: page }

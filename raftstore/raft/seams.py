@@ -2,7 +2,8 @@
 
 raftstore uses the Raft state and the changes of role of `pysyncobj.SyncObj`, and replaces most of the rest. PySyncObj
 keeps that state in private attributes with names such as `_SyncObj__raftState`. The class `Seams` gives each of them a
-readable name and a type, and switches off the methods that are unsafe. The modules above build on these names only.
+readable name and a type, and switches off the methods that are unsafe. The modules above build on these names,
+except that `hardened.py` calls three private methods itself.
 
 Another version of PySyncObj may use the same names for other things. So this module refuses to be imported with any
 version but the one whose source was read. docs/divergence.md lists every hole of the original, with marks such as H4,
