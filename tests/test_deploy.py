@@ -15,7 +15,7 @@ import pytest
 
 from raftstore import local_cluster
 from raftstore.admin.metrics import ApiMetrics
-from raftstore.cli.status import ORDINARY
+from raftstore.manage.remarks import ORDINARY
 
 ROOT = Path(__file__).parents[1]
 ALERTS = ROOT / "deploy" / "alerts.yml"

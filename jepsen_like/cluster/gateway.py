@@ -16,9 +16,9 @@ from typing import Any, cast
 
 import uvloop
 
-from raftstore.cli.run import configure_logging, serve
 from raftstore.config import ClusterConfig
 from raftstore.node.node import Node
+from raftstore.service import configure_logging, serve
 
 PACKET_BYTES_MAX = 256
 

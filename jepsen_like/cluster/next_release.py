@@ -13,13 +13,13 @@ import sys
 
 from jepsen_like.sim.defects import patched
 from jepsen_like.sim.releases import NEW, two_releases
-from raftstore.cli import snapshot
 from raftstore.core import core
+from raftstore.manage import backup
 
 
 def main() -> None:
     del sys.argv[0]  # What is left is the name of the program, and its arguments.
-    with two_releases(), patched(core, "LEVEL_MAX", NEW), patched(snapshot, "LEVEL_MAX", NEW):
+    with two_releases(), patched(core, "LEVEL_MAX", NEW), patched(backup, "LEVEL_MAX", NEW):
         runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
 
 

@@ -16,6 +16,7 @@ import random
 from collections.abc import Sequence
 from pathlib import Path
 
+import raftstore.manage.backup
 from jepsen_like.cluster.cluster import Cluster, Restoration, has_all
 from jepsen_like.cluster.programs import Raftstore
 from jepsen_like.nemeses.disk import back
@@ -24,7 +25,8 @@ from jepsen_like.nemeses.members import adding, change
 from jepsen_like.sim.defects import patched
 from jepsen_like.sim.releases import NEW
 from jepsen_like.told import restore_told
-from raftstore.cli import snapshot
+from raftstore.manage.backup import load_backup, stopped_node
+from raftstore.manage.recovery import CONFIRMATION
 from raftstore.members import Member
 from raftstore.ownership import Machine
 
@@ -122,7 +124,7 @@ def lose(cluster: Cluster, case: Restoration) -> None:
 
 def state_in(directory: Path) -> Machine:
     """Return what a stopped node knows, whichever release it runs."""
-    with patched(snapshot, "LEVEL_MAX", NEW), snapshot.stopped_node(directory) as found:
+    with patched(raftstore.manage.backup, "LEVEL_MAX", NEW), stopped_node(directory) as found:
         return found.machine
 
 
@@ -137,9 +139,9 @@ async def begin_again(cluster: Cluster, case: Restoration) -> None:
         directory = cluster.data_dir(case.first)
         if case.backup is None:
             saved, saved_from = await asyncio.to_thread(state_in, directory), None
-            words = ["recover", "--confirm", snapshot.GONE]
+            words = ["recover", "--confirm", CONFIRMATION]
         else:
-            saved, saved_from = snapshot.read_saved(case.backup).machine, case.saved_from
+            saved, saved_from = load_backup(case.backup).machine, case.saved_from
             words = ["snapshot", "restore", str(case.backup)]
         status, said = await cluster.command(case.first, *words, "--node", case.first)
         if status != 0:

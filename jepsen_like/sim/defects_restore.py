@@ -6,7 +6,7 @@ from typing import Any
 
 from jepsen_like.sim import faults_restore
 from jepsen_like.sim.defects import Mutant, attribute, several
-from raftstore.cli import snapshot
+from raftstore.manage import recovery
 from raftstore.ownership import nodes
 from raftstore.ownership.machine import Machine
 from raftstore.raft.hardened import HardenedSyncObj
@@ -57,9 +57,9 @@ def _all_of_one_cluster(original: Any) -> Any:
 RESTORE_MUTANTS: dict[str, Mutant] = {
     # Without this rule, only the sessions that were saved are safe from a second owner.
     "joins-beside-former-owners": attribute(nodes, "FORMER_CLUSTER", lambda _: -1),
-    "audit-trail-overlaps": attribute(snapshot, "read_events", lambda _: lambda directory, after, up_to, disk: ()),
-    "former-owners-forgotten": attribute(snapshot, "begin_again", _no_former_leases),
-    "restored-numbers-go-on": attribute(snapshot, "begin_again", _goes_on_counting),
+    "audit-trail-overlaps": attribute(recovery, "read_events", lambda _: lambda directory, after, up_to, disk: ()),
+    "former-owners-forgotten": attribute(recovery, "begin_again", _no_former_leases),
+    "restored-numbers-go-on": attribute(recovery, "begin_again", _goes_on_counting),
     "restored-node-leads-alone": attribute(faults_restore, "make_directory", _leads_at_once),
     "former-cluster-let-in": several(
         attribute(hello, "_other_founding", lambda _: lambda hello, local, known: None),

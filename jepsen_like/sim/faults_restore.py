@@ -23,9 +23,10 @@ from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
 from jepsen_like.told import restore_told
 from raftstore.audit.trail import AuditTrail
-from raftstore.cli.exits import Failure
-from raftstore.cli.snapshot import Saved, make_directory, read_saved, stopped_node
 from raftstore.errors import StorageError
+from raftstore.manage.backup import SavedState, load_backup, stopped_node
+from raftstore.manage.errors import ProcedureError
+from raftstore.manage.recovery import make_directory
 from raftstore.members import LEVEL_MAX, LEVEL_MIN, ClusterMap
 from raftstore.ownership.records import lease_length_ms, params_of
 
@@ -39,7 +40,7 @@ SLOW_CLOCK = 1.2  # A lease can last so much longer in the time of the world.
 class Source(NamedTuple):
     """What an operator restores. `disk` is that of a survivor. Without one it is a backup, begun at `saved_from`."""
 
-    saved: Saved
+    saved: SavedState
     disk: SimDisk | None = None
     saved_from: int | None = None
 
@@ -48,7 +49,7 @@ def read_backup(file: bytes, began: int) -> Source:
     """Read a backup as `raftstore snapshot restore` does."""
     shelf = SimDisk(Random(0))
     shelf.open(str(BACKUP), create=True).pwrite(file, 0)
-    return Source(read_saved(BACKUP, shelf), saved_from=began)
+    return Source(load_backup(BACKUP, shelf), saved_from=began)
 
 
 def read_survivor(machine: SimMachine) -> Source:
@@ -175,7 +176,7 @@ class RestoreFaults(MemberFaults):
             source = read_survivor(survivor)
         except StorageError as problem:
             world.violation("cannot_recover", f"{survivor.node_id}: {problem}")
-        except Failure:  # It does not know the cluster yet, so nobody would choose it.
+        except ProcedureError:  # It does not know the cluster yet, so nobody would choose it.
             self._down(rng, "restore", survivor)
         else:
             self._lose(rng, self._choose_kept(rng, target, survivor), survivor, source)

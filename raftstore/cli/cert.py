@@ -6,19 +6,22 @@ import asyncio
 from datetime import UTC, datetime
 from difflib import get_close_matches
 from pathlib import Path
+from typing import Literal
 
 import click
 from click.core import ParameterSource
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from raftstore.cli.exits import Failure
-from raftstore.cli.status import NOT_IN_FILE, ask_all
-from raftstore.cli.target import OPERATOR, Target, common_options, node_option
+from raftstore.cli.output import print_progress
+from raftstore.cli.target import Target, common_options, node_option
 from raftstore.compat.options import ca_key_option
-from raftstore.config import ClusterConfig, NodeConfig
+from raftstore.manage.certificates import certify, read_ca
+from raftstore.manage.cluster import OPERATOR
+from raftstore.manage.views import NOT_IN_FILE, Unanswered
 from raftstore.transport import certs
-from raftstore.transport.certs import GATEWAY, READ, ROLES, Issued, client_uri, issue_client, issue_node, revoked_path
-from raftstore.transport.tls import RENEW_BEFORE, certificates_in, short
+from raftstore.transport.certs import GATEWAY, READ, ROLES, Issued, client_uri, issue_client, revoked_path
+from raftstore.transport.tls import certificates_in, short
 
 
 @click.group()
@@ -45,31 +48,11 @@ def renew(target: Target, names: tuple[str, ...], ca_key: Path | None) -> None:
     for name in names:
         if name != OPERATOR:
             target.config.node(name)  # This raises ConfigError if there is no such node.
-    ca = read_ca(target.config, ca_key)
+    ca = read_ca(target.config, ca_key, progress=print_progress)
     for name in names:
         cert_path, key_path = certify(ca, target.config, name)
         whose = "everybody who uses them" if name == OPERATOR else f"node {name}"
         click.echo(f"{cert_path} and {key_path} are new. Copy both to {whose}.")
-
-
-def certify(ca: Issued, config: ClusterConfig, name: str) -> tuple[Path, Path]:
-    """Write a new certificate and key for a node, or for the operators. Old ones go. Returns the two paths."""
-    if name == OPERATOR:
-        issued = issue_client(ca, config.cluster, OPERATOR, certs.OPERATOR)
-        paths = config.tls_dir / f"{OPERATOR}.pem", config.tls_dir / f"{OPERATOR}.key"
-    else:
-        node = config.node(name)
-        issued, paths = issue_node(ca, config.cluster, node.id, _hosts(node)), (node.cert, node.key)
-    issued.write(*paths, overwrite=True)
-    return paths
-
-
-def _hosts(node: NodeConfig) -> list[str]:
-    """The names under which others reach a node. Prometheus and curl look for the API's host in the certificate."""
-    api = node.api.address
-    if api is None or api.host in (node.peer.host, "0.0.0.0", "::"):
-        return [node.peer.host]
-    return [node.peer.host, api.host]
 
 
 @cert.command("client")
@@ -97,7 +80,8 @@ def client(target: Target, name: str, directory: Path, role: str, ca_key: Path |
         raise click.UsageError("Use --role gateway and --node together, or none of them.")
     if target.node_id is not None:
         target.config.node(target.node_id)  # This raises ConfigError if there is no such node.
-    issued = issue_client(read_ca(target.config, ca_key), target.config.cluster, name, role, target.node_id)
+    ca = read_ca(target.config, ca_key, progress=print_progress)
+    issued = issue_client(ca, target.config.cluster, name, role, target.node_id)
     directory.mkdir(parents=True, exist_ok=True)
     pem, key = directory / f"{name}.pem", directory / f"{name}.key"
     issued.write(pem, key)
@@ -119,7 +103,8 @@ def revoke(target: Target, names: tuple[str, ...]) -> None:
     \b
       raftstore cert revoke alice
     """
-    config, now = target.config, datetime.now(UTC)
+    config = target.config
+    now = datetime.now(UTC)
     known = {*config.node_ids, *(file.stem for file in config.ca_path.parent.rglob("*.pem"))}
     for name in names:
         client_uri(config.cluster, name, READ)  # This raises TransportError if nobody can have that name.
@@ -146,9 +131,13 @@ def rotate_ca(target: Target) -> None:
     \b
       raftstore cert rotate-ca
     """
-    config, ca_path = target.config, target.config.ca_path
-    ca_key, new_pem, new_key = (ca_path.with_name(name) for name in (f"{ca_path.stem}.key", "ca-new.pem", "ca-new.key"))
-    known, old_key = ca_path.read_bytes(), ca_key.read_bytes()
+    config = target.config
+    ca_path = config.ca_path
+    ca_key = ca_path.with_name(f"{ca_path.stem}.key")
+    new_pem = ca_path.with_name("ca-new.pem")
+    new_key = ca_path.with_name("ca-new.key")
+    known = ca_path.read_bytes()
+    old_key = ca_key.read_bytes()
     if not new_pem.exists() and len(certificates_in(ca_path)) == 1:
         certs.create_ca(config.cluster).write(new_pem, new_key, overwrite=True)
     # Somebody may have interrupted any step. So what the files hold says which one comes now.
@@ -177,23 +166,15 @@ def rotate_ca(target: Target) -> None:
         click.echo(f"Step 3 of 3: the old authority is gone from {ca_path}. Copy it to all nodes. Then you are done.")
 
 
-def _check_nodes(target: Target, ca_path: Path, key: str, remedy: str) -> None:
+def _check_nodes(target: Target, ca_path: Path, key: Literal["authority", "authorities"], remedy: str) -> None:
     """Raise Failure unless the status of each node has the first CA of this file under `key`."""
     if certificates_in(target.config.ca_path)[0].not_valid_after_utc < datetime.now(UTC):
         return  # No node can answer until it has the new certificates.
 
-    for node_id, status in asyncio.run(ask_all(target)).items():
-        if status.get("unanswered") == NOT_IN_FILE:
+    for node_id, status in asyncio.run(target.ask_all()).items():
+        if status == Unanswered(NOT_IN_FILE):
             raise Failure(f"{node_id} belongs to the cluster, but {NOT_IN_FILE}. Add one, and type this command again.")
-        if "unanswered" in status:
+        if isinstance(status, Unanswered):
             raise Failure(f"{node_id} does not answer. Start it, and type this command again.")
         if short(certificates_in(ca_path)[0]) not in (status.get(key) or ()):
             raise Failure(f"{node_id} does not use the new authority yet. {remedy}, and type this command again.")
-
-
-def read_ca(config: ClusterConfig, key: Path | None = None) -> Issued:
-    """Return the CA with its key, which lies beside its certificate unless `key` names another file."""
-    end = certificates_in(config.ca_path)[0].not_valid_after_utc
-    if end - datetime.now(UTC) < RENEW_BEFORE:
-        click.echo(f"The authority ends on {end:%Y-%m-%d}. Replace it soon: raftstore cert rotate-ca", err=True)
-    return Issued.read(config.ca_path, key or config.ca_path.with_suffix(".key"))

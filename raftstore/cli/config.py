@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import click
 
 from raftstore.cli.exits import Failure
-from raftstore.cli.member import change, map_to_show
-from raftstore.cli.output import show, table_of, table_of_one
+from raftstore.cli.output import print_progress, show, table_of, table_of_one
 from raftstore.cli.target import (
     Target,
     api_command,
     common_options,
-    map_in_force,
     node_option,
     output_option,
     slow_command,
@@ -24,7 +22,8 @@ from raftstore.compat.config import digest_of
 from raftstore.compat.notices import print_once
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.errors import TransportError
-from raftstore.members import ClusterMap
+from raftstore.manage.cluster_map import read_cluster_map
+from raftstore.manage.settings import change_settings, settings_of
 from raftstore.transport.tls import TlsFiles, check_files
 
 
@@ -49,12 +48,13 @@ def check(target: Target, file: Path | None) -> None:
       raftstore config check /etc/raftstore/cluster.conf --node vpn-1
     """
     target = target if file is None else replace(target, config_path=file)
-    found, asked = target.config, () if target.node_id is None else target.nodes
+    found = target.config
+    asked = () if target.node_id is None else target.nodes
     certificates = {node.id: _certificate(found, node, required=node in asked) for node in found.nodes}
     _show(found, certificates, target.output)
     for deprecated in found.deprecated:
         print_once(*deprecated)
-    now = map_in_force(target)
+    now = asyncio.run(target.map_if_known())
     for difference in () if now is None else found.differences(now):
         click.echo(f"{found.source}: {difference}. The cluster map counts.", err=True)
     bad = [problem for problem in certificates.values() if problem not in ("good", "not here")]
@@ -69,9 +69,9 @@ def show_settings(target: Target) -> None:
 
     All other keys are read by each node from its own cluster.conf.
     """
-
-    now = target.ask(map_to_show)
-    values, version = _values(now), f"This is version {now.version} of the cluster map."
+    now = asyncio.run(read_cluster_map(target, progress=print_progress))
+    values = settings_of(now)
+    version = f"This is version {now.version} of the cluster map."
     show(target.output, {"version": now.version, "settings": values}, table_of_one(values.items()), version)
 
 
@@ -95,23 +95,10 @@ def set_settings(target: Target, pairs: tuple[str, ...]) -> None:
     changed = {
         key: int(value) if value.isdecimal() else value for key, value in zip(pairs[::2], pairs[1::2], strict=True)
     }
-
-    def edit(now: ClusterMap) -> ClusterMap | None:
-        before = _values(now)
-        values: dict[str, Any] = before | changed
-        wanted = now._replace(level=values.pop("level")).with_settings(values)
-        target.config.check_settings(dict(wanted.settings))
-        return None if _values(wanted) == before else wanted
-
-    now = target.ask(lambda client: change(client, edit))
-    values = _values(now)
+    now = asyncio.run(change_settings(target, changed, progress=print_progress))
+    values = settings_of(now)
     news = table_of_one((key, values[key]) for key in changed)
     show(target.output, {"version": now.version, "settings": values}, news)
-
-
-def _values(cluster_map: ClusterMap) -> dict[str, int | str]:
-    """What `config set` can change: the protocol level, and the settings."""
-    return {"level": cluster_map.level, **dict(cluster_map.settings)}
 
 
 def _certificate(config: ClusterConfig, node: NodeConfig, *, required: bool) -> str:

@@ -23,6 +23,7 @@ from raftstore.errors import (
     Rejected,
     Unavailable,
 )
+from raftstore.manage.errors import RENEW, DamagedBackupError, NoNodeAnswersError, ProcedureError, RefusedError
 from raftstore.types import Reason
 
 OUTPUT = "raftstore.output"  # where click keeps what the option --output says, until the command has ended
@@ -30,8 +31,6 @@ OK, ERROR, USAGE, NO_QUORUM, REJECTED, UNKNOWN, DEGRADED = range(7)
 TRY_AGAIN = 75  # only from `raftstore run`, for a gateway that has given up. It is EX_TEMPFAIL of sysexits.h.
 
 _UNPROVEN = (Reason.NO_QUORUM, Reason.LEASE_LOST)  # the node cannot prove now that it may act
-
-RENEW = "Make new certificates with `raftstore cert renew NODE...` where ca.key is, and copy them to their nodes"
 
 # What each reason means and what to do next. `docs/trouble.md` says more.
 _ADVICE = {
@@ -55,11 +54,6 @@ _ADVICE = {
     Reason.NOT_RELEASED: "Look at the log of the gateway, and try again",
     Reason.NODE_STOPPING: "Use another node with --node",
 }
-
-
-def refused(message: str) -> Failure:
-    """Return the failure of a command that did not do what it was asked for, and says why."""
-    return Failure(message, ERROR, {"outcome": "refused", "problem": message})
 
 
 class Failure(click.ClickException):
@@ -103,6 +97,14 @@ def _failure_of(problem: Failure | RaftstoreError | OSError) -> Failure:
         case OSError():
             name = f"{problem.filename}: " if problem.filename else ""
             return Failure(f"{name}{problem.strerror or problem}")
+        case RefusedError():
+            return Failure(str(problem), ERROR, {"outcome": "refused", "problem": str(problem)})
+        case NoNodeAnswersError():
+            return Failure(str(problem), ERROR, {"outcome": "unreachable", "nodes": problem.reasons})
+        case DamagedBackupError():
+            return Failure(str(problem), ERROR, {"whole": False})
+        case ProcedureError():
+            return Failure(str(problem))
         case ConfigError():
             return Failure(str(problem), USAGE, {"outcome": "invalid", "problem": str(problem)})
         case InvalidArgument():

@@ -9,11 +9,12 @@ from typing import Any
 
 import click
 
-from raftstore.cli.cert import certify
 from raftstore.cli.exits import Failure
-from raftstore.cli.node_files import node_table
-from raftstore.cli.target import OPERATOR, strategy_option
+from raftstore.cli.target import strategy_option
 from raftstore.config import GATEWAY_LEASE_MS, Address, ClusterConfig
+from raftstore.manage.certificates import certify
+from raftstore.manage.cluster import OPERATOR
+from raftstore.manage.node_files import node_table
 from raftstore.members import WITNESS
 from raftstore.storage.start_mark import StartMark, is_unused, write_mark
 from raftstore.system.disk import OsDisk

@@ -1,22 +1,18 @@
-"""Commands about a node as a whole: `raftstore drain`, `raftstore leader` and `raftstore outcome`."""
+"""Commands about a node as a whole: `raftstore drain`, `failover`, `leader` and `outcome`."""
 
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 
 import click
 
-from raftstore.cli.exits import Failure, refused
-from raftstore.cli.output import duration, show, shown, table_of_one, telling
+from raftstore.cli.exits import Failure
+from raftstore.cli.output import print_progress, show, shown, table_of_one
 from raftstore.cli.session import to_ms
-from raftstore.cli.status import ask_all, best_of
 from raftstore.cli.target import Target, api_command, slow_command
-from raftstore.client import Client
-from raftstore.status import DrainAnswer, FailoverAnswer
+from raftstore.manage.maintenance import drain_node, fail_over, transfer_leadership
+from raftstore.manage.wording import duration
 from raftstore.types import OpId
-
-POLL_S = 0.2
 
 
 @click.command()
@@ -41,7 +37,8 @@ def drain(target: Target, end_in: int | None) -> None:
     if target.node_id is None:
         raise click.UsageError("Say which node to drain with --node ID.")
 
-    done = target.ask(lambda client: drained(client, end_in))
+    done = asyncio.run(drain_node(target, target.node_id, end_in_ms=end_in, progress=print_progress))
+    pairs: list[tuple[str, object]]
     if "empty_in_ms" in done:
         empty_in = f"{duration(done['empty_in_ms'])}, at the latest"
         pairs = [("sessions left", done["remaining"]), ("empty in", empty_in)]
@@ -51,17 +48,6 @@ def drain(target: Target, end_in: int | None) -> None:
     if done.get("failed"):
         stayed = f"{target.node_id} still has {done['failed']} sessions that could not be moved"
         raise Failure(f"{stayed}. The last problem was {shown(done['last_problem'])}")
-
-
-async def drained(client: Client, end_in_ms: int | None = None) -> DrainAnswer:
-    """Drain a node, and tell people how many sessions still have to move."""
-
-    async def left() -> str | None:
-        progress = (await client.status()).get("drain")
-        return f"{progress['remaining']} sessions still have to move" if progress and progress.get("running") else None
-
-    async with telling(left):
-        return await client.drain(end_in_ms=end_in_ms)
 
 
 @click.command()
@@ -77,39 +63,12 @@ def failover(target: Target, owner: str) -> None:
     \b
       raftstore failover --from vpn-3
     """
-
-    if target.config.is_sticky:
-        raise refused("the sessions of a sticky node stay there. Start it again, or let their clients log in again.")
-
-    async def take_over(client: Client) -> FailoverAnswer:
-        async def left() -> str | None:
-            waiting = sum(row["sessions"] for row in (await client.status())["nodes"] if row["node"] == owner)
-            return f"{waiting} sessions still wait for a new owner"
-
-        await _wait_for_end_of_lease(client, owner)
-        async with telling(left):
-            return await client.failover_all(owner)
-
-    done = target.ask(take_over)
+    done = asyncio.run(fail_over(target, owner, progress=print_progress))
     by = f" by {' and '.join(done['taken'])}" if done["taken"] else ""
     summary = f"{sum(done['taken'].values())} taken over{by}"
     show(target.output, done, *([] if done["refused"] else [summary]))
     if done["refused"]:
         raise Failure(f"{summary}, {done['refused']} refused: {shown(done['last_problem'])}")
-
-
-async def _wait_for_end_of_lease(client: Client, owner: str) -> None:
-    """Return when the lease of a node has ended. Refuse if the node still renews it, because then it is not lost."""
-    async with telling(f"{owner} may still act for its sessions, until its lease has ended"):
-        until_ms = None
-        while True:
-            row = next((row for row in (await client.status())["nodes"] if row["node"] == owner), None)
-            if row is None or not row["live"]:
-                return
-            until_ms = until_ms or row["lease_until_ms"]
-            if row["lease_until_ms"] > until_ms:
-                raise refused(f"{owner} still runs, so it is not lost. To move its sessions, use `raftstore drain`.")
-            await asyncio.sleep(POLL_S)
 
 
 @click.group()
@@ -128,13 +87,7 @@ def transfer(target: Target, to: str | None) -> None:
     \b
       raftstore leader transfer --to vpn-2
     """
-    if to is not None:
-        target.config.node(to)
-
-    if target.node_id is None:  # Only the leader can do this. If there is none, any node says so.
-        best = best_of(asyncio.run(ask_all(target))) or {"leader": None}
-        target = replace(target, node_id=best["leader"])
-    done = target.ask(lambda client: client.transfer_leadership(to))
+    done = asyncio.run(transfer_leadership(target, to))
     show(target.output, done, f"{done['leader']} leads")
 
 
@@ -153,7 +106,7 @@ def outcome(target: Target, op_id: str) -> None:
         raise click.BadParameter(f"It {problem}.", param_hint="OP_ID") from None
     if target.node_id not in (None, op.node_id):
         raise click.UsageError(f"Only {op.node_id} knows this operation. Leave out --node.")
-    found = replace(target, node_id=op.node_id).ask(lambda client: client.outcome(op))
+    found = target.at(op.node_id).ask(lambda client: client.outcome(op))
     if found is None:
         why = "It was restarted since, or too many operations came after this one"
         raise Failure(f"{op.node_id} does not know {op_id}. {why}. Look at the session with `raftstore session get`.")

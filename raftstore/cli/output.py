@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import click
@@ -14,10 +12,9 @@ from rich.console import Console, Group
 from rich.table import Table
 from rich.text import Text
 
-from raftstore.errors import RaftstoreError
+from raftstore.manage.wording import duration
 from raftstore.types import Session, SessionState
 
-TELL_EVERY_S = 2.0
 PIPED_WIDTH = 10_000  # so wide that nothing is cut or folded, because another program may read the pipe
 
 
@@ -40,28 +37,9 @@ def show(output: str, data: Any, *parts: str | Table | Group) -> None:
             console().print(part)
 
 
-@asynccontextmanager
-async def telling(what: str | Callable[[], Awaitable[str | None]]) -> AsyncIterator[None]:
-    """While the block runs, print on stderr what it waits for, so that nobody thinks that the command hangs.
-
-    The first line comes after two seconds, and a further one whenever the text has changed.
-    """
-
-    async def tell() -> None:
-        told = None
-        while True:
-            await asyncio.sleep(TELL_EVERY_S)
-            with suppress(RaftstoreError):  # if a node is in trouble, the answer to the command itself says so
-                text = what if isinstance(what, str) else await what()
-                if text not in (None, told):
-                    click.echo(text, err=True)
-                    told = text
-
-    task = asyncio.create_task(tell())
-    try:
-        yield
-    finally:
-        task.cancel()
+def print_progress(message: str) -> None:
+    """Print what a procedure reports. It goes to stderr, because programs read stdout."""
+    click.echo(message, err=True)
 
 
 def table_of(headings: Sequence[str], rows: Iterable[Sequence[Any]]) -> Table:
@@ -91,19 +69,6 @@ def shown(value: Any) -> str:
     if isinstance(value, bool):
         return "yes" if value else "no"
     return str(value)
-
-
-def duration(ms: int | None) -> str:
-    """A number of milliseconds in a unit that is easy to read."""
-    if ms is None:
-        return "-"
-    if ms < 10_000:
-        return f"{ms} ms"
-    seconds = ms // 1000
-    for unit, size in (("d", 86_400), ("h", 3_600), ("min", 60)):
-        if seconds >= 2 * size:
-            return f"{seconds / size:.1f} {unit}".replace(".0 ", " ")
-    return f"{seconds} s"
 
 
 SESSION_HEADINGS = ("SESSION", "STATE", "OWNER", "EPOCH", "VERSION", "BINDING", "TARGET", "REASON")

@@ -24,13 +24,16 @@ from typing import Any
 import click
 from aiohttp import web
 
-from raftstore.cli.status import GONE, SERVES, ask_all, best_of, remarks, rows, verdict
 from raftstore.cli.target import Target, api_command
 from raftstore.client import Client
 from raftstore.config import NodeConfig
 from raftstore.errors import InvalidArgument, RaftstoreError
+from raftstore.manage.remarks import remarks
+from raftstore.manage.verdict import verdict
+from raftstore.manage.views import GONE, SERVES, Views, answers, best_of, is_sticky, rows
 from raftstore.page import history
 from raftstore.page import page as page_text
+from raftstore.status import Status
 from raftstore.types import Session, SessionState
 
 FRESH_S = 1.0  # an answer that is younger serves all browsers that ask
@@ -124,7 +127,7 @@ class Watch:
         self._fresh_s = fresh_s
         self._turn = asyncio.Lock()
         self._fresh_until_s = 0.0
-        self._views: dict[str, dict[str, Any]] = {}
+        self._views: Views = {}
         self._events: deque[dict[str, Any]] = deque(maxlen=EVENTS_MAX)
         self._number: int | None = None  # of the last event that was read
         self._sessions: list[Session] = []  # as a node has listed them last
@@ -137,13 +140,17 @@ class Watch:
             if time.monotonic() > self._fresh_until_s:
                 await self._look()
                 self._fresh_until_s = time.monotonic() + self._fresh_s
-        views, best = self._views, best_of(self._views)
+        views = self._views
+        best = best_of(views)
+        worst = verdict(views)
         return {
             "cluster": self._target.config.cluster,
             "now_ms": _now_ms(),
-            "is_sure": bool(best.get("quorum")),
+            "is_sure": _has_quorum(best),
             "sure_ms": self._sure_ms,
-            **verdict(views)._asdict(),
+            "exit_code": worst.condition.value,
+            "sentence": worst.sentence,
+            "command": worst.command,
             "notes": remarks(views),
             "nodes": [row._asdict() for row in rows(views)],
             "past": await self._past(find, best),
@@ -163,13 +170,13 @@ class Watch:
             why = found.get("detail") or found.get("reason") or ""
             return {"node": node.id, "accepts": found.get("reason") is None, "why": why, "session": found["session"]}
 
-        answers = await asyncio.gather(*map(ask, self._target.nodes))
-        known = [answer.pop("session") for answer in answers if answer.get("session")]
+        replies = await asyncio.gather(*map(ask, self._target.nodes))
+        known = [reply.pop("session") for reply in replies if reply.get("session")]
         events = [event for event in self._events if event["session_id"] == session_id][-HISTORY_MAX:]
         return {
             "id": session_id,
             "session": max(known, key=lambda session: session["state_version"], default=None),
-            "nodes": answers,
+            "nodes": replies,
             "history": [[event["wall_ms"], history.told(event)] for event in reversed(events)],
         }
 
@@ -178,18 +185,19 @@ class Watch:
 
     async def _look(self) -> None:
         """Ask all nodes, read the new audit events, and note who is gone."""
-        self._views = await ask_all(self._target)
-        best, now_ms = best_of(self._views), _now_ms()
-        if best.get("quorum"):
+        self._views = await self._target.ask_all()
+        best = best_of(self._views)
+        now_ms = _now_ms()
+        if _has_quorum(best):
             self._sure_ms = now_ms
-        gone = {row.node for row in rows(self._views) if row.state == GONE} | (
-            {""} if not best.get("quorum") else set()
-        )
+        gone = {row.node for row in rows(self._views) if row.state == GONE}
+        if not _has_quorum(best):
+            gone.add("")
         open_spans = {node for node, _, end in self._seen if end is None}
         self._seen = [(n, begin, now_ms if end is None and n not in gone else end) for n, begin, end in self._seen]
         self._seen = [span for span in self._seen if span[2] is None or span[2] > now_ms - SHOWN_MS]
         self._seen += [(node, now_ms, None) for node in sorted(gone - open_spans)]
-        if best and best["strategy"] != "sticky":
+        if best and not is_sticky(best):
             with suppress(RaftstoreError, TimeoutError):
                 async with (
                     asyncio.timeout(EVENTS_WAIT_S),
@@ -207,11 +215,11 @@ class Watch:
                     if "to_state" in event:  # A gap in the trail has no such field.
                         self._events.append(event)
 
-    async def _past(self, find: str, best: dict[str, Any]) -> dict[str, Any]:
+    async def _past(self, find: str, best: Status | None) -> dict[str, Any]:
         """The lanes: sessions that moved last come first."""
         now_ms = _now_ms()
         nodes = list(self._views)
-        sure_ms = now_ms if best.get("quorum") else self._sure_ms or 0
+        sure_ms = now_ms if _has_quorum(best) else self._sure_ms or 0
         by_session: dict[str, list[dict[str, Any]]] = {}
         for event in self._events:
             if event["session_id"]:
@@ -244,7 +252,7 @@ class Watch:
             "has_more": len(lanes) > LANES_MAX or len(self._sessions) >= LISTED,
         }
 
-    async def _listed(self, find: str, best: dict[str, Any]) -> Iterable[Session]:
+    async def _listed(self, find: str, best: Status | None) -> Iterable[Session]:
         """Sessions of one gateway, or those whose ids begin with `find`. Most of them have not moved for long."""
         chosen = {}
         if find in self._views:
@@ -252,8 +260,8 @@ class Watch:
         elif find and find.isascii() and find.isprintable():  # Otherwise no id begins with it.
             chosen["after"] = f"{find[:-1]}{chr(ord(find[-1]) - 1)}~"  # the last possible id before the wanted ones
         asked = [best["node"]] if best else []
-        if best.get("strategy") == "sticky":  # Each of these nodes knows only its own sessions.
-            asked = [name for name, view in self._views.items() if "unanswered" not in view]
+        if best and is_sticky(best):  # Each of these nodes knows only its own sessions.
+            asked = list(answers(self._views))
         with suppress(RaftstoreError):
             found = []
             for name in asked:
@@ -274,6 +282,10 @@ class Watch:
             for node, begin, end in history.joined([*told, *self._seen])
         ]
         return sorted(faults, key=lambda fault: fault[1])
+
+
+def _has_quorum(status: Status | None) -> bool:
+    return status is not None and status["quorum"]
 
 
 def _now_ms() -> int:

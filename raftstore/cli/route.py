@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import click
 
 from raftstore.cli.output import show, table_of
-from raftstore.cli.target import Target, common_options, map_in_force, output_option
+from raftstore.cli.target import Target, common_options, output_option
 from raftstore.compat.cli_route import json_map, weights_at_node, with_old_keys
 from raftstore.compat.options import certificate_options, from_node_option
 from raftstore.ops import Word
@@ -57,7 +59,7 @@ def _weights(target: Target) -> tuple[dict[str, int], str]:
     if target.node_id is not None:
         return weights_at_node(target), target.node_id
     config = target.config
-    now = None if config.is_sticky else map_in_force(target)  # A sticky node knows only itself.
+    now = None if config.is_sticky else asyncio.run(target.map_if_known())  # A sticky node knows only itself.
     if now is None:
         return config.weights, config.source
     return now.weights, f"version {now.version} of the cluster map"

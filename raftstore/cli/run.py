@@ -1,57 +1,26 @@
-"""`raftstore run`: one node and its HTTP API as a process, until a signal or a failure ends it.
-
-This module puts together the node, the API, the signals and the messages to a service manager. In a gateway, the
-gateway itself resumes sessions that other nodes hand over. Here nobody else would do that, so this process resumes them
-without a binding, and their clients can reattach.
-"""
+"""`raftstore run` reads which node and gateway to run, and lets `raftstore.service` run them."""
 
 from __future__ import annotations
 
 import asyncio
-import json
-import logging
-import os
 import re
-import resource
-import signal
-import socket
-import sys
-from collections.abc import Callable, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext
-from datetime import UTC, datetime
+from collections.abc import Callable
 from functools import partial
 
 import click
 import uvloop
 
-from raftstore.admin.server import DESCRIPTORS_MAX, AdminServer
-from raftstore.cli.boot import Boot
-from raftstore.cli.exits import ERROR, TRY_AGAIN, Failure
+from raftstore.cli.exits import TRY_AGAIN, Failure
 from raftstore.cli.target import Option, Target, common_options, node_option
 from raftstore.compat.options import insecure_option
 from raftstore.config import ClusterConfig, NodeConfig
-from raftstore.errors import RaftstoreError
 from raftstore.gate import Gate
-from raftstore.gateway import Gateway, take_up
-from raftstore.hook import GatedPlace, Hook, HookError, HookMissingError
+from raftstore.gateway import Gateway
+from raftstore.hook import GatedPlace, Hook
 from raftstore.members import WITNESS
 from raftstore.node.node import Node
-from raftstore.system.gc_tuning import calm_collector
-from raftstore.system.programs import NotReadyYet
-from raftstore.types import Session, SessionState
-
-log = logging.getLogger(__name__)
-
-READY_POLL_S = 0.05
-LOG_LEVELS = ("debug", "info", "warning", "error")
-LOG_FORMATS = ("text", "json")  # text for people, JSON objects for log collectors
-LATE_POLLS = 120  # 6 s, because a normal start can take two leases
-SAME_SIGNAL_S = 1.0  # a process can get one stop twice: in its own name and as a part of its process group
-RESUMES_MAX = 1_024  # resumes at once; the cluster releases sessions beyond that when their freeze_by_ms has passed
-
-
-class GaveUpError(RaftstoreError):
-    """A gateway has stopped for a reason that may pass. Its node's data is whole, so a restart may help."""
+from raftstore.service import GaveUpError, configure_logging, serve
+from raftstore.service.logs import LOG_FORMATS, LOG_LEVELS
 
 
 def gate_option(text: str) -> Option:
@@ -115,7 +84,8 @@ def run(
     \b
       raftstore run --config cluster.conf --node vpn-1
     """
-    config, [node] = target.config, target.nodes
+    config = target.config
+    [node] = target.nodes
     gateway = _gateway_maker(config, node, hook, gates, has_gate=not no_gate)
     configure_logging(node.id, log_level, log_format)
     devices = [place.device for place in gates]
@@ -169,215 +139,3 @@ def _gateway_maker(
             "answer its clients, and they would never leave it."
         )
     return partial(Hook, program=hook, places=gates if has_gate else [])
-
-
-async def serve(
-    config: ClusterConfig,
-    node_id: str,
-    *,
-    drain: bool = False,
-    debug_faults: bool = False,
-    insecure: bool = False,
-    beside: Callable[[Node], AbstractAsyncContextManager[object]] = nullcontext,
-    gateway: Callable[[Node], Gateway | Hook] | None = None,
-    devices: Sequence[str] = (),
-) -> str | None:
-    """Run the node and its API until a signal comes, or until the node has failed for good.
-
-    Returns None after a signal, and otherwise the reason of the failure. If the node cannot start, its error is raised.
-    What is only not ready yet is waited for. If a gateway stops although its node is sound, GaveUpError is raised.
-
-    `beside` is entered for as long as the node runs. `gateway` makes the gateway that serves the node's clients, and
-    `devices` are the network devices that it needs.
-    """
-    stop = asyncio.Event()
-    _stop_on_signals(stop)
-    calm_collector()
-    raise_descriptor_limit()
-    boot = Boot(node_id, stop, lambda status: _notify(f"STATUS={status}"))
-    feeding = asyncio.create_task(_feed_watchdog())
-    try:
-        if not insecure:
-            await boot.wait_for_clock(config.node(node_id).cert)
-        while not stop.is_set():
-            node = Node(config, node_id, insecure=insecure, own_thread=False, wait_for_address=True)
-            try:
-                serving = await _start(node, gateway)
-            except NotReadyYet as problem:
-                await boot.wait_after(str(problem), devices)
-            else:
-                boot.end()
-                return await _serve_until(stop, node, serving, beside, drain=drain, debug_faults=debug_faults)
-        return None
-    finally:
-        feeding.cancel()
-
-
-async def _start(node: Node, gateway: Callable[[Node], Gateway | Hook] | None) -> Node | Gateway | Hook:
-    """Start the node, and its gateway if it has one. Returns the one that serves. After an error nothing runs."""
-    if gateway is None:
-        node.on_assigned(Resumer(node))
-        await node.start(wait_ms=None)  # do not wait, so that the API can tell operators that the node is catching up
-        return node
-    serving = gateway(node)
-    await node.start(wait_ms=None)
-    try:
-        serving.old_gate = Gate.left_behind(node.node_id)
-        await serving.start()
-    except BaseException as problem:
-        await node.stop()
-        if isinstance(problem, NotReadyYet) and isinstance(serving, Gateway):
-            await serving.close()  # The next attempt opens its sockets anew.
-        if isinstance(problem, HookError) and not isinstance(problem, HookMissingError):
-            raise GaveUpError(str(problem)) from None  # The VPN may be starting too, or hang for a while.
-        raise
-    return serving
-
-
-async def _serve_until(
-    stop: asyncio.Event,
-    node: Node,
-    serving: Node | Gateway | Hook,
-    beside: Callable[[Node], AbstractAsyncContextManager[object]],
-    *,
-    drain: bool,
-    debug_faults: bool,
-) -> str | None:
-    """Serve the API of a node that runs, until `stop` is set or something fails. Then stop the node."""
-    try:
-        async with beside(node), AdminServer(node, debug_faults=debug_faults, wait_for_address=True):
-            ready = asyncio.create_task(_tell_when_ready(node))
-            failed = asyncio.create_task(serving.wait_failed())
-            stopped = asyncio.create_task(stop.wait())
-            await asyncio.wait({failed, stopped}, return_when=asyncio.FIRST_COMPLETED)
-            for task in (ready, stopped):
-                task.cancel()
-            why = failed.result() if failed.done() else None
-            failed.cancel()
-            # Asked before the stop, in which a gateway may give up only because its node has failed.
-            has_given_up = not isinstance(serving, Node) and serving.has_given_up
-            _notify("STOPPING=1")
-            # The node stops before `beside` and the API do. The data path has to hear that it may no longer act, and
-            # operators can watch a drain.
-            await serving.stop(drain=drain and why is None)
-    finally:
-        await node.stop()
-    if why is not None and has_given_up:
-        raise GaveUpError(why)
-    return why
-
-
-def raise_descriptor_limit() -> None:
-    """Let this process open as many files and sockets as it may, up to DESCRIPTORS_MAX."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = DESCRIPTORS_MAX if hard == resource.RLIM_INFINITY else min(hard, DESCRIPTORS_MAX)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-
-
-def _stop_on_signals(stop: asyncio.Event) -> None:
-    loop = asyncio.get_running_loop()
-    first_s = 0.0
-
-    def on_signal(number: signal.Signals) -> None:
-        nonlocal first_s
-        if not stop.is_set():
-            first_s = loop.time()
-            log.info("%s came, so the node stops in good order", number.name)
-            stop.set()
-        elif loop.time() - first_s > SAME_SIGNAL_S:
-            log.warning("%s came again, so the process ends at once", number.name)
-            os._exit(ERROR)
-
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, on_signal, number)
-
-
-async def _tell_when_ready(node: Node) -> None:
-    polls = 0
-    while not (now := node.status())["ready"]:  # This depends on many things, and none has an event.
-        if now["is_witness"] and now["quorum"]:
-            break  # It only votes, so it never takes operations.
-        polls += 1
-        if polls == LATE_POLLS:
-            log.info("%s is not ready yet: %s", node.node_id, now["not_ready"])
-        await asyncio.sleep(READY_POLL_S)
-    log.info("%s is ready", node.node_id)
-    _notify("READY=1")
-
-
-async def _feed_watchdog() -> None:
-    """Tell the service manager again and again that the event loop turns, if it wants to know."""
-    every_s = int(os.environ.get("WATCHDOG_USEC", "0")) / 2_000_000
-    while every_s:
-        _notify("WATCHDOG=1")
-        await asyncio.sleep(every_s)
-
-
-def _notify(state: str) -> None:
-    """Tell the service manager about a change of state (sd_notify), if there is a service manager."""
-    address = os.environ.get("NOTIFY_SOCKET")
-    if not address:
-        return
-    if address.startswith("@"):
-        address = "\0" + address[1:]
-    try:
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notify:
-            notify.connect(address)
-            notify.send(state.encode())
-    except OSError as problem:
-        log.warning("the service manager could not be told %s at NOTIFY_SOCKET=%s: %s", state, address, problem)
-
-
-class Resumer:
-    """Resumes the sessions that other nodes hand over to this one, without a binding.
-
-    Their clients reattach when they come.
-    """
-
-    def __init__(self, node: Node) -> None:
-        self._node = node
-        self._tasks: set[asyncio.Task[None]] = set()
-
-    def __call__(self, session: Session) -> None:
-        if session.state is not SessionState.FROZEN or len(self._tasks) >= RESUMES_MAX:
-            return  # A gateway in this process takes up the sessions that stay here.
-        task = asyncio.get_running_loop().create_task(self._take_up(session))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-
-    async def _take_up(self, session: Session) -> None:
-        try:
-            await take_up(self._node, session, None)
-        except RaftstoreError as outcome:
-            log.info("session %s was handed over to this node, but not resumed: %s", session.session_id, outcome)
-
-
-class JsonFormatter(logging.Formatter):
-    """Makes one JSON object of each message: time, level, logger, node, message, and exception if there is one."""
-
-    def __init__(self, node_id: str) -> None:
-        super().__init__()
-        self._node_id = node_id
-
-    def format(self, record: logging.LogRecord) -> str:
-        line = {
-            "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
-            "level": record.levelname.lower(),
-            "logger": record.name,
-            "node": self._node_id,
-            "message": record.getMessage(),
-        }
-        if record.exc_info:
-            line["exception"] = self.formatException(record.exc_info)
-        return json.dumps(line)
-
-
-def configure_logging(node_id: str, level: str, form: str) -> None:
-    """Log everything to stderr in this form, from raftstore and from every library in this process."""
-    handler = logging.StreamHandler(sys.stderr)
-    if form == "json":
-        handler.setFormatter(JsonFormatter(node_id))
-    else:
-        handler.setFormatter(logging.Formatter(f"%(asctime)s {node_id} %(levelname)s %(name)s: %(message)s"))
-    logging.basicConfig(level=level.upper(), handlers=[handler], force=True)

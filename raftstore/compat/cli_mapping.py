@@ -12,6 +12,8 @@ from raftstore.cli.output import show, table_of
 from raftstore.cli.target import Target, api_command
 from raftstore.compat.mapping import EPOCH, refusal
 from raftstore.compat.notices import print_once
+from raftstore.manage.views import Unanswered
+from raftstore.status import Status
 
 View = dict[str, Any]  # the mapping of one node, or {"unanswered": why}
 
@@ -77,20 +79,21 @@ def _ask(target: Target, command: str) -> dict[str, View]:
         raise Failure(f"{target.config.source}: {problem}", USAGE)
     print_once(command, "Use `raftstore status`, and see the weights in cluster.conf.")
 
-    async def ask_all() -> list[dict[str, Any]]:
+    async def ask_all() -> list[Status | Unanswered]:
         return await asyncio.gather(*map(target.status_of, target.nodes))
 
     return {node.id: _view(status) for node, status in zip(target.nodes, asyncio.run(ask_all()), strict=True)}
 
 
-def _view(status: dict[str, Any]) -> View:
-    if "unanswered" in status:
-        return {"unanswered": status["unanswered"]}
+def _view(status: Status | Unanswered) -> View:
+    if isinstance(status, Unanswered):
+        return {"unanswered": status.reason}
     if status.get("stopped"):
         return {"unanswered": f"it has stopped serving: {status['stopped']}"}
-    if status.get("mapping") is None:
+    mapping = status.get("mapping")
+    if mapping is None:
         return {"unanswered": "it tells no mapping, because it runs another strategy or release"}
-    return {**status["mapping"], "reports": []}
+    return {**mapping, "reports": []}
 
 
 def _report(target: Target, views: dict[str, View]) -> None:

@@ -14,11 +14,11 @@ import pytest
 
 from jepsen_like.tunnel.user import wait_until
 from raftstore import Binding, Node, local
-from raftstore.cli import boot
 from raftstore.demo.devices import make_device, why_no_tunnel
 from raftstore.demo.namespace import Namespace
 from raftstore.errors import TransportError
 from raftstore.local import CONFIG_NAME, LocalProcesses, free_ports, python_environment
+from raftstore.service import boot
 from raftstore.system import programs
 from raftstore.system.programs import which
 from raftstore.transport.certs import BACKDATE, Issued, issue_node

@@ -8,11 +8,11 @@ import pytest
 from click.testing import CliRunner, Result
 from cryptography import x509
 
-from raftstore.cli.exits import Failure
 from raftstore.cli.main import main
 from raftstore.cli.target import Target
 from raftstore.config import ClusterConfig
 from raftstore.errors import TransportError
+from raftstore.manage import ProcedureError
 from raftstore.transport.certs import create_ca, read_revoked
 from raftstore.transport.tls import TlsFiles, check_files, client_context, uris_in
 
@@ -144,7 +144,7 @@ def test_every_command_uses_the_certificate_of_the_environment(tmp_path: Path, m
     first, second = (Target(tmp_path / "cluster.conf") for _ in range(2))
     first.client(first.nodes[0])
     monkeypatch.setenv("RAFTSTORE_CERT", str(tmp_path / "alice.pem"))
-    with pytest.raises(Failure, match=r"alice\.pem: there is no such file"):
+    with pytest.raises(ProcedureError, match=r"alice\.pem: there is no such file"):
         second.client(second.nodes[0])
 
 

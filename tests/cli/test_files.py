@@ -22,11 +22,11 @@ import pytest
 from click.testing import Result
 
 from raftstore.cli.main import LazyCommand, main
-from raftstore.cli.run import LATE_POLLS, _tell_when_ready, serve
 from raftstore.client import Client, Unreachable
 from raftstore.config import ClusterConfig
 from raftstore.errors import StorageError, TransportError
 from raftstore.local import free_ports, python_environment
+from raftstore.service.process import LATE_POLLS, _notify_when_ready, serve
 from raftstore.storage.store import Store
 from raftstore.system.disk import OsDisk
 from raftstore.transport.tls import TlsFiles, check_files
@@ -390,12 +390,12 @@ def test_a_node_that_is_not_ready_soon_says_why(
 ) -> None:
     """Otherwise the log of a node that waits for `raftstore bootstrap` or for other nodes would be silent."""
 
-    monkeypatch.setattr("raftstore.cli.run.READY_POLL_S", 0)
+    monkeypatch.setattr("raftstore.service.process.READY_POLL_S", 0)
     caplog.set_level("INFO")
     waits = {"ready": False, "not_ready": "it waits for others", "is_witness": False}
     answers = [waits] * LATE_POLLS + [{"ready": True}]
     node: Any = SimpleNamespace(node_id="vpn-1", status=lambda: answers.pop(0))
-    asyncio.run(asyncio.wait_for(_tell_when_ready(node), WAIT_S))
+    asyncio.run(asyncio.wait_for(_notify_when_ready(node), WAIT_S))
     assert "vpn-1 is not ready yet: it waits for others" in caplog.text
 
 

@@ -14,12 +14,13 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from raftstore.cli import output, run
-from raftstore.cli.node_files import forget, prepare
 from raftstore.cli.target import Target
 from raftstore.config import ClusterConfig
 from raftstore.errors import ChangeUnknown
+from raftstore.manage import progress
+from raftstore.manage.node_files import forget, prepare
 from raftstore.members import LEARNER, VOTER, WITNESS, ClusterMap, Member
+from raftstore.service.process import _notify_when_ready
 from raftstore.transport.tls import TlsFiles, check_files
 from tests.support.fake_cluster import CONFIG, cli
 from tests.support.fake_node import first_map
@@ -319,7 +320,7 @@ def test_an_unknown_outcome_says_where_to_look(begun: FakeCluster) -> None:
 
 def test_a_command_that_waits_says_for_what(begun: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise people would think that it hangs."""
-    monkeypatch.setattr(output, "TELL_EVERY_S", 0.001)
+    monkeypatch.setattr(progress, "REPORT_EVERY_S", 0.001)
     node = begun.nodes["vpn-1"]
     hold = node.hold = asyncio.Event()
     status = node.status
@@ -411,5 +412,5 @@ def test_a_witness_is_ready_without_a_lease() -> None:
     status = {"ready": False, "not_ready": "it never is", "is_witness": True}
     answers = [status | {"quorum": False}, status | {"quorum": True}]
     node: Any = SimpleNamespace(node_id="vpn-3", status=lambda: answers.pop(0))
-    asyncio.run(run._tell_when_ready(node))
+    asyncio.run(_notify_when_ready(node))
     assert answers == []

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftstore.cli.node_files import forget
 from raftstore.cli.target import Target
+from raftstore.manage.node_files import forget
 from raftstore.transport import certs
 from raftstore.transport.certs import OPERATOR, Issued, create_ca, issue_client, issue_node
 from raftstore.transport.tls import TlsContexts, TlsFiles, certificates_in, short

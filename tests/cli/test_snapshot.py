@@ -13,11 +13,12 @@ from raftstore import ops
 from raftstore.audit.read import read_events
 from raftstore.audit.trail import AuditTrail
 from raftstore.audit.verify import verify_files
-from raftstore.cli import snapshot
 from raftstore.client import Client
 from raftstore.config import ClusterConfig
 from raftstore.config.tables import AuditTable
 from raftstore.errors import Unavailable
+from raftstore.manage import recovery
+from raftstore.manage.backup import stopped_node
 from raftstore.members import Member, read_map_entry
 from raftstore.ownership import Machine
 from raftstore.ownership.snapshot import FrozenState
@@ -45,7 +46,7 @@ def entries(*names: str) -> list[bytes]:
 
 @pytest.fixture
 def conf(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr(snapshot, "_answers", lambda address: False)  # Others may use these ports.
+    monkeypatch.setattr(recovery, "_accepts_connections", lambda address: False)  # Others may use these ports.
     path = tmp_path / "cluster.conf"
     path.write_text(CONFIG + "\n[storage]\nwal_segment_bytes = 4194304\n")  # A start reads the whole file.
     return path
@@ -101,7 +102,7 @@ def test_a_data_directory_that_is_a_mount_point_is_refused(conf, saved, monkeypa
 
 def test_restore_refuses_while_the_former_cluster_runs(conf, saved, monkeypatch):
     """It may run at addresses that `cluster.conf` does not name, and the restored node would serve beside it."""
-    monkeypatch.setattr(snapshot, "_answers", lambda address: address == "vpn-3:1")
+    monkeypatch.setattr(recovery, "_accepts_connections", lambda address: address == "vpn-3:1")
     refused = cli("snapshot", "restore", str(saved), "--node", "vpn-1", "-c", str(conf))
     assert refused.exit_code == 1 and "still answer: vpn-3." in refused.stderr
     assert sorted(conf.parent.iterdir()) == [conf, saved]
@@ -120,7 +121,7 @@ def test_a_restored_node_has_to_wait_for_the_others(conf, saved):
 
 def test_an_interrupted_recovery_says_where_the_data_is(conf):
     """It gives the old directory another name, and then the new one the old name. The power may fail in between."""
-    recover = ("recover", "--node", "vpn-1", "-c", str(conf), "--confirm", snapshot.GONE)
+    recover = ("recover", "--node", "vpn-1", "-c", str(conf), "--confirm", recovery.CONFIRMATION)
     assert cli(*recover).stderr.endswith("vpn-1 is not the data directory of a node.\n")
     former = conf.parent / "data" / "vpn-1.before-20261223T010101"
     former.mkdir(parents=True)
@@ -137,7 +138,7 @@ def test_a_stopped_node_is_read_with_all_entries_of_its_log(conf):
     store.append([(b"\x02" + first, 1, 1), (b"\x01", 2, 1), (b"\x00" + second, 3, 1)])
     assert "is in use" in cli("recover", "--node", "vpn-1", "-c", str(conf)).stderr
     store.close()
-    with snapshot.stopped_node(directory) as found:
+    with stopped_node(directory) as found:
         assert (found.end, len(found.machine.sessions)) == ((3, 1), 2)
 
 
@@ -150,7 +151,7 @@ def test_a_recovery_completes_the_audit_trail(conf):
     store.close()
     recover = ("recover", "--node", "vpn-1", "-c", str(conf), "--confirm")
     assert cli(*recover, "no").exit_code == 1 and not list(node.audit_dir.glob("*"))
-    assert cli(*recover, snapshot.GONE).exit_code == 0
+    assert cli(*recover, recovery.CONFIRMATION).exit_code == 0
     found = [event["event"] for event in read_events(node.audit_dir, 0, 99)]
     assert found == ["MapChanged", "NodeJoined", "SessionCreated", "SessionCreated"]
 
@@ -173,7 +174,7 @@ def test_a_recovery_adds_nothing_to_a_trail_that_tells_another_history(conf):
     )
     store.append([(b"\x02" + begun, 1, 1), (b"\x00" + joined, 2, 1), (b"\x00" + eve, 3, 1)])
     store.close()
-    assert cli("recover", "--node", "vpn-1", "-c", str(conf), "--confirm", snapshot.GONE).exit_code == 0
+    assert cli("recover", "--node", "vpn-1", "-c", str(conf), "--confirm", recovery.CONFIRMATION).exit_code == 0
     assert [event["session_id"] for event in read_events(node.audit_dir, 2, 99)] == ["carol", "dave"]
     assert verify_files(list(node.audit_dir.glob("*.jsonl"))).problems == []
 
@@ -185,7 +186,7 @@ def test_a_log_of_a_newer_level_is_not_read(conf, monkeypatch):
     store.set_hard_state(HardState(1, None))
     store.append([(b"\x02" + entries()[0], 1, 1)])
     store.close()
-    monkeypatch.setattr(snapshot, "LEVEL_MAX", 0)
+    monkeypatch.setattr("raftstore.manage.backup.LEVEL_MAX", 0)
     refused = cli("recover", "--node", "vpn-1", "-c", str(conf))
     assert "uses protocol level 1, but this release knows only level 0" in refused.stderr
     assert refused.exit_code == 1 and [path.name for path in directory.parent.iterdir()] == ["vpn-1"]
@@ -216,7 +217,7 @@ def test_a_backup_of_another_release_is_not_called_damaged(conf, saved, version,
 
 
 def test_a_backup_of_a_newer_level_is_not_restored(conf, saved, monkeypatch):
-    monkeypatch.setattr(snapshot, "LEVEL_MAX", 0)
+    monkeypatch.setattr("raftstore.manage.backup.LEVEL_MAX", 0)
     refused = cli("snapshot", "restore", str(saved), "--node", "vpn-1", "-c", str(conf))
     assert refused.exit_code == 1 and "uses protocol level 1, but this release knows only level 0" in refused.stderr
     assert sorted(conf.parent.iterdir()) == [conf, saved]

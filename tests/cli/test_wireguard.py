@@ -12,10 +12,11 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from click.testing import CliRunner
 
-from raftstore.cli import output, wireguard
+from raftstore.cli import output
 from raftstore.cli.main import main
 from raftstore.config import GATEWAY_LEASE_MS, ClusterConfig
 from raftstore.errors import Rejected
+from raftstore.manage import wireguard
 from raftstore.types import Binding, Reason, Session, SessionState
 from raftstore.wireguard import clients
 from raftstore.wireguard.clients import CLIENTS, ClientEntry, clients_in

@@ -6,7 +6,8 @@ import asyncio
 
 import pytest
 
-from raftstore.cli import status
+from raftstore.manage.verdict import verdict
+from raftstore.manage.views import rows
 from tests.support.data_path import DataPath, gateways
 from tests.support.waiting import until
 
@@ -78,8 +79,8 @@ def test_a_drained_gateway_is_not_ready_and_the_cluster_calls_it_draining() -> N
             await until(lambda: "drained" in why_not_ready(paths[0]))
             await until(lambda: all(path.node.status()["ready"] for path in paths[1:]))
             views = {path.node.node_id: path.node.status() for path in paths}
-            assert [row.state for row in status.rows(views)] == ["draining", "serves", "serves"]
+            assert [row.state for row in rows(views)] == ["draining", "serves", "serves"]
             as_if_ready = views | {"vpn-1": views["vpn-1"] | {"ready": True, "not_ready": None}}
-            assert status.verdict(views) == status.verdict(as_if_ready)
+            assert verdict(views) == verdict(as_if_ready)
 
     asyncio.run(main())

@@ -10,8 +10,8 @@ import subprocess
 
 import pytest
 
-from raftstore.cli.snapshot import GONE
 from raftstore.local import LocalProcesses
+from raftstore.manage.recovery import CONFIRMATION
 from tests.integration.real_waiting import WAIT_S, binding, created, until
 from tests.support import prepared
 
@@ -74,7 +74,7 @@ def test_one_survivor_goes_on_and_the_others_come_back(cluster):
             owners = await fill(cluster)
             lose(cluster, "vpn-2", "vpn-3")
             cluster.kill("vpn-1")
-            done = await run(cluster, "recover", "--node", "vpn-1", "--confirm", GONE)
+            done = await run(cluster, "recover", "--node", "vpn-1", "--confirm", CONFIRMATION)
             assert done.returncode == 0, done.stderr
             assert len(list(cluster.config.node("vpn-1").data_dir.parent.glob("vpn-1.before-*"))) == 1
             cluster.start("vpn-1")
@@ -99,12 +99,12 @@ def test_recover_refuses_while_others_answer(cluster):
     async def story() -> None:
         async with cluster:
             cluster.kill("vpn-1")
-            refused = await run(cluster, "recover", "--node", "vpn-1", "--confirm", GONE)
+            refused = await run(cluster, "recover", "--node", "vpn-1", "--confirm", CONFIRMATION)
             assert refused.returncode == 1 and "still answer: vpn-2, vpn-3." in refused.stderr, refused.stderr
             lose(cluster, "vpn-2", "vpn-3")
             refused = await run(cluster, "recover", "--node", "vpn-1", "--confirm", "whatever")
             assert refused.returncode == 1 and "nothing was changed" in refused.stderr, refused.stderr
-            assert (await run(cluster, "recover", "--node", "vpn-1", "--confirm", GONE)).returncode == 0
+            assert (await run(cluster, "recover", "--node", "vpn-1", "--confirm", CONFIRMATION)).returncode == 0
 
     asyncio.run(story())
 

@@ -8,9 +8,9 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from typing import Any
 
-from raftstore.cli.wireguard import change_table
 from raftstore.client import Client
 from raftstore.local import LocalProcesses
+from raftstore.manage.wireguard import change_table
 from raftstore.types import SessionState
 from raftstore.wireguard.clients import CLIENTS, ClientEntry, clients_in, free_addresses, new_key
 from tests.integration.real_waiting import WAIT_S, created

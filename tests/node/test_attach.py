@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from raftstore import Binding, Node, OpId, OutcomeUnknown, Reason, Rejected, Session, SessionState, local_cluster, ops
-from raftstore.cli.run import Resumer
 from raftstore.client.reading import raise_outcome
 from raftstore.core import core
 from raftstore.core.peer_exchange import HandOverRequest
 from raftstore.node.hand_over import hand_over
+from raftstore.service.resumer import Resumer
 from tests import test_hook
 from tests.support import data_path
 from tests.support.waiting import until

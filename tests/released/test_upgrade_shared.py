@@ -12,8 +12,8 @@ import pytest
 from raftstore import ClusterConfig, StorageError
 from raftstore.audit.read import list_files
 from raftstore.audit.verify import compare, verify_files
-from raftstore.cli.snapshot import stopped_node
 from raftstore.errors import FormatError
+from raftstore.manage.backup import stopped_node
 from raftstore.ownership import to_session
 from raftstore.storage.identity import read_identity
 from raftstore.system.disk import OsDisk

@@ -13,9 +13,9 @@ import pytest
 from jepsen_like.tunnel.traffic import Traffic
 from jepsen_like.tunnel.user import User, why_no_laboratory
 from raftstore import RaftstoreError
-from raftstore.cli.wireguard import change_table
 from raftstore.client import Client
 from raftstore.demo.network import PORT, SHARED, Site
+from raftstore.manage.wireguard import change_table
 from raftstore.wireguard import clients
 
 PATIENCE_S = 60.0

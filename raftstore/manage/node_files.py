@@ -11,9 +11,10 @@ import re
 import tomllib
 from contextlib import suppress
 
-from raftstore.cli.target import Target
 from raftstore.config import Address, ApiEndpoint, ClusterConfig
 from raftstore.errors import RaftstoreError
+from raftstore.manage.cluster import Cluster
+from raftstore.manage.progress import Progress, silent
 from raftstore.members import VOTER, WITNESS, Member
 
 # A [[node]] table with its keys. Comments above the next table stay, because they most likely belong to that one.
@@ -32,14 +33,14 @@ def node_table(node_id: str, peer: Address, api: ApiEndpoint, role: str = VOTER,
     return lines
 
 
-def check_new(target: Target, wanted: Member) -> None:
+def check_new(cluster: Cluster, wanted: Member) -> None:
     """Raise ConfigError if cluster.conf would be wrong with the table of this new member.
 
     No node could start with such a file, so ask this before the cluster takes the member.
     """
-    if wanted.node_id not in target.config.node_ids:
-        text = "\n".join([target.config_path.read_text(encoding="utf-8"), *_new_table(target.config, wanted)])
-        ClusterConfig.from_dict(tomllib.loads(text), base_dir=target.config.base_dir, source=target.config.source)
+    if wanted.node_id not in cluster.config.node_ids:
+        text = "\n".join([cluster.config_path.read_text(encoding="utf-8"), *_new_table(cluster.config, wanted)])
+        ClusterConfig.from_dict(tomllib.loads(text), base_dir=cluster.config.base_dir, source=cluster.config.source)
 
 
 def _new_table(config: ClusterConfig, wanted: Member) -> list[str]:
@@ -47,16 +48,19 @@ def _new_table(config: ClusterConfig, wanted: Member) -> list[str]:
     return node_table(wanted.node_id, peer, _api_like_the_others(config, peer), wanted.role, wanted.weight)
 
 
-def prepare(target: Target, wanted: Member) -> str:
+def prepare(cluster: Cluster, wanted: Member, *, progress: Progress = silent) -> str:
     """Write the files of a new member that are missing, and return what the operator has to do next.
 
-    Typed again, the command says the same. What cannot be written here becomes a step for the operator.
+    A second call returns the same. What cannot be written here becomes a step for the operator.
     """
-    # These need a large library, and other commands do not.
-    from raftstore.cli.cert import certify, read_ca
+    # These need a large library, and other procedures do not.
+    from raftstore.manage.certificates import certify, read_ca
     from raftstore.transport.certs import revoked_path
 
-    node_id, file, peer, config = wanted.node_id, target.config_path, Address.parse(wanted.address), target.config
+    node_id = wanted.node_id
+    peer = Address.parse(wanted.address)
+    file = cluster.config_path
+    config = cluster.config
     steps = []
     if node_id not in config.node_ids:
         lines = _new_table(config, wanted)
@@ -68,7 +72,7 @@ def prepare(target: Target, wanted: Member) -> str:
     if not (config.tls_dir / f"{node_id}.pem").exists():
         try:
             config = ClusterConfig.load(file)  # which names the node now
-            certify(read_ca(config), config, node_id)
+            certify(read_ca(config, progress=progress), config, node_id)
         except (RaftstoreError, OSError):
             steps.append(f"Make its certificate, where ca.key is: raftstore cert renew {node_id}")
     if not peer.is_loopback():
@@ -79,18 +83,18 @@ def prepare(target: Target, wanted: Member) -> str:
     return "\n".join(["Start it with an empty data directory:", *(f"  {n}. {step}" for n, step in enumerate(steps, 1))])
 
 
-def forget(target: Target, node_id: str) -> str:
+def forget(cluster: Cluster, node_id: str) -> str:
     """Delete the [[node]] table of a removed member, and say what is left to do about it."""
-    file = target.config_path
-    if node_id not in target.config.node_ids:
+    file = cluster.config_path
+    if node_id not in cluster.config.node_ids:
         return ""
     with suppress(OSError, tomllib.TOMLDecodeError):
         text = file.read_text(encoding="utf-8")
         for table in _TABLE.findall(text):
             if tomllib.loads(table)["node"][0]["id"] == node_id:
                 file.write_text(text.replace(table, "", 1), encoding="utf-8")
-                return f" {file} does not name {node_id} any more."
-    return f" Delete its [[node]] table in {file}."
+                return f"{file} does not name {node_id} any more."
+    return f"Delete its [[node]] table in {file}."
 
 
 def _api_like_the_others(config: ClusterConfig, peer: Address) -> ApiEndpoint:

@@ -18,22 +18,22 @@ from pathlib import Path
 from raftstore.errors import TransportError
 from raftstore.transport.tls import certificates_in
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("raftstore.cli.boot")  # Operators filter their logs by this name.
 
-LOOK_EVERY_S = 0.5
+POLL_S = 0.5
 # If nothing shows when a problem has passed, the node starts again to find out. The pause doubles between these values.
 PAUSE_MIN_S = 1.0
 PAUSE_MAX_S = 30.0
 
 
 class Boot:
-    """Waits until a node can start. Each wait ends early when `stop` is set. `tell` gets a status line."""
+    """Waits until a node can start. Each wait ends early when `stop` is set. `notify` gets a status line."""
 
-    def __init__(self, node_id: str, stop: asyncio.Event, tell: Callable[[str], None]) -> None:
+    def __init__(self, node_id: str, stop: asyncio.Event, notify: Callable[[str], None]) -> None:
         self._node_id = node_id
         self._stop = stop
-        self._tell = tell
-        self._told = ""
+        self._notify = notify
+        self._last_reason = ""
         self._pause_s = PAUSE_MIN_S
 
     async def wait_for_clock(self, certificate: Path) -> None:
@@ -41,30 +41,30 @@ class Boot:
         while not self._stop.is_set() and (start := _valid_from(certificate)) is not None:
             if start <= datetime.now(UTC):
                 return
-            self._say(f"{certificate} is not valid before {start:%Y-%m-%d %H:%M} UTC (set this machine's clock)")
-            await self._sleep(LOOK_EVERY_S)
+            self._report(f"{certificate} is not valid before {start:%Y-%m-%d %H:%M} UTC (set this machine's clock)")
+            await self._sleep(POLL_S)
 
     async def wait_after(self, problem: str, devices: Sequence[str]) -> None:
         """Wait until another start makes sense, after one has failed for a reason that may pass."""
-        self._say(problem)
-        if not _are_there(devices):
-            while not self._stop.is_set() and not _are_there(devices):
-                await self._sleep(LOOK_EVERY_S)
+        self._report(problem)
+        if not _devices_exist(devices):
+            while not self._stop.is_set() and not _devices_exist(devices):
+                await self._sleep(POLL_S)
             return
         await self._sleep(self._pause_s)
         self._pause_s = min(2 * self._pause_s, PAUSE_MAX_S)
 
     def end(self) -> None:
         """Take note that the node has started."""
-        if self._told:
+        if self._last_reason:
             log.info("%s has started and waits no longer", self._node_id)
-            self._tell("")
+            self._notify("")
 
-    def _say(self, why: str) -> None:
-        if why != self._told:
-            self._told = why
+    def _report(self, why: str) -> None:
+        if why != self._last_reason:
+            self._last_reason = why
             log.warning("%s waits, because it cannot start yet: %s", self._node_id, why)
-            self._tell(f"Waiting: {why}")
+            self._notify(f"Waiting: {why}")
 
     async def _sleep(self, seconds: float) -> None:
         with contextlib.suppress(TimeoutError):
@@ -80,5 +80,5 @@ def _valid_from(certificate: Path) -> datetime | None:
         return None
 
 
-def _are_there(devices: Sequence[str]) -> bool:
+def _devices_exist(devices: Sequence[str]) -> bool:
     return set(devices) <= {name for _, name in socket.if_nameindex()}

@@ -1,0 +1,138 @@
+"""The operator's procedures as functions. The command line calls them, and so can your program.
+
+They return values, raise subclasses of `RaftstoreError`, and print nothing. A file that cannot be read or written
+raises OSError. Those that may wait take `progress`, a function such as `print` that gets messages for people.
+"""
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+__all__ = [
+    "Added",
+    "Bootstrapped",
+    "Cluster",
+    "Condition",
+    "DamagedBackupError",
+    "Health",
+    "MemberList",
+    "NewWireguardClient",
+    "NoNodeAnswersError",
+    "ProcedureError",
+    "Recovered",
+    "RefusedError",
+    "Removed",
+    "Restored",
+    "Row",
+    "SavedState",
+    "Unanswered",
+    "Verdict",
+    "WireguardClient",
+    "add_member",
+    "add_wireguard_client",
+    "bootstrap",
+    "change_settings",
+    "check_health",
+    "drain_node",
+    "fail_over",
+    "list_members",
+    "list_wireguard_clients",
+    "load_backup",
+    "move_wireguard_client",
+    "promote_member",
+    "read_cluster_map",
+    "recover_cluster",
+    "remove_member",
+    "remove_wireguard_client",
+    "replace_member",
+    "restore_cluster",
+    "save_backup",
+    "settings_of",
+    "transfer_leadership",
+    "update_member",
+]
+
+# Each command imports this package, and needs only a few of its modules. So a name is imported at its first use.
+if TYPE_CHECKING:
+    from raftstore.manage.backup import SavedState, load_backup, save_backup
+    from raftstore.manage.cluster import Cluster
+    from raftstore.manage.cluster_map import read_cluster_map
+    from raftstore.manage.errors import DamagedBackupError, NoNodeAnswersError, ProcedureError, RefusedError
+    from raftstore.manage.health import Health, check_health
+    from raftstore.manage.maintenance import drain_node, fail_over, transfer_leadership
+    from raftstore.manage.membership import (
+        Added,
+        Bootstrapped,
+        MemberList,
+        Removed,
+        add_member,
+        bootstrap,
+        list_members,
+        promote_member,
+        remove_member,
+        replace_member,
+        update_member,
+    )
+    from raftstore.manage.recovery import Recovered, Restored, recover_cluster, restore_cluster
+    from raftstore.manage.settings import change_settings, settings_of
+    from raftstore.manage.verdict import Condition, Verdict
+    from raftstore.manage.views import Row, Unanswered
+    from raftstore.manage.wireguard import (
+        NewWireguardClient,
+        WireguardClient,
+        add_wireguard_client,
+        list_wireguard_clients,
+        move_wireguard_client,
+        remove_wireguard_client,
+    )
+else:
+    _HOMES = {
+        "Added": "membership",
+        "Bootstrapped": "membership",
+        "Cluster": "cluster",
+        "Condition": "verdict",
+        "DamagedBackupError": "errors",
+        "Health": "health",
+        "MemberList": "membership",
+        "NewWireguardClient": "wireguard",
+        "NoNodeAnswersError": "errors",
+        "ProcedureError": "errors",
+        "Recovered": "recovery",
+        "RefusedError": "errors",
+        "Removed": "membership",
+        "Restored": "recovery",
+        "Row": "views",
+        "SavedState": "backup",
+        "Unanswered": "views",
+        "Verdict": "verdict",
+        "WireguardClient": "wireguard",
+        "add_member": "membership",
+        "add_wireguard_client": "wireguard",
+        "bootstrap": "membership",
+        "change_settings": "settings",
+        "check_health": "health",
+        "drain_node": "maintenance",
+        "fail_over": "maintenance",
+        "list_members": "membership",
+        "list_wireguard_clients": "wireguard",
+        "load_backup": "backup",
+        "move_wireguard_client": "wireguard",
+        "promote_member": "membership",
+        "read_cluster_map": "cluster_map",
+        "recover_cluster": "recovery",
+        "remove_member": "membership",
+        "remove_wireguard_client": "wireguard",
+        "replace_member": "membership",
+        "restore_cluster": "recovery",
+        "save_backup": "backup",
+        "settings_of": "settings",
+        "transfer_leadership": "maintenance",
+        "update_member": "membership",
+    }
+
+    def __getattr__(name: str) -> object:
+        if name not in _HOMES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)
+
+    def __dir__() -> list[str]:
+        return sorted({*globals(), *__all__})

@@ -1,0 +1,131 @@
+"""Saves the state of a cluster to a file, and loads a state from such a file or from a stopped node."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import BinaryIO, NamedTuple
+
+from raftstore.audit.trail import AuditTrail
+from raftstore.converted import read_conversion
+from raftstore.errors import CorruptionError, FormatError
+from raftstore.formats import check_level
+from raftstore.manage.cluster import Cluster
+from raftstore.manage.errors import DamagedBackupError, ProcedureError
+from raftstore.members import LEVEL_MAX, ClusterMap
+from raftstore.ownership import Machine
+from raftstore.ownership.snapshot import restore
+from raftstore.raft.entries import check_entries
+from raftstore.raft.journal import NO_OP
+from raftstore.storage import identity as identities
+from raftstore.storage.snapshot_format import check_file, check_format, read_chunks
+from raftstore.storage.store import Store
+from raftstore.storage.values import REMEDY, Limits
+from raftstore.storage.wal_format import digest16
+from raftstore.system.disk import Disk, OsDisk
+
+DISK = OsDisk()
+CHUNK_BYTES_MAX = Limits().snapshot_chunk_bytes_max
+
+
+class SavedState(NamedTuple):
+    """The state of a cluster after one entry of its log. `cluster` is the digest of the cluster's name."""
+
+    end: tuple[int, int]  # index and term of that entry
+    cluster: bytes
+    machine: Machine
+    cluster_map: ClusterMap
+
+
+async def save_backup(cluster: Cluster, file: Path, *, local: bool = False) -> SavedState:
+    """Save all sessions, nodes and settings to a new file that only this user can read, and return what it holds.
+
+    The read is linearizable, so it needs a majority. With `local` the node saves what it knows, which may be stale.
+    After an error there is no file. The exception is FormatError: the node runs another release, which can use the
+    file, so it stays.
+    """
+    saved: SavedState | FormatError
+    with _new_file(file) as output:
+        async with cluster.connect() as client:
+            async for piece in client.snapshot(consistency="local" if local else "linearizable"):
+                output.write(piece)
+        output.flush()
+        try:
+            saved = load_backup(file)  # This proves that the file is whole.
+        except FormatError as other_release:
+            saved = other_release
+    if isinstance(saved, FormatError):
+        raise saved
+    return saved
+
+
+def load_backup(file: Path, disk: Disk = DISK) -> SavedState:
+    """Verify a backup file, and load the state in it. This needs no node.
+
+    Raises DamagedBackupError if the file is not whole, and FormatError if another release has written it.
+    """
+    try:
+        with closing(disk.open(str(file), read_only=True)) as opened:
+            check_format(opened, str(file))
+            header, _ = check_file(opened, str(file), CHUNK_BYTES_MAX)
+            machine = restore(data for _, data in read_chunks(opened, str(file), CHUNK_BYTES_MAX))
+    except (CorruptionError, ValueError) as problem:
+        text = str(problem).removesuffix(f"; {REMEDY}")
+        raise DamagedBackupError(f"{text}. The file is not whole, so use another one.") from None
+    return _checked_state(str(file), (header.index, header.term), header.cluster, machine)
+
+
+def _checked_state(source: str, end: tuple[int, int], cluster: bytes, machine: Machine) -> SavedState:
+    if machine.cluster_map is None:
+        raise ProcedureError(f"{source} holds no cluster, because the cluster had not begun.")
+    check_level(source, machine.cluster_map.level, LEVEL_MAX)
+    return SavedState(end, cluster, machine, machine.cluster_map)
+
+
+@contextmanager
+def stopped_node(directory: Path, disk: Disk = DISK, trail: AuditTrail | None = None) -> Iterator[SavedState]:
+    """Load the newest snapshot of a stopped node and all entries behind it, and keep the node from starting meanwhile.
+
+    Nobody knows which of the last entries were committed. All of them count, because an acknowledged one may be there.
+    The audit files may lack the events of these entries. Closing `trail` adds them.
+    """
+    identity = identities.read_identity(disk, str(directory))
+    if identity is None:
+        former = max(directory.parent.glob(f"{directory.name}.before-*"), default=None)
+        hint = f" If `recover` was interrupted, the data is in {former}. Rename that to {directory}." if former else ""
+        raise ProcedureError(f"{directory} is not the data directory of a node.{hint}")
+    cluster, node_id, _, strategy, _ = identity
+    store, found = Store.open(disk, str(directory), cluster=cluster, node_id=node_id, strategy=strategy)
+    try:
+        check_entries(f"{directory}/wal", found.entries)
+        info = found.snapshot
+        machine = Machine() if info is None else restore(store.snapshot_reader().chunks(info))
+        index = 0 if info is None else info.index
+        term = 0 if info is None else info.term
+        if trail is not None:
+            trail.open(start_writer=False, is_converted=read_conversion(disk, str(directory)) is not None)
+        for command, index, term in found.entries:
+            if command[:1] != NO_OP:
+                first_event = machine.event_seq + 1
+                applied = machine.apply(index, term, command[1:])
+                if trail is not None:
+                    trail.append(index, first_event, applied.events, applied.head)
+        yield _checked_state(str(directory), (index, term), digest16(cluster), machine)
+    finally:
+        store.abandon()
+
+
+@contextmanager
+def _new_file(path: Path) -> Iterator[BinaryIO]:
+    """Write a file that only this user can read. It is durable at the end, and is removed if anything fails."""
+    with open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+        try:
+            yield file
+            file.flush()
+            os.fsync(file.fileno())
+        except BaseException:
+            path.unlink()
+            raise
+    DISK.sync_dir(str(path.absolute().parent))

@@ -1,0 +1,42 @@
+"""Issues the certificates of nodes and operators with the cluster's private CA."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from pathlib import Path
+
+from raftstore.config import ClusterConfig, NodeConfig
+from raftstore.manage.cluster import OPERATOR
+from raftstore.manage.progress import Progress, silent
+from raftstore.transport import certs
+from raftstore.transport.certs import Issued, issue_client, issue_node
+from raftstore.transport.tls import RENEW_BEFORE, certificates_in
+
+
+def read_ca(config: ClusterConfig, key: Path | None = None, *, progress: Progress = silent) -> Issued:
+    """Return the CA with its key, which lies beside its certificate unless `key` names another file."""
+    end = certificates_in(config.ca_path)[0].not_valid_after_utc
+    if end - datetime.now(UTC) < RENEW_BEFORE:
+        progress(f"The authority ends on {end:%Y-%m-%d}. Replace it soon: raftstore cert rotate-ca")
+    return Issued.read(config.ca_path, key or config.ca_path.with_suffix(".key"))
+
+
+def certify(ca: Issued, config: ClusterConfig, name: str) -> tuple[Path, Path]:
+    """Write a new certificate and key for a node, or for the operators. Old ones go. Returns the two paths."""
+    if name == OPERATOR:
+        issued = issue_client(ca, config.cluster, OPERATOR, certs.OPERATOR)
+        paths = config.tls_dir / f"{OPERATOR}.pem", config.tls_dir / f"{OPERATOR}.key"
+    else:
+        node = config.node(name)
+        issued = issue_node(ca, config.cluster, node.id, _hosts(node))
+        paths = node.cert, node.key
+    issued.write(*paths, overwrite=True)
+    return paths
+
+
+def _hosts(node: NodeConfig) -> list[str]:
+    """The names under which others reach a node. Prometheus and curl look for the API's host in the certificate."""
+    api = node.api.address
+    if api is None or api.host in (node.peer.host, "0.0.0.0", "::"):
+        return [node.peer.host]
+    return [node.peer.host, api.host]

@@ -1,0 +1,189 @@
+"""How to reach a running cluster: from cluster.conf to a client of the right node.
+
+Unless the caller names a node, this takes the first one that is ready, in the order of cluster.conf. Every such node
+can answer for the cluster. If only the owner may do something, any other node refuses and names the owner.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from dataclasses import KW_ONLY, dataclass, replace
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple, Self
+
+from raftstore.client import CertificateEnded, Forbidden
+from raftstore.compat.config import PLAIN_TCP
+from raftstore.config import ClusterConfig, NodeConfig
+from raftstore.errors import RaftstoreError
+from raftstore.manage.errors import RENEW, NoNodeAnswersError, ProcedureError
+from raftstore.manage.views import NOT_IN_FILE, Unanswered, View, lease_of, member_ids
+from raftstore.status import Status
+
+if TYPE_CHECKING:
+    import ssl
+
+    from raftstore.client import Client
+    from raftstore.members import ClusterMap
+
+TIMEOUT_DEFAULT_S = 5.0
+PROBE_TIMEOUT_S = 2.0  # a node that takes longer to tell its status counts as one that does not answer
+OPERATOR = "operator"  # the name of the client certificate that `raftstore init` writes
+
+
+class _Flaws(NamedTuple):
+    """What speaks against asking a node that answers. The worst stands first, so that the smaller value is better."""
+
+    has_no_majority: bool
+    is_avoided: bool
+    is_witness: bool
+    is_draining: bool
+    is_not_ready: bool
+
+    @classmethod
+    def of(cls, status: Status, *, is_avoided: bool) -> _Flaws:
+        lease = lease_of(status, status["node"])
+        return cls(
+            has_no_majority=not status.get("quorum") or bool(status.get("stopped")),
+            is_avoided=is_avoided,
+            is_witness=bool(status.get("is_witness")),
+            is_draining=lease is not None and lease["draining"],
+            is_not_ready=not status.get("ready"),
+        )
+
+
+@dataclass(frozen=True)
+class Cluster:
+    """A running cluster, as one machine reaches it. The procedures take it as their first argument.
+
+    It holds no connection, so there is nothing to close. It reads cluster.conf once, at its first use. So make a new
+    one after a change of the members.
+    """
+
+    config_path: Path
+    """The file cluster.conf."""
+    node_id: str | None = None
+    """The node to ask. Without it, any node that is ready is asked."""
+    _: KW_ONLY
+    timeout_s: float = TIMEOUT_DEFAULT_S
+    """How long to wait for each answer. Allow a minute or more for a drain, a failover or a change of the members."""
+    cert_path: Path | None = None
+    """The client certificate for an API on a TCP port. The default is RAFTSTORE_CERT, or else the operator's."""
+    key_path: Path | None = None
+    """Its key. The default is RAFTSTORE_KEY, or else the operator's."""
+
+    @functools.cached_property
+    def config(self) -> ClusterConfig:
+        """What cluster.conf says. Raises ConfigError if the file cannot be used."""
+        return ClusterConfig.load(self.config_path)
+
+    @property
+    def timeout_ms(self) -> int:
+        """The deadline that an operation gets. The node answers by then, even if it can only say "unknown"."""
+        return max(1, min(round(self.timeout_s * 1000), self.config.timing.op_timeout_max_ms))
+
+    @property
+    def nodes(self) -> tuple[NodeConfig, ...]:
+        """The node that `node_id` names, or else all nodes of the cluster."""
+        return (self.config.node(self.node_id),) if self.node_id is not None else self.config.nodes
+
+    def at(self, node_id: str | None) -> Self:
+        """The same cluster, asked at this node. With None, any node that is ready is asked."""
+        return replace(self, node_id=node_id)
+
+    def client(self, node: NodeConfig, timeout_s: float | None = None) -> Client:
+        """A client of that node. Raises TransportError if its API needs certificates that are missing or bad."""
+        from raftstore.client import Client  # this import takes most of a command's time, and --help does not need it
+
+        timeout_s = self.timeout_s if timeout_s is None else timeout_s
+        api = node.api
+        if api.path is not None:
+            return Client(f"unix:{api.path}", timeout_s=timeout_s, node_id=node.id)
+        if api.kind == PLAIN_TCP:
+            return Client(f"http://{api.address}", timeout_s=timeout_s, node_id=node.id)
+        from raftstore.transport.certs import read_revoked  # a Unix socket does not need this import
+
+        revoked = read_revoked(self.config.ca_path)
+        return Client(f"https://{api.address}", self._tls, timeout_s=timeout_s, node_id=node.id, revoked=revoked)
+
+    async def status_of(self, node: NodeConfig) -> Status | Unanswered:
+        """Return what that node says about itself, or why it does not answer within two seconds."""
+        asking = self.client(node, min(self.timeout_s, PROBE_TIMEOUT_S))  # This fails if our own files are bad.
+        try:
+            async with asking as client:
+                return await client.status()
+        except Forbidden:
+            raise  # The node runs, and our own certificate is revoked.
+        except RaftstoreError as problem:
+            reason = getattr(problem, "detail", "") or str(problem)
+            return Unanswered(reason, certificate_expired=isinstance(problem, CertificateEnded))
+
+    async def ask_all(self) -> dict[str, Status | Unanswered]:
+        """Ask all of `nodes` at once, and return by their ids what `status_of` returns.
+
+        The cluster map says who the members are. If one was added from another machine, cluster.conf here may not say
+        where its API is. Such a member counts as one that does not answer, so that no procedure overlooks it.
+        """
+        answers = await asyncio.gather(*map(self.status_of, self.nodes))
+        views: dict[str, View] = {node.id: answer for node, answer in zip(self.nodes, answers, strict=True)}
+        if self.node_id is None:
+            for name in member_ids(views):
+                views.setdefault(name, Unanswered(NOT_IN_FILE))
+        return views
+
+    async def map_if_known(self) -> ClusterMap | None:
+        """Return the cluster map that any node knows, or None. This is for callers that can do without one."""
+        with suppress(RaftstoreError):
+            async with replace(self, node_id=None, timeout_s=PROBE_TIMEOUT_S).connect() as client:
+                return await client.cluster_map()
+        return None
+
+    @asynccontextmanager
+    async def connect(self, avoid: str | None = None) -> AsyncIterator[Client]:
+        """Use this with `async with` to get a client of the node `node_id`, or of the first one that is ready.
+
+        If none is ready, this takes the one that can do most. The node `avoid` is taken only if no other one has a
+        majority. NoNodeAnswersError says for each node why it did not answer.
+        """
+        node = self.nodes[0] if len(self.nodes) == 1 else await self._choose_node(avoid)
+        async with self.client(node) as client:
+            yield client
+
+    async def _choose_node(self, avoid: str | None) -> NodeConfig:
+        silent: dict[str, Unanswered] = {}
+        flawed: dict[NodeConfig, _Flaws] = {}
+        for node in sorted(self.nodes, key=lambda node: node.id == avoid):
+            status = await self.status_of(node)
+            if isinstance(status, Unanswered):
+                silent[node.id] = status
+                continue
+            flawed[node] = _Flaws.of(status, is_avoided=node.id == avoid)
+            if not any(flawed[node]):
+                return node
+        if flawed:
+            return min(flawed, key=flawed.__getitem__)
+        reasons = [f"{name} ({unanswered.reason})" for name, unanswered in silent.items()]
+        if any(unanswered.certificate_expired for unanswered in silent.values()):
+            raise NoNodeAnswersError(reasons, RENEW)
+        raise NoNodeAnswersError(reasons, f"Start one with `raftstore run -c {self.config_path} --node ID`")
+
+    @functools.cached_property
+    def _tls(self) -> ssl.SSLContext:
+        from raftstore.transport.tls import TlsFiles, certificates_in, check_dates, client_context  # nor this one
+
+        directory = self.config.tls_dir
+        cert = Path(self.cert_path or os.environ.get("RAFTSTORE_CERT") or directory / f"{OPERATOR}.pem")
+        key = Path(self.key_path or os.environ.get("RAFTSTORE_KEY") or directory / f"{OPERATOR}.key")
+        for path in (cert, key):
+            if not path.exists():
+                raise ProcedureError(
+                    f"{path}: there is no such file, and without it no node answers commands. Copy {cert.name} and "
+                    f"{key.name} from the machine where you ran `raftstore init`."
+                )
+        command = f"{'renew' if cert.stem == OPERATOR else 'client'} {cert.stem}"
+        check_dates(cert, certificates_in(cert)[0], command, datetime.now(UTC))
+        return client_context(TlsFiles(self.config.ca_path, cert, key))

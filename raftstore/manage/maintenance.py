@@ -1,0 +1,78 @@
+"""Takes the work off a node: a drain before it stops, a failover after it is lost, a transfer of the leadership."""
+
+from __future__ import annotations
+
+import asyncio
+
+from raftstore.client import Client
+from raftstore.manage.cluster import Cluster
+from raftstore.manage.errors import RefusedError
+from raftstore.manage.progress import Progress, reporting, silent
+from raftstore.manage.views import best_of, lease_of
+from raftstore.status import DrainAnswer, FailoverAnswer, TransferAnswer
+
+POLL_S = 0.2
+
+
+async def drain_node(
+    cluster: Cluster, node_id: str, *, end_in_ms: int | None = None, progress: Progress = silent
+) -> DrainAnswer:
+    """Move all sessions off a node before you stop it. It takes no new ones until it is restarted.
+
+    A session that cannot be moved raises no error, so look at "failed" in the answer. Sticky sessions cannot move. Then
+    the answer comes at once and says when the node will be empty, which is after `end_in_ms` at the latest.
+    """
+    async with cluster.client(cluster.config.node(node_id)) as client:
+
+        async def remaining() -> str | None:
+            drain = (await client.status()).get("drain")
+            return f"{drain['remaining']} sessions still have to move" if drain and drain.get("running") else None
+
+        async with reporting(progress, remaining):
+            return await client.drain(end_in_ms=end_in_ms)
+
+
+async def fail_over(cluster: Cluster, owner: str, *, progress: Progress = silent) -> FailoverAnswer:
+    """Let the living nodes take over all sessions of the lost node `owner`, by their weights.
+
+    This waits until the node's lease has expired, because it may act for its sessions until then. If it renews its
+    lease meanwhile, it is not lost, and RefusedError is raised. A session that cannot be taken over raises no error, so
+    look at "refused" in the answer.
+    """
+    if cluster.config.is_sticky:
+        raise RefusedError(
+            "the sessions of a sticky node stay there. Start it again, or let their clients log in again."
+        )
+    async with cluster.connect() as client:
+
+        async def remaining() -> str:
+            lease = lease_of(await client.status(), owner)
+            return f"{lease['sessions'] if lease else 0} sessions still wait for a new owner"
+
+        async with reporting(progress, f"{owner} may still act for its sessions, until its lease has ended"):
+            await _wait_for_lease_expiry(client, owner)
+        async with reporting(progress, remaining):
+            return await client.failover_all(owner)
+
+
+async def _wait_for_lease_expiry(client: Client, owner: str) -> None:
+    until_ms = None
+    while (lease := lease_of(await client.status(), owner)) and lease["live"]:
+        until_ms = until_ms or lease["lease_until_ms"]
+        if lease["lease_until_ms"] > until_ms:
+            raise RefusedError(f"{owner} still runs, so it is not lost. To move its sessions, use `raftstore drain`.")
+        await asyncio.sleep(POLL_S)
+
+
+async def transfer_leadership(cluster: Cluster, to: str | None = None) -> TransferAnswer:
+    """Find the leader, and let it hand the leadership to the node `to`, or to the one whose log is the newest.
+
+    Do this before you stop the leader. Otherwise the others have to notice first that it is gone.
+    """
+    if to is not None:
+        cluster.config.node(to)  # This raises ConfigError if there is no such node.
+    if cluster.node_id is None:  # Only the leader can do this. If there is none, any node says so.
+        best = best_of(await cluster.ask_all())
+        cluster = cluster.at(None if best is None else best["leader"])
+    async with cluster.connect() as client:
+        return await client.transfer_leadership(to)

@@ -1,0 +1,142 @@
+"""The verdict on a cluster: the worst thing that is wrong with it, and the command that helps."""
+
+from __future__ import annotations
+
+import time
+from enum import IntEnum
+from typing import NamedTuple
+
+from raftstore.manage.views import (
+    DRAINING,
+    GONE,
+    NO_ANSWER,
+    NO_MEMBER,
+    NOT_STARTED,
+    SERVES,
+    Row,
+    Unanswered,
+    View,
+    Views,
+    answers,
+    best_of,
+    is_sticky,
+    rows,
+    why_not_serving,
+)
+from raftstore.manage.wording import sessions_wait
+
+
+class Condition(IntEnum):
+    """How a cluster is. The values are the exit statuses of `raftstore status`, and do not rank the conditions."""
+
+    OK = 0
+    """All nodes serve."""
+    ERROR = 1
+    """No node answers, or two nodes have different histories."""
+    NO_QUORUM = 3
+    """No node has a majority, so the cluster refuses all changes."""
+    DEGRADED = 6
+    """The cluster serves, but a node does not, a gateway warns, or sessions wait for a new owner."""
+
+
+class Verdict(NamedTuple):
+    """The most important thing to know about a cluster. `str` makes one line of it."""
+
+    condition: Condition
+    """For programs."""
+    sentence: str
+    """For people."""
+    command: str = ""
+    """The command that helps, if there is one."""
+
+    def __str__(self) -> str:
+        return f"{self.sentence}: {self.command}" if self.command else f"{self.sentence}."
+
+
+def verdict(views: Views) -> Verdict:
+    """Say what is wrong and what to type. If several things are wrong, this is about the worst."""
+    answered = answers(views)
+    has_quorum = any(status["quorum"] for status in answered.values())
+    expired = [name for name, view in views.items() if _certificate_has_expired(view)]
+    if expired:
+        without_quorum = Condition.NO_QUORUM if answered else Condition.ERROR
+        condition = Condition.DEGRADED if has_quorum else without_quorum
+        sentence = "Certificates have ended. Type this where ca.key is, and copy the new files to their nodes"
+        return Verdict(condition, sentence, f"raftstore cert renew {' '.join(expired)}")
+    if not answered:
+        sentence = "No node answers. Start them. Embedded nodes answer if they were made with api=True"
+        return Verdict(Condition.ERROR, sentence)
+    if divergence := _divergence(views):
+        return divergence
+    if all(status["role"] == "new" for status in answered.values()):
+        sentence = "The nodes belong to no cluster yet. When all of them run, type this once"
+        return Verdict(Condition.NO_QUORUM, sentence, "raftstore bootstrap")
+    troubled = [row for row in rows(views) if row.state not in (SERVES, NO_MEMBER, DRAINING)]
+    if not has_quorum:
+        silent = " and ".join(row.node for row in troubled if row.node not in answered)
+        remedy = f"Start {silent} again" if silent else "Look at the network between the nodes"
+        return Verdict(Condition.NO_QUORUM, f"No node has a majority, so the cluster refuses all changes. {remedy}")
+    if waiting := at_removed_nodes(views):
+        return waiting[0]
+    if troubled:
+        worst = max(troubled, key=lambda row: (row.state == GONE, row.sessions or 0))
+        return _about_node(worst, views[worst.node])
+    for name, status in answered.items():
+        if status.get("warnings"):
+            return Verdict(Condition.DEGRADED, f"The nodes serve, but packets may not pass. Mend what {name} warns of")
+    return Verdict(Condition.OK, "The cluster serves")
+
+
+def at_removed_nodes(views: Views) -> list[Verdict]:
+    """A verdict for each node that has left the cluster map and still owns sessions."""
+    best = best_of(views)
+    if best is None or not best["quorum"] or not best.get("members") or is_sticky(best):
+        return []
+    removed = [lease for lease in best["nodes"] if lease["node"] not in best["members"]]
+    return [_needs_failover(lease["node"], "was removed", lease["sessions"]) for lease in removed if lease["sessions"]]
+
+
+def _about_node(row: Row, view: View) -> Verdict:
+    """The verdict on a cluster that serves, although this node does not."""
+    start = f"raftstore run --node {row.node}"
+    if row.state == NOT_STARTED:
+        return Verdict(Condition.DEGRADED, f"{row.node} was added and never started. Type this on its machine", start)
+    if row.state == NO_ANSWER:
+        sentence = f"{row.node} does not answer. If it does not run, type this on its machine"
+        return Verdict(Condition.DEGRADED, sentence, start)
+    if row.state != GONE:
+        why = why_not_serving(row.node, view) or f"{row.node} cannot serve now"
+        return Verdict(Condition.DEGRADED, why.rstrip("."))
+    if not row.sessions:
+        return Verdict(Condition.DEGRADED, f"{row.node} is gone, and no session waits for it. Start it again")
+    return _needs_failover(row.node, "is gone", row.sessions)
+
+
+def _needs_failover(node_id: str, fate: str, sessions: int) -> Verdict:
+    sentence = f"{node_id} {fate}; {sessions_wait(sessions)}"
+    return Verdict(Condition.DEGRADED, sentence, f"raftstore failover --from {node_id}")
+
+
+def _certificate_has_expired(view: View) -> bool:
+    if isinstance(view, Unanswered):
+        return view.certificate_expired
+    end_ms = view.get("certificate_end_ms")
+    return end_ms is not None and 0 < end_ms < time.time() * 1_000
+
+
+def _divergence(views: Views) -> Verdict | None:
+    """The verdict if the audit chains of two nodes differ at the same log index.
+
+    Each sticky node has a log of its own, so their chains are not compared.
+    """
+    seen: dict[int, tuple[str, str]] = {}
+    for name, status in answers(views).items():
+        index = status.get("chain_index")
+        head = status.get("chain_head")
+        if index is None or head is None or is_sticky(status):
+            continue
+        first, first_head = seen.setdefault(index, (name, head))
+        if head != first_head:
+            sentence = f"{first} and {name} DIFFER at log index {index}. See STATE_DIVERGENCE in docs/trouble.md"
+            return Verdict(Condition.ERROR, sentence)
+    return None

@@ -1,0 +1,144 @@
+"""What all nodes have said about themselves at one moment, and a row for each node that is made from that."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from raftstore.status import LeaseStatus, PeerStatus, Status
+
+NOT_IN_FILE = "cluster.conf has no [[node]] table for it"  # why a member cannot be asked
+
+# The states of a row that decide about the verdict.
+SERVES = "serves"
+DRAINING = "draining"
+GONE = "gone"
+NO_MEMBER = "no member"
+NO_ANSWER = "no answer"
+NOT_STARTED = "not started"
+
+
+class Unanswered(NamedTuple):
+    """Stands in the place of the status of a node that has not answered."""
+
+    reason: str
+    """Why, for people."""
+    certificate_expired: bool = False
+    """Whether the cause is that the node's certificate has expired."""
+
+
+View = Status | Unanswered
+Views = Mapping[str, View]  # by the ids of the nodes, in the order of cluster.conf
+
+
+class Row(NamedTuple):
+    """What `raftstore status` shows of a node first. None means that nobody who answers knows it."""
+
+    node: str
+    """The id of the node."""
+    role: str | None
+    """Its role in Raft."""
+    state: str
+    """One of "serves", "draining", "not ready", "no quorum", "stopped", "no answer", "gone", "not started" and
+    "no member"."""
+    sessions: int | None
+    """How many sessions it owns, even if it is gone."""
+    lease_ms: int | None
+    """The time until its lease expires."""
+    lag: int | None
+    """How many log entries it lacks."""
+    last_contact_ms: int | None
+    """The time since the leader has heard from it."""
+
+
+def answers(views: Views) -> dict[str, Status]:
+    """The status of each node that has answered."""
+    return {name: view for name, view in views.items() if not isinstance(view, Unanswered)}
+
+
+def best_of(views: Views) -> Status | None:
+    """The answer that knows most about the other nodes: the leader's, or that of another node with a majority."""
+
+    def rank(status: Status) -> tuple[bool, bool, int]:
+        return status["quorum"], status["role"] == "leader", status["applied_index"]
+
+    return max(answers(views).values(), key=rank, default=None)
+
+
+def is_sticky(status: Status) -> bool:
+    """Whether the node is a cluster of its own, so that it knows nothing about the others."""
+    return status.get("strategy") == "sticky"
+
+
+def member_ids(views: Views) -> list[str]:
+    """The members in the newest cluster map, or all nodes if there is none. Sticky nodes have none in common."""
+    newest = max(answers(views).values(), key=lambda status: status.get("map_version", 0), default=None)
+    if newest is None or is_sticky(newest):
+        return list(views)
+    return newest.get("members") or list(views)
+
+
+def lease_of(status: Status | None, node_id: str) -> LeaseStatus | None:
+    """What a status says about the lease of a node. A witness has none, nor has a node that never ran."""
+    leases = [] if status is None else status.get("nodes", [])
+    return next((lease for lease in leases if lease["node"] == node_id), None)
+
+
+def why_not_serving(name: str, view: View) -> str:
+    """Why a node does not serve, or an empty text. A witness is never ready, because it only votes."""
+    if isinstance(view, Unanswered):
+        return f"{name} does not answer: {view.reason}"
+    if view.get("stopped"):
+        return f"{name} has stopped serving: {view['stopped']}"
+    if view.get("not_ready") and not view.get("is_witness"):
+        return f"{name} cannot serve now: {view['not_ready']}"
+    return ""
+
+
+def rows(views: Views) -> list[Row]:
+    """A row for each node, also for those that do not answer, as far as the others know them."""
+    best = best_of(views)
+    peers = {} if best is None else {peer["node"]: peer for peer in best.get("peers", [])}
+    members = member_ids(views)
+    found = []
+    for name, view in views.items():
+        lease = lease_of(best, name)
+        peer = peers.get(name)
+        if isinstance(view, Unanswered):
+            role = None
+            state = _state_by_others(best, lease, peer) if name in members else NO_MEMBER
+            lease_ms = lease.get("lease_remaining_ms") if lease else None
+        else:
+            lease = lease or lease_of(view, name)
+            role = view["role"]
+            state = _own_state(view, lease)
+            lease_ms = view["lease_remaining_ms"]
+        sessions = lease["sessions"] if lease else None
+        if role == "leader":
+            found.append(Row(name, role, state, sessions, lease_ms, 0, None))
+        elif peer is None:
+            found.append(Row(name, role, state, sessions, lease_ms, None, None))
+        else:
+            found.append(Row(name, role, state, sessions, lease_ms, peer.get("lag"), peer.get("last_contact_ms")))
+    return found
+
+
+def _own_state(status: Status, lease: LeaseStatus | None) -> str:
+    if status.get("stopped"):
+        return "stopped"
+    if not status["quorum"]:
+        return "no quorum"
+    if lease is not None and lease.get("draining"):
+        return DRAINING
+    return SERVES if status.get("ready") or status.get("is_witness") else "not ready"
+
+
+def _state_by_others(best: Status | None, lease: LeaseStatus | None, peer: PeerStatus | None) -> str:
+    """The state of a member that does not answer."""
+    if best is None or not best["quorum"] or is_sticky(best):
+        return NO_ANSWER
+    if peer is not None and peer.get("connected") and (lease is None or lease["live"]):
+        return SERVES  # Perhaps only its API cannot be reached from here, as with a Unix socket on another machine.
+    if lease is None and peer is not None and not peer.get("voter", True):
+        return NOT_STARTED  # It has neither a lease nor a vote. A witness has a vote, and nothing else.
+    return GONE

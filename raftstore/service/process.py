@@ -1,0 +1,172 @@
+"""Runs one node and its HTTP API, until a signal or a failure ends the process."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import resource
+import signal
+from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
+
+from raftstore.admin.server import DESCRIPTORS_MAX, AdminServer
+from raftstore.config import ClusterConfig
+from raftstore.errors import RaftstoreError
+from raftstore.gate import Gate
+from raftstore.gateway import Gateway
+from raftstore.hook import Hook, HookError, HookMissingError
+from raftstore.node.node import Node
+from raftstore.service.boot import Boot
+from raftstore.service.resumer import Resumer
+from raftstore.service.systemd import feed_watchdog, notify
+from raftstore.system.gc_tuning import calm_collector
+from raftstore.system.programs import NotReadyYet
+
+log = logging.getLogger("raftstore.cli.run")  # Operators filter their logs by this name.
+
+READY_POLL_S = 0.05
+LATE_POLLS = 120  # 6 s, because a normal start can take two leases
+SAME_SIGNAL_S = 1.0  # a process can get one stop twice: in its own name and as a part of its process group
+
+
+class GaveUpError(RaftstoreError):
+    """A gateway has stopped for a reason that may pass. Its node's data is whole, so a restart may help."""
+
+
+async def serve(
+    config: ClusterConfig,
+    node_id: str,
+    *,
+    drain: bool = False,
+    debug_faults: bool = False,
+    insecure: bool = False,
+    beside: Callable[[Node], AbstractAsyncContextManager[object]] = nullcontext,
+    gateway: Callable[[Node], Gateway | Hook] | None = None,
+    devices: Sequence[str] = (),
+) -> str | None:
+    """Run the node and its API until a signal comes, or until the node has failed for good.
+
+    Returns None after a signal, and otherwise the reason of the failure. If the node cannot start, its error is raised.
+    What is only not ready yet is waited for. If a gateway stops although its node is sound, GaveUpError is raised.
+
+    It takes over the process: it handles SIGTERM and SIGINT, raises the limit of file descriptors, and tunes the
+    garbage collector. So call it once, in the main thread. With `drain` the sessions move away before the node stops.
+
+    `beside` is entered for as long as the node runs. `gateway` makes the gateway that serves the node's clients, and
+    `devices` are the network devices that it needs.
+    """
+    stop = asyncio.Event()
+    _stop_on_signals(stop)
+    calm_collector()
+    raise_descriptor_limit()
+    boot = Boot(node_id, stop, lambda status: notify(f"STATUS={status}"))
+    watchdog = asyncio.create_task(feed_watchdog())
+    try:
+        if not insecure:
+            await boot.wait_for_clock(config.node(node_id).cert)
+        while not stop.is_set():
+            node = Node(config, node_id, insecure=insecure, own_thread=False, wait_for_address=True)
+            try:
+                serving = await _start(node, gateway)
+            except NotReadyYet as problem:
+                await boot.wait_after(str(problem), devices)
+            else:
+                boot.end()
+                return await _serve_until(stop, node, serving, beside, drain=drain, debug_faults=debug_faults)
+        return None
+    finally:
+        watchdog.cancel()
+
+
+async def _start(node: Node, gateway: Callable[[Node], Gateway | Hook] | None) -> Node | Gateway | Hook:
+    """Start the node, and its gateway if it has one. Returns the one that serves. After an error nothing runs."""
+    if gateway is None:
+        node.on_assigned(Resumer(node))
+        await node.start(wait_ms=None)  # do not wait, so that the API can tell operators that the node is catching up
+        return node
+    serving = gateway(node)
+    await node.start(wait_ms=None)
+    try:
+        serving.old_gate = Gate.left_behind(node.node_id)
+        await serving.start()
+    except BaseException as problem:
+        await node.stop()
+        if isinstance(problem, NotReadyYet) and isinstance(serving, Gateway):
+            await serving.close()  # The next attempt opens its sockets anew.
+        if isinstance(problem, HookError) and not isinstance(problem, HookMissingError):
+            raise GaveUpError(str(problem)) from None  # The VPN may be starting too, or hang for a while.
+        raise
+    return serving
+
+
+async def _serve_until(
+    stop: asyncio.Event,
+    node: Node,
+    serving: Node | Gateway | Hook,
+    beside: Callable[[Node], AbstractAsyncContextManager[object]],
+    *,
+    drain: bool,
+    debug_faults: bool,
+) -> str | None:
+    """Serve the API of a node that runs, until `stop` is set or something fails. Then stop the node."""
+    try:
+        async with beside(node), AdminServer(node, debug_faults=debug_faults, wait_for_address=True):
+            ready = asyncio.create_task(_notify_when_ready(node))
+            failed = asyncio.create_task(serving.wait_failed())
+            stopped = asyncio.create_task(stop.wait())
+            await asyncio.wait({failed, stopped}, return_when=asyncio.FIRST_COMPLETED)
+            for task in (ready, stopped):
+                task.cancel()
+            why = failed.result() if failed.done() else None
+            failed.cancel()
+            # Asked before the stop, in which a gateway may give up only because its node has failed.
+            has_given_up = not isinstance(serving, Node) and serving.has_given_up
+            notify("STOPPING=1")
+            # The node stops before `beside` and the API do. The data path has to hear that it may no longer act, and
+            # operators can watch a drain.
+            await serving.stop(drain=drain and why is None)
+    finally:
+        await node.stop()
+    if why is not None and has_given_up:
+        raise GaveUpError(why)
+    return why
+
+
+def raise_descriptor_limit() -> None:
+    """Let this process open as many files and sockets as it may, up to DESCRIPTORS_MAX."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = DESCRIPTORS_MAX if hard == resource.RLIM_INFINITY else min(hard, DESCRIPTORS_MAX)
+    if soft != resource.RLIM_INFINITY and soft < wanted:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+
+
+def _stop_on_signals(stop: asyncio.Event) -> None:
+    loop = asyncio.get_running_loop()
+    first_s = 0.0
+
+    def on_signal(number: signal.Signals) -> None:
+        nonlocal first_s
+        if not stop.is_set():
+            first_s = loop.time()
+            log.info("%s came, so the node stops in good order", number.name)
+            stop.set()
+        elif loop.time() - first_s > SAME_SIGNAL_S:
+            log.warning("%s came again, so the process ends at once", number.name)
+            os._exit(1)
+
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, on_signal, number)
+
+
+async def _notify_when_ready(node: Node) -> None:
+    polls = 0
+    while not (status := node.status())["ready"]:  # This depends on many things, and none has an event.
+        if status["is_witness"] and status["quorum"]:
+            break  # It only votes, so it never takes operations.
+        polls += 1
+        if polls == LATE_POLLS:
+            log.info("%s is not ready yet: %s", node.node_id, status["not_ready"])
+        await asyncio.sleep(READY_POLL_S)
+    log.info("%s is ready", node.node_id)
+    notify("READY=1")

@@ -1,0 +1,42 @@
+"""Resumes the sessions that other nodes hand over to a node without a gateway.
+
+A gateway does that itself. Without one nobody would, so the process resumes them without a binding.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+from raftstore.errors import RaftstoreError
+from raftstore.gateway import take_up
+from raftstore.node.node import Node
+from raftstore.types import Session, SessionState
+
+log = logging.getLogger("raftstore.cli.run")  # Operators filter their logs by this name.
+
+RESUMES_MAX = 1_024  # resumes at once; the cluster releases sessions beyond that when their freeze_by_ms has passed
+
+
+class Resumer:
+    """Resumes the sessions that other nodes hand over to this one, without a binding.
+
+    Their clients reattach when they come.
+    """
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def __call__(self, session: Session) -> None:
+        if session.state is not SessionState.FROZEN or len(self._tasks) >= RESUMES_MAX:
+            return  # A gateway in this process takes up the sessions that stay here.
+        task = asyncio.get_running_loop().create_task(self._take_up(session))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _take_up(self, session: Session) -> None:
+        try:
+            await take_up(self._node, session, None)
+        except RaftstoreError as outcome:
+            log.info("session %s was handed over to this node, but not resumed: %s", session.session_id, outcome)
