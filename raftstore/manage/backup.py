@@ -31,12 +31,16 @@ CHUNK_BYTES_MAX = Limits().snapshot_chunk_bytes_max
 
 
 class SavedState(NamedTuple):
-    """The state of a cluster after one entry of its log. `cluster` is the digest of the cluster's name."""
+    """The state of a cluster after one entry of its log."""
 
-    end: tuple[int, int]  # index and term of that entry
+    end: tuple[int, int]
+    """The index and the term of that entry."""
     cluster: bytes
+    """The digest of the cluster's name."""
     machine: Machine
+    """The ownership machine, which has the sessions."""
     cluster_map: ClusterMap
+    """The members and the shared settings."""
 
 
 async def save_backup(cluster: Cluster, file: Path, *, local: bool = False) -> SavedState:
