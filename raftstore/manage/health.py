@@ -1,7 +1,5 @@
 """The health check of a whole cluster, which `raftstore status` prints."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from raftstore.manage.cluster import Cluster

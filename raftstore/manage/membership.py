@@ -4,8 +4,6 @@ Each procedure reads the present cluster map, and asks for one that differs in o
 looks at the map before each of them. So after an interruption, the same call goes on where the map stands.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple

@@ -9,8 +9,6 @@ others have connected with empty directories and have stored the new cluster id,
 (raftstore/raft/election.py). After `recover` it leads at once, because somebody has said that the others are gone.
 """
 
-from __future__ import annotations
-
 import getpass
 import os
 import secrets
