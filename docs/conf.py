@@ -19,6 +19,8 @@ extensions = ["myst_parser", "sphinx.ext.autodoc", "reference"]
 html_theme = "furo"
 html_title = "raftstore"
 html_show_sourcelink = False
+html_static_path = ["site.css"]
+html_css_files = ["site.css"]
 
 myst_heading_anchors = 4  # so that a page can link to a section of another one
 default_role = "literal"  # docstrings put names between single backticks
