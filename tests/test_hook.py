@@ -14,7 +14,7 @@ import uvloop
 
 from raftstore import Binding, Node, Reason, Rejected, SessionState, Unavailable, local_cluster
 from raftstore.gate import Gate
-from raftstore.gateway import hook, lifecycle
+from raftstore.gateway import hook, node_view
 from raftstore.hook import GatedPlace, Hook, HookError
 from raftstore.node import dispatch
 from raftstore.node.gateway_reports import GatewayReport
@@ -141,7 +141,7 @@ def test_a_session_that_cannot_be_served_goes_to_each_other_gateway_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If no gateway can serve it, it waits for its client."""
-    monkeypatch.setattr(lifecycle, "WELL_FOR_MS", 0)
+    monkeypatch.setattr(node_view, "WELL_FOR_MS", 0)
     monkeypatch.setattr(hook, "COMPARE_S", 0.1)
 
     async def main() -> None:

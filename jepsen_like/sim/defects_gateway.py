@@ -6,9 +6,12 @@ import asyncio
 from typing import Any
 from unittest.mock import ANY
 
-from jepsen_like.sim.defects import Mutant, attribute, patched
+from jepsen_like.sim.defects import Mutant, attribute
 from raftstore.gate import Gate
-from raftstore.gateway import Gateway
+from raftstore.gateway.client_table import ClientTable
+from raftstore.gateway.guard import Guard
+from raftstore.gateway.lifecycle import Lifecycle
+from raftstore.gateway.sessions import Sessions
 from raftstore.node.takeover import Takeovers
 
 
@@ -17,8 +20,9 @@ def _opens_always(original: Any) -> Any:
 
     async def guard(self: Any) -> None:
         await original(self)
-        if not self._is_stopping:
-            self.gate.open_until(max(self.node.lease_until_ns, self.gate.deadline_ns))
+        gate = self._deadline.gate
+        if not self._lifecycle.is_stopping:
+            gate.open_until(max(self._node.lease_until_ns, gate.deadline_ns))
 
     return guard
 
@@ -26,26 +30,23 @@ def _opens_always(original: Any) -> Any:
 def _forgets_its_former_process(original: Any) -> Any:
     """A gateway waits for the leases of the others only. A former process of the same node may still serve clients."""
 
-    def read_table(self: Any, table: Any) -> None:
-        status, node_id = self.node.status(), self.node.node_id
-        others = {"nodes": [row for row in status["nodes"] if row["node"] != node_id]}
-        with patched(self.node, "status", lambda: status | others):
-            original(self, table)
+    def end_of_all(self: Any, leases: Any) -> Any:
+        others = {node_id: lease for node_id, lease in leases.by_node.items() if node_id != self._node.node_id}
+        return original(self, leases._replace(by_node=others))
 
-    return read_table
+    return end_of_all
 
 
 async def _leaves_the_gate_open(self: Any) -> None:
     """The node says goodbye, so others take over at once. But the gate is open until the end of the last lease."""
-    for loop in self._loops:
-        loop.cancel()
-    self._is_stopping = self.node.may_say_goodbye = True
-    await self.node.stop()
+    self._loops.cancel()
+    self.is_stopping = self._node.may_say_goodbye = True
+    await self._node.stop()
 
 
 def _trusts_the_living(self: Any) -> bool:
     """A living gateway without a gate counts as one that has released its former clients. But its kernel may hang."""
-    return None not in self._unstoppable_gateways().values()
+    return None not in self.unstoppable_gateways().values()
 
 
 async def _keeps(self: Any, session: Any) -> bool:
@@ -55,12 +56,12 @@ async def _keeps(self: Any, session: Any) -> bool:
 
 GATEWAY_MUTANTS: dict[str, Mutant] = {
     "clients-of-a-former-table-stay": attribute(Gate, "version", lambda _: ANY),
-    "former-gateway-forgotten": attribute(Gateway, "_read_table", _forgets_its_former_process),
-    "gate-opened-without-proof": attribute(Gateway, "_guard", _opens_always),
-    "goodbye-with-an-open-gate": attribute(Gateway, "_stop", lambda _: _leaves_the_gate_open),
-    "living-gateway-trusted": attribute(Gateway, "_knows_all", lambda _: _trusts_the_living),
+    "former-gateway-forgotten": attribute(ClientTable, "_end_of_all", _forgets_its_former_process),
+    "gate-opened-without-proof": attribute(Guard, "look", _opens_always),
+    "goodbye-with-an-open-gate": attribute(Lifecycle, "_shut_down", lambda _: _leaves_the_gate_open),
+    "living-gateway-trusted": attribute(ClientTable, "all_have_released", lambda _: _trusts_the_living),
     "nobody-takes-over": attribute(Takeovers, "tick", lambda _: lambda self: None),
-    "refused-client-stays": attribute(Gateway, "_pass_on", lambda _: _keeps),
-    "served-under-two-names": attribute(Gateway, "_is_settled", lambda _: lambda self, session_id: True),
-    "start-overlaps-release": attribute(Gateway, "_lock", lambda _: lambda self, session_id: asyncio.Lock()),
+    "refused-client-stays": attribute(Sessions, "pass_on", lambda _: _keeps),
+    "served-under-two-names": attribute(ClientTable, "is_settled", lambda _: lambda self, session_id: True),
+    "start-overlaps-release": attribute(Sessions, "lock", lambda _: lambda self, session_id: asyncio.Lock()),
 }

@@ -7,8 +7,9 @@ from typing import Any
 
 from jepsen_like.sim.defects import Mutant, attribute, patched, several
 from raftstore.core import membership
-from raftstore.gateway import Gateway
-from raftstore.gateway.lifecycle import GateKeeper
+from raftstore.gateway.deadline import GateDeadline
+from raftstore.gateway.node_view import NodeView
+from raftstore.gateway.sessions import Sessions
 from raftstore.hook import Hook
 from raftstore.node import attach, node
 from raftstore.node.attach import Attachment
@@ -22,18 +23,13 @@ from raftstore.raft.election import Elections
 
 
 def _waits_for_every_client(original: Any) -> Any:
-    """The deadline of the gate moves only at a look that finds no foreign client at all."""
+    """The deadline of the gate moves only at a look that finds no foreign client at all. Hooks share this rule."""
 
-    def cleared(self: Any, look: Any, foreign: list[str]) -> Any:
-        original(self, look, foreign)
-        return None if foreign else look
+    def cleared(self: Any, look: Any, must_leave: Any) -> Any:
+        original(self, look, must_leave)
+        return None if must_leave else look
 
     return cleared
-
-
-def _waits_for_every_release(self: Any, until_ns: int) -> int | None:
-    """The same with a hook."""
-    return None if self._leaving else until_ns
 
 
 def _forgets_ended(original: Any) -> Any:
@@ -80,11 +76,11 @@ def _all_are_reports(_original: Any) -> Any:
 
 
 SERVICE_MUTANTS: dict[str, Mutant] = {
-    "removals-shut-the-gate": attribute(Gateway, "_cleared", _waits_for_every_client),
-    "releases-shut-the-gate": attribute(Hook, "_cleared", lambda _: _waits_for_every_release),
+    "removals-shut-the-gate": attribute(GateDeadline, "cleared", _waits_for_every_client),
+    "releases-shut-the-gate": attribute(GateDeadline, "cleared", _waits_for_every_client),
     "short-disk-keeps-clients": several(
-        attribute(GateKeeper, "_upkeep", lambda _: property(lambda self: self.node)),
-        attribute(GateKeeper, "_disk_problem", lambda _: lambda self: None),
+        attribute(Sessions, "upkeep", lambda _: property(lambda self: self._node)),
+        attribute(NodeView, "disk_problem", lambda _: lambda self: None),
     ),
     "taken-without-an-order": attribute(ungated, "is_held", lambda _: lambda machine, record: False),
     "revived-without-a-release": attribute(ungated, "is_held", _forgets_ended),

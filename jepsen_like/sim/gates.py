@@ -16,7 +16,7 @@ from jepsen_like.sim.hooks import SimHook
 from jepsen_like.sim.process import Process
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
-from raftstore.gateway.lifecycle import COMPARE_S, GUARD_S
+from raftstore.gateway.loops import COMPARE_S, GUARD_S
 from raftstore.types import SessionState
 
 LOOK_NS = 50 * MS

@@ -14,13 +14,13 @@ import ctypes
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from inspect import getmembers, ismodule
 from random import Random
 from typing import Any
 
 from jepsen_like.sim.defects import patched
 from jepsen_like.sim.virtual_time import SimClock
 from raftstore import gate, gateway
-from raftstore.gateway import reconciler
 from raftstore.node.node import Node
 from raftstore.types import Session
 
@@ -164,11 +164,6 @@ class SimGateway(gateway.Gateway):
         super().__init__(node, gate=(lambda _name: SimGate(kernel)) if kernel.has_gate else None)
         self._kernel = kernel
 
-    @property
-    def has_given_up(self) -> bool:
-        """Whether it has stopped because its kernel kept a client for too long."""
-        return bool(self._failure)
-
     async def carry(self, session: Session, entry: bytes) -> None:
         await self._kernel.work()
         if self._kernel.refuses(address_of(entry)):
@@ -197,7 +192,8 @@ class LoopClock:
 @contextmanager
 def virtual_clock() -> Iterator[None]:
     """Give the gateway's code the clocks of the simulated machines for a while."""
+    parts = [module for _, module in getmembers(gateway, ismodule) if hasattr(module, "SystemClock")]
     with ExitStack() as stack:
-        for module in (gate, reconciler):
+        for module in (gate, *parts):
             stack.enter_context(patched(module, "SystemClock", LoopClock))
         yield

@@ -23,7 +23,8 @@ from jepsen_like.tunnel.watch import Watch, moves
 from raftstore.demo.devices import FORCE_WIREGUARD_GO, UserspaceDevice, make_device
 from raftstore.demo.network import PEER_PORT, PORT, SHARED, SIDES, Site
 from raftstore.errors import RaftstoreError
-from raftstore.gateway.lifecycle import NOWHERE, WELL_FOR_MS
+from raftstore.gateway import NOWHERE
+from raftstore.gateway.node_view import WELL_FOR_MS
 from raftstore.local import EXIT_WAIT_S
 from raftstore.node.gateway_reports import GATEWAYS
 from raftstore.types import Session, SessionState

@@ -21,10 +21,10 @@ of these words, and with the session as JSON on its standard input:
 - **Somebody else ends the session**, and it begins again elsewhere. The cluster waits until the lease that this node
   had at that time is over. `_guard` reads the end of a later lease first, and then waits for the news of all that came
   before that lease. It moves the gate's deadline to that end only when all sessions are released that were lost by then
-  (`Departures`).
-- **This process ends.** In good order it shuts the gate before the node says goodbye. After a crash the deadline ends
-  with the lease. The next process does not know the clients that the VPN still has. So it shuts the gate, and opens it
-  only when `reset` has removed them. The API serves the VPN's scripts after that.
+  (`deadline.py`).
+- **This process ends.** In a graceful shutdown the gate shuts before the node says goodbye (`lifecycle.py`). After a
+  crash the deadline ends with the lease. The next process does not know the clients that the VPN still has. So it shuts
+  the gate, and opens it only when `reset` has removed them. The API serves the VPN's scripts after that.
 
 **Without a gate** a VPN whose node is killed or hangs goes on. So this node reports that before it is ready, and others
 take its sessions over only when an operator orders it. Such a node releases all clients when its lease ends.
@@ -40,11 +40,11 @@ from typing import Any, NamedTuple
 from raftstore.core.lease import LEASE_LAPSED
 from raftstore.errors import RaftstoreError
 from raftstore.gate import Gate
-from raftstore.gateway.departures import Departures
-from raftstore.gateway.hook_program import HookError as HookError
-from raftstore.gateway.hook_program import HookMissingError as HookMissingError
-from raftstore.gateway.hook_program import HookProgram
-from raftstore.gateway.lifecycle import COMPARE_S, GUARD_S, GateKeeper, take_up
+from raftstore.gateway.common import CommonParts
+from raftstore.gateway.deadline import Look
+from raftstore.gateway.hook_program import HookError, HookProgram
+from raftstore.gateway.loops import COMPARE_S, GUARD_S
+from raftstore.gateway.sessions import take_up
 from raftstore.node.node import Node
 from raftstore.types import Session, SessionState
 
@@ -68,13 +68,35 @@ class GatedPlace(NamedTuple):
     protocol: str = "udp"
 
 
-class Hook(GateKeeper):
+class HookHealth:
+    """The health of a hook. It cannot ask its VPN, so it judges by its devices and its disk."""
+
+    def __init__(self, common: CommonParts) -> None:
+        self._common = common
+
+    def why_data_path_fails(self) -> str | None:
+        """Return why the gate cannot be attached, or None."""
+        error = self._common.loops.last_errors.get(DEVICES)
+        return error and f"its devices cannot be gated: {error}"
+
+    def why_unhealthy(self) -> str | None:
+        """Return why the other gateways should give this one no clients, or None."""
+        return self._common.view.disk_problem()
+
+
+class Hook:
     """Calls the program for the sessions of this node. Make it before the node starts, on the loop of the node."""
 
     def __init__(
         self, node: Node, program: str, places: Sequence[GatedPlace], open_gate: Callable[[str], Gate] = Gate.open
     ) -> None:
-        super().__init__(node, open_gate if places else None)
+        self.node = node
+        self._runtime = node._runtime
+        self._common = CommonParts(node, open_gate if places else None, empty=self._reset, close=self.close)
+        self._sessions = self._common.sessions
+        self._deadline = self._common.deadline
+        self._lifecycle = self._common.lifecycle
+        self._health = HookHealth(self._common)
         self._program = HookProgram(program)
         self._places = places
         self._is_reset = asyncio.Event()  # false before the first `reset` has ended, and during one for lost sessions
@@ -84,7 +106,6 @@ class Hook(GateKeeper):
         self._looks_without_lease = 0
         self._lost: dict[str, int] = {}  # sessions that must leave the VPN, and how often that has failed
         self._leaving: set[str] = set()  # lost sessions on which `_release_lost` works
-        self._departures: Departures[int] = Departures()
         self._unacquired: set[str] = set()  # sessions that need an `acquire` if they stay here
         self._acquire_turns = asyncio.Semaphore(PROGRAMS_AT_ONCE)
         self._release_turns = asyncio.Semaphore(PROGRAMS_AT_ONCE)
@@ -94,41 +115,71 @@ class Hook(GateKeeper):
         self._refused: dict[str, str] = {}  # sessions that no gateway could serve, and why
         self._runtime.releases.limit(PROGRAMS_AT_ONCE)  # Otherwise a release would spend its time waiting for a turn.
         node.more_status = lambda: {"clients": {s: {"problem": why} for s, why in self._refused.copy().items()}}
-        node.on_assigned(lambda session: self._begin(self._acquire(session)))
+        node.why_not_serving = self.why_not_serving
+        node.on_release(self._let_go)
+        node.on_assigned(lambda session: self._spawn(self._acquire(session)))
         node.on_fenced(self._note_fenced)
         node.on_late_commit(lambda op_id, session: self._kept.get(session.session_id) == session.epoch)
 
+    @property
+    def gate(self) -> Gate | None:
+        """The gate. It is None before `start`, and if there are no places."""
+        return self._deadline.gate
+
+    @property
+    def old_gate(self) -> Gate | None:
+        """The gate that an earlier run has left, as in `Gateway.old_gate`."""
+        return self._deadline.old_gate
+
+    @old_gate.setter
+    def old_gate(self, gate: Gate | None) -> None:
+        self._deadline.old_gate = gate
+
+    @property
+    def has_given_up(self) -> bool:
+        """Whether the hook has stopped because of its program, and not because its node has failed."""
+        return bool(self._lifecycle.failure)
+
+    def why_not_serving(self) -> str | None:
+        """Return why clients cannot be served here now, or None. `/readyz` and `status()` tell it."""
+        return self._common.why_not_serving(self._health)
+
     async def start(self) -> None:
         """Remove the clients of an earlier process, and begin. The node must run."""
-        await self._take_gate()
+        await self._deadline.take_gate()
         if self.gate is not None:
             self.gate.shut()
             await asyncio.to_thread(self._attach_gate, self.gate)
-        await self._empty()
+        await self._reset()
         self._is_reset.set()
-        self._repeat("the gate", self._guard, GUARD_S)
-        self._repeat(DEVICES, self._care, COMPARE_S)
-        self._repeat("renewals", self._renew, GUARD_S)
-        self._repeat("bindings after an outage", self._bind_kept, GUARD_S)
-        self._repeat("moves to other gateways", self._evacuate, COMPARE_S)
+        loops = self._common.loops
+        loops.repeat("the gate", self._guard, GUARD_S)
+        loops.repeat(DEVICES, self._care, COMPARE_S)
+        loops.repeat("renewals", self._renew, GUARD_S)
+        loops.repeat("bindings after an outage", self._bind_kept, GUARD_S)
+        loops.repeat("moves to other gateways", self._evacuate, COMPARE_S)
 
-    async def _empty(self) -> None:
-        await self._program.call("reset")
+    async def stop(self, *, drain: bool = False) -> None:
+        """Stop the hook and its node. With `drain` the clients move to other gateways first."""
+        await self._lifecycle.stop(drain=drain)
+
+    async def wait_failed(self) -> str:
+        """Return when the hook or its node has stopped serving for good, and say why."""
+        return await self._lifecycle.wait_failed()
 
     async def close(self) -> None:
         """Leave no client in the VPN."""
         for task in self._tasks:
             task.cancel()
         try:
-            await self._empty()
+            await self._reset()
         except HookError as problem:
             log.warning("%s has stopped, but clients may be left in the VPN: %s", self.node.node_id, problem)
 
-    def _why_data_path_fails(self) -> str | None:
-        complaint = self._complaints.get(DEVICES)
-        return complaint and f"its devices cannot be gated: {complaint}"
+    async def _reset(self) -> None:
+        await self._program.call("reset")
 
-    def _begin(self, work: Coroutine[Any, Any, None]) -> None:
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -136,13 +187,13 @@ class Hook(GateKeeper):
     # --- sessions that come and go ------------------------------------------------------------------------------------
     async def _let_go(self, session: Session) -> None:
         session_id = session.session_id
-        if self._is_stopping and self.gate is not None:
+        if self._lifecycle.stops_behind_gate:
             return  # The gate is shut, and `reset` follows. With many clients, their releases would take too long.
         await self._is_reset.wait()
         try:
-            async with self._lock(session_id):
+            async with self._sessions.lock(session_id):
                 self._unacquired.add(session_id)
-                if self._is_stopping:
+                if self._lifecycle.is_stopping:
                     await self._reset_for_stop()
                 else:
                     async with self._release_turns:
@@ -159,21 +210,21 @@ class Hook(GateKeeper):
             if self._resets_done <= begun_before:
                 await asyncio.sleep(GUARD_S)  # The node is about to ask for the other sessions.
                 self._resets_begun += 1
-                await self._empty()
+                await self._reset()
                 self._resets_done = self._resets_begun
 
     async def _acquire(self, session: Session) -> None:
         """Serve a session that waits here. One without a binding waits for its client, who comes by itself."""
-        node, session_id = self.node, session.session_id
+        node = self.node
+        session_id = session.session_id
         await self._is_reset.wait()
         try:
             if session.state is SessionState.FROZEN:
-                session = await take_up(self._upkeep, session, session.last_binding)
+                session = await take_up(self._sessions.upkeep, session, session.last_binding)
             self._unacquired.add(session_id)
-            while self.gate is None and not self._is_known() and node.owns(session_id, session.epoch):  # noqa: ASYNC110
-                await asyncio.sleep(GUARD_S)  # The others must know first that there is no gate.
+            await self._wait_until_reported(session)
             try:
-                async with self._acquire_turns, self._lock(session_id):
+                async with self._acquire_turns, self._sessions.lock(session_id):
                     await self._is_reset.wait()
                     if node.owns(session_id, session.epoch):
                         self._unacquired.discard(session_id)
@@ -184,19 +235,26 @@ class Hook(GateKeeper):
         except RaftstoreError as outcome:
             log.info("session %s came to %s, but is not served: %s", session_id, node.node_id, outcome)
 
+    async def _wait_until_reported(self, session: Session) -> None:
+        """Without a gate, return when the others know that there is none, or when the session is lost."""
+        while self.gate is None and not self._common.is_reported():
+            if not self.node.owns(session.session_id, session.epoch):
+                return
+            await asyncio.sleep(GUARD_S)
+
     async def _refuse(self, session: Session, why: str) -> None:
         """Give a session that cannot be served here to another gateway, or let it wait for its client."""
         session_id = session.session_id
         renewed = await self._attached_here(session_id, session.epoch)
         if renewed is not None and renewed.binding == session.binding:
             session = renewed
-        if not await self._pass_on(session):
-            await self._upkeep.detach(session_id, expected_version=session.state_version, reason=NOT_ACQUIRED)
+        if not await self._sessions.pass_on(session):
+            await self._sessions.upkeep.detach(session_id, expected_version=session.state_version, reason=NOT_ACQUIRED)
             self._refused[session_id] = why
 
     async def _attached_here(self, session_id: str, epoch: int | None = None) -> Session | None:
         """Return the session if it is attached to this node, and has this `epoch` if one is given. This never waits."""
-        session = await self._session(session_id)
+        session = await self._sessions.get(session_id)
         if session is None or session.owner != self.node.node_id or session.state is not SessionState.ATTACHED:
             return None
         return session if epoch in (None, session.epoch) else None
@@ -218,7 +276,9 @@ class Hook(GateKeeper):
 
     async def _guard(self) -> None:
         """Release what the node has lost, and move the deadline of the gate as far as that allows."""
-        until_ns, loop, heard = self.node.lease_until_ns, asyncio.get_running_loop(), asyncio.Event()
+        until_ns = self.node.lease_until_ns  # before all that follows
+        loop = asyncio.get_running_loop()
+        heard = asyncio.Event()
         self.node.alive()  # The node answers between two entries. So it has posted all losses that came before.
         loop.call_soon(loop.call_soon, heard.set)  # the way that the news of a loss takes
         await heard.wait()
@@ -226,14 +286,10 @@ class Hook(GateKeeper):
         await self._reset_if_all_are_lost()
         for session_id in sorted(self._lost.keys() - self._leaving):
             self._leaving.add(session_id)
-            self._begin(self._release_lost(session_id))
-        cleared_ns = self._cleared(until_ns)
-        if cleared_ns is not None and not self._is_stopping:
-            self._let_pass(cleared_ns)
-
-    def _cleared(self, until_ns: int) -> int | None:
-        """Return the end of the newest lease whose lost sessions are all released. Later losses do not hold it back."""
-        return self._departures.look(until_ns, self._leaving)
+            self._spawn(self._release_lost(session_id))
+        cleared = self._deadline.cleared(Look(until_ns), self._leaving)
+        if cleared is not None and not self._lifecycle.is_stopping:
+            self._deadline.advance(cleared)
 
     async def _review_kept(self, *, has_lease: bool) -> None:
         """Find out which kept sessions are lost. The node tells nothing about those for which it does not act."""
@@ -249,14 +305,14 @@ class Hook(GateKeeper):
     async def _reset_if_all_are_lost(self) -> None:
         """Release many lost sessions with one `reset`, if that disconnects nobody else."""
         # An `acquire` that is under way could let its client in after the reset. Its session has a lock.
-        waiting = [s for s in self._lost if s not in self._leaving and s not in self._locks]
+        waiting = [s for s in self._lost if s not in self._leaving and not self._sessions.is_lock_in_use(s)]
         if len(waiting) <= PROGRAMS_AT_ONCE or self._kept or len(self._runtime.owned):
             return
         for session_id in waiting:
             del self._lost[session_id]  # before the call, because the session may be lost again meanwhile
         self._is_reset.clear()
         try:
-            await self._empty()
+            await self._reset()
         except Exception as problem:  # Whatever it is, the clients may still be in the VPN.
             log.warning("%s releases its lost sessions one by one, because %s", self.node.node_id, problem)
             for session_id in waiting:
@@ -267,8 +323,9 @@ class Hook(GateKeeper):
     async def _release_lost(self, session_id: str) -> None:
         """Try once to release a lost session. If that fails, it is among the lost again."""
         try:
-            async with self._retry_turns if self._lost[session_id] else self._lost_turns, self._lock(session_id):
-                session = await self._session(session_id)
+            turns = self._retry_turns if self._lost[session_id] else self._lost_turns
+            async with turns, self._sessions.lock(session_id):
+                session = await self._sessions.get(session_id)
                 failures = self._lost.pop(session_id)  # before the call, because it may be lost again meanwhile
                 if self.node.owns(session_id) or await self._try_release(session_id, session, failures):
                     return
@@ -283,7 +340,7 @@ class Hook(GateKeeper):
             log.warning("%s has lost session %s and cannot release it: %s", self.node.node_id, session_id, problem)
             self._lost[session_id] = failures + 1
             if failures + 1 >= RELEASE_TRIES:
-                self._fail(f"session {session_id} cannot be released: {problem}")
+                self._lifecycle.give_up(f"session {session_id} cannot be released: {problem}")
             return False
         return True
 
@@ -298,13 +355,13 @@ class Hook(GateKeeper):
     async def _care(self) -> None:
         """Gate devices that were made anew, and tell the other nodes whether there is a gate."""
         for session_id in list(self._refused):
-            session = await self._session(session_id)
+            session = await self._sessions.get(session_id)
             if session is None or (session.owner, session.reason) != (self.node.node_id, NOT_ACQUIRED):
                 del self._refused[session_id]  # Its client has come, or it has ended.
         self._unacquired = {s for s in self._unacquired if await self._attached_here(s)}
         if self.gate is not None and not await asyncio.to_thread(self.gate.is_attached):
             await asyncio.to_thread(self._attach_gate, self.gate)
-        await self._tell_others()
+        await self._common.publish_report(self._health)
 
     async def _bind_kept(self) -> None:
         """Act again for the sessions that are still this node's after an outage. Their clients notice nothing."""
@@ -312,37 +369,39 @@ class Hook(GateKeeper):
             await _for_all(list(self._kept), self._bind_again, PAGE)
 
     async def _bind_again(self, session_id: str) -> None:
-        async with self._lock(session_id):  # A release that is under way ends before.
+        async with self._sessions.lock(session_id):  # A release that is under way ends before.
             epoch = self._kept.get(session_id)
             session = None if epoch is None else await self._attached_here(session_id, epoch)
             if session is None or session.binding is None or self.node.owns(session_id):
                 return
             version = session.state_version
-            session = await self._upkeep.reattach(session_id, expected_version=version, binding=session.binding)
+            session = await self._sessions.upkeep.reattach(
+                session_id, expected_version=version, binding=session.binding
+            )
         if session_id in self._unacquired:
-            self._begin(self._acquire(session))
+            self._spawn(self._acquire(session))
 
     async def _renew(self) -> None:
         """Let no session end while its client is here. One may be bound just before its end, so this looks often."""
-        due = self._runtime.owned.expiring(self.node.config.sessions.ttl_default_ms // 2)
+        due = self._runtime.owned.expiring(self._sessions.renew_margin_ms)
         await _for_all(due, self._renew_one, PAGE)
 
     async def _renew_one(self, session_id: str) -> None:
-        session = await self._session(session_id)
+        session = await self._sessions.get(session_id)
         if session is not None and self.node.owns(session_id):
-            await self._upkeep.renew(session_id, expected_version=session.state_version)
+            await self._sessions.upkeep.renew(session_id, expected_version=session.state_version)
 
     async def _evacuate(self) -> None:
-        """Move the clients to gateways that are well, while this one is not."""
-        if self._why_not_well() is not None and self._well_others().weights:
+        """Move the clients to gateways that are healthy, while this one is not."""
+        if self._health.why_unhealthy() is not None and self._common.view.healthy_others().weights:
             held = [session_id for session_id, _ in self._runtime.owned.held()]
             await _for_all(held, self._move_away, PROGRAMS_AT_ONCE)
 
     async def _move_away(self, session_id: str) -> None:
         session = await self._attached_here(session_id)
-        refuge = self._well_others().preferred_node(session_id)
-        if session is not None and refuge is not None and self._why_not_well() is not None:
-            await self._upkeep.migrate(session_id, expected_version=session.state_version, to=refuge)
+        refuge = self._common.view.healthy_others().preferred_node(session_id)
+        if session is not None and refuge is not None and self._health.why_unhealthy() is not None:
+            await self._sessions.upkeep.migrate(session_id, expected_version=session.state_version, to=refuge)
 
 
 async def _for_all(session_ids: list[str], work: Callable[[str], Awaitable[None]], at_once: int) -> None:

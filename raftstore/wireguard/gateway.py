@@ -19,6 +19,7 @@ from typing import Any, TypeVar
 from raftstore.config import Address, WireguardTable
 from raftstore.gate import Gate
 from raftstore.gateway import NOWHERE, Gateway
+from raftstore.gateway.api import parts_of
 from raftstore.node.node import Node
 from raftstore.system.programs import CommandError, run
 from raftstore.types import Session
@@ -30,7 +31,7 @@ from raftstore.wireguard.device import AT_ONCE, Peer
 from raftstore.wireguard.findings import Finding, Severity
 from raftstore.wireguard.kernel import has_link
 
-AGAIN_AFTER_S = (0.25, 0.75, 1.75, 3.75)  # when a new client is called and announced again
+AGAIN_AFTER_S = (0.25, 0.75, 1.75, 3.75)  # when the handshake initiation and the gratuitous ARP are repeated
 RESTORE_EVERY_S = 5
 INSPECT_EVERY_S = 5
 CONFIRM_AFTER_S = 1.0  # A firewall that is being loaded may drop everything for a moment.
@@ -51,6 +52,8 @@ class WireguardGateway(Gateway):
 
     def __init__(self, node: Node, settings: WireguardTable, *, gate: Callable[[str], Gate] | None = Gate.open) -> None:
         super().__init__(node, gate=gate)
+        self._loops = parts_of(self).common.loops
+        self._installed = parts_of(self).installed
         self._settings = settings
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="wireguard")
         self._path = DataPath(settings, node.node_id)
@@ -60,7 +63,8 @@ class WireguardGateway(Gateway):
         self._findings: list[Finding] = []  # of the last inspection
         # Which peers belong to a session, with their addresses. There are two while a client changes its key.
         self._peers: dict[str, dict[str, frozenset[str]]] = {}
-        self._setting, self._removing = Batches(self._set), Batches(self._remove)
+        self._adding = Batches(self._add_peers)
+        self._removing = Batches(self._remove_peers)
 
     def _do(self, function: Callable[..., T], *arguments: Any) -> asyncio.Future[T]:
         return asyncio.get_running_loop().run_in_executor(self._thread, function, *arguments)
@@ -68,9 +72,9 @@ class WireguardGateway(Gateway):
     async def start(self) -> None:
         """Begin to serve clients, and to look whether the inner network can be reached."""
         await super().start()
-        self._repeat("the inspection of its machine", self._inspect, INSPECT_EVERY_S)
+        self._loops.repeat("the inspection of its machine", self._inspect, INSPECT_EVERY_S)
         if self._settings.health_address:
-            self._repeat(PINGS, self._ping, PING_EVERY_S)
+            self._loops.repeat(PINGS, self._ping, PING_EVERY_S)
 
     async def prepare(self) -> None:
         """Make the device, gate it, and remove what an earlier process has left half done.
@@ -96,7 +100,7 @@ class WireguardGateway(Gateway):
         await self._do(self._path.close)
 
     async def carry(self, session: Session, entry: bytes) -> None:
-        """Set the peer, which calls the client, and then announce its addresses."""
+        """Set the peer, which sends a handshake initiation, and then announce its addresses."""
         client = ClientEntry.read(entry)
         if client.server_key != self._path.device.public_key:  # WireGuard would ignore the client without a word.
             advice = "copy it from where the client was added and restart this gateway, or add the client again"
@@ -104,13 +108,13 @@ class WireguardGateway(Gateway):
         check_key(client.key)  # Otherwise one damaged entry would spoil the command for all.
         addresses = frozenset(check_addresses(client.addresses, ("0.0.0.0/0", "::/0"), ()))
         self._peers.setdefault(session.session_id, {})[client.key] = addresses
-        await self._setting.add(Peer(client.key, addresses, _endpoint((session.binding or NOWHERE).remote)))
+        await self._adding.add(Peer(client.key, addresses, _endpoint((session.binding or NOWHERE).remote)))
 
-    async def _set(self, peers: list[Peer]) -> None:
+    async def _add_peers(self, peers: list[Peer]) -> None:
         await self._do(self._path.let_in, peers)
-        self._insist_later(peers)
+        self._retry_handshakes_later(peers)
 
-    def _insist_later(self, peers: list[Peer]) -> None:
+    def _retry_handshakes_later(self, peers: list[Peer]) -> None:
         for after_s in AGAIN_AFTER_S:
             asyncio.get_running_loop().call_later(after_s, self._thread.submit, self._path.insist, peers)
 
@@ -118,7 +122,7 @@ class WireguardGateway(Gateway):
         """Remove the client's peers and addresses."""
         await self._removing.add(session_id)
 
-    async def _remove(self, session_ids: list[str]) -> None:
+    async def _remove_peers(self, session_ids: list[str]) -> None:
         peers = {key: found for session_id in session_ids for key, found in self._peers.get(session_id, {}).items()}
         await self._do(self._path.let_out, peers)
         for session_id in session_ids:
@@ -129,25 +133,35 @@ class WireguardGateway(Gateway):
         await self._do(self._path.check_devices)
         if time.monotonic() >= self._restore_at_s or not has_link(self._settings.device):
             await self._restore()
-        found, peers = {}, await self._do(self._path.look)
-        known = {key: session_id for session_id, keys in self._peers.items() for key in keys}
-        for name, entry in self.clients.items() if peers.keys() - known.keys() else ():
+        peers = await self._do(self._path.look)
+        session_ids = self._session_ids(peers)
+        found = {}
+        for key, peer in peers.items():
+            session_id = session_ids.get(key, f"peer {key}")
+            self._peers.setdefault(session_id, {}).setdefault(key, peer.addresses)
+            is_sending = time.time() - peer.last_handshake < HANDSHAKE_EVERY_S
+            found[session_id] = peer.endpoint if is_sending else None
+            if (client := self._installed.clients.get(session_id)) is not None:
+                client.notes["last_handshake"] = peer.last_handshake
+        return found
+
+    def _session_ids(self, peers: Mapping[str, Peer]) -> dict[str, str]:
+        """Return the session of each key. A peer that this process did not set must fit a client's entry exactly."""
+        session_ids = {key: session_id for session_id, keys in self._peers.items() for key in keys}
+        if peers.keys() <= session_ids.keys():
+            return session_ids
+        for session_id, entry in self.clients.items():
             with contextlib.suppress(ValueError, KeyError, TypeError):  # A damaged entry concerns only its own client.
                 client = ClientEntry.read(entry)
                 if client.key in peers and peers[client.key].addresses == set(client.addresses):
-                    known.setdefault(client.key, name)
-        for key, peer in peers.items():
-            session_id = known.get(key, f"peer {key}")
-            self._peers.setdefault(session_id, {}).setdefault(key, peer.addresses)
-            found[session_id] = peer.endpoint if time.time() - peer.last_handshake < HANDSHAKE_EVERY_S else None
-            if session_id in self._inside:
-                self._inside[session_id].notes["last_handshake"] = peer.last_handshake
-        return found
+                    session_ids.setdefault(client.key, session_id)
+        return session_ids
 
     def _served(self) -> dict[str, frozenset[str]]:
         """Return the addresses of the peers whose clients are served here by their present entries."""
-        inside, clients = self._inside, self.clients
-        served = [s for s in self._peers if s in clients and s in inside and inside[s].entry == clients[s]]
+        installed = self._installed.clients
+        clients = self.clients
+        served = [s for s in self._peers if s in clients and s in installed and installed[s].entry == clients[s]]
         return {key: addresses for session_id in served for key, addresses in self._peers[session_id].items()}
 
     async def _restore(self) -> None:
@@ -174,10 +188,10 @@ class WireguardGateway(Gateway):
     async def _restore_clients(self) -> list[str]:
         changed, keys = await self._do(self._path.restore_clients, self._served())
         for start in range(0, len(keys), AT_ONCE):
-            self._insist_later(await self._do(self._call_again, keys[start : start + AT_ONCE]))
+            self._retry_handshakes_later(await self._do(self._initiate_handshakes, keys[start : start + AT_ONCE]))
         return changed
 
-    def _call_again(self, keys: Collection[str]) -> list[Peer]:
+    def _initiate_handshakes(self, keys: Collection[str]) -> list[Peer]:
         """Send a handshake initiation to those of the peers that are still in the device, and return them."""
         there = self._path.device.peers()
         peers = [Peer(key, there[key].addresses, _endpoint(there[key].endpoint or "")) for key in keys if key in there]
@@ -201,7 +215,7 @@ class WireguardGateway(Gateway):
             return self._broken
         if unhealthy := [finding for finding in self._findings if finding.severity is Severity.UNHEALTHY]:
             return str(unhealthy[0])
-        if PINGS in self._complaints:
+        if PINGS in self._loops.last_errors:
             return f"{self._settings.health_address} does not answer"
         return None
 
@@ -225,7 +239,7 @@ class WireguardGateway(Gateway):
 
 
 def _endpoint(remote: str) -> str | None:
-    """Return where to call a client, or None if that is unknown.
+    """Return where to send a handshake initiation, or None if that is unknown.
 
     Anything else would spoil the command for all, or hold it up for half a minute. Whoever may change a session can
     write it there. A gateway may also lack the device that is named in a local IPv6 address.

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from raftstore.gateway import reconciler
+from raftstore.gateway import parts
 
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch, without_tls: None) -> None:
-    monkeypatch.setattr(reconciler, "COMPARE_S", 0.1)
+    monkeypatch.setattr(parts, "COMPARE_S", 0.1)

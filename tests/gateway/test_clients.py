@@ -10,7 +10,7 @@ from unittest.mock import DEFAULT, AsyncMock
 import pytest
 
 from raftstore import Binding, Reason, SessionState, Unavailable, local_cluster
-from raftstore.gateway import lifecycle, reconciler
+from raftstore.gateway import ASLEEP, NOWHERE, health, installed, node_view, parts, reconciler
 from raftstore.node import dispatch
 from tests.support.data_path import (
     PATIENCE_S,
@@ -42,7 +42,7 @@ def test_a_client_in_the_table_is_served_before_it_has_sent_anything() -> None:
             owner = carrier(paths)
             assert owner is not None
             first = await owner.node.get("alice")
-            assert first.binding == lifecycle.NOWHERE
+            assert first.binding == NOWHERE
             heard = Binding("gateway", "udp", "198.51.100.7:1")
             await until_session(owner, "alice", lambda session: session.binding == heard)
             await until_session(owner, "alice", lambda session: session.expires_at_ms > first.expires_at_ms)
@@ -72,8 +72,8 @@ def test_a_client_that_arrives_during_an_election_waits_for_no_comparison(monkey
             first, second, _ = paths
             (name,) = names_for(paths, "vpn-1")
             await serve(paths, name)
-            session = await until_session(first, name, lambda session: session.binding != lifecycle.NOWHERE)
-            await until(lambda: second._is_settled(name))
+            session = await until_session(first, name, lambda session: session.binding != NOWHERE)
+            await until(lambda: second.parts.table.is_settled(name))
             second.may_look.clear()  # So it compares no more.
             refusals = [Unavailable(Reason.NO_QUORUM, "an election is under way")] * 3
             resume = AsyncMock(wraps=second.node.resume, side_effect=chain(refusals, repeat(DEFAULT)))
@@ -133,9 +133,9 @@ def test_a_client_that_has_ended_begins_anew(ending: str) -> None:
         async with gateways(3) as paths:
             (name,) = names_for(paths, "vpn-1")
             await serve(paths, name)
-            session = await until_session(paths[0], name, lambda session: session.binding != lifecycle.NOWHERE)
+            session = await until_session(paths[0], name, lambda session: session.binding != NOWHERE)
             await paths[0].node.migrate(name, expected_version=session.state_version, to="vpn-2")
-            await until(lambda: any(client.remote for client in paths[1]._inside.values()))
+            await until(lambda: any(client.remote for client in paths[1].installed.values()))
             if ending == "operator":
                 await end(paths[0].node, name)
             else:
@@ -170,7 +170,7 @@ def test_a_client_with_another_name_waits_for_its_former_gateway() -> None:
 
 def test_a_gateway_that_its_clients_cannot_reach_hands_them_over(monkeypatch: pytest.MonkeyPatch) -> None:
     """When it is well again, it stays empty."""
-    monkeypatch.setattr(lifecycle, "WELL_FOR_MS", 0)
+    monkeypatch.setattr(node_view, "WELL_FOR_MS", 0)
 
     async def main() -> None:
         async with gateways(3) as paths:
@@ -188,7 +188,7 @@ def test_a_gateway_that_its_clients_cannot_reach_hands_them_over(monkeypatch: py
 
 @pytest.mark.parametrize("others", ["ill", "not well for long"])
 def test_a_gateway_keeps_its_clients_if_no_other_one_is_well(others: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lifecycle, "WELL_FOR_MS", 0 if others == "ill" else 10**9)
+    monkeypatch.setattr(node_view, "WELL_FOR_MS", 0 if others == "ill" else 10**9)
 
     async def main() -> None:
         async with gateways(3) as paths:
@@ -198,8 +198,8 @@ def test_a_gateway_keeps_its_clients_if_no_other_one_is_well(others: str, monkey
             for path in sorted(paths, key=lambda path: path is owner) if others == "ill" else [owner]:
                 path.trouble = "the cable is cut"
                 await until(lambda path=path: not is_well(owner, path))  # type: ignore[misc]
-            await owner._compare()
-            await until_session(owner, "alice", lambda session: owner._next_step("alice", session) is None)
+            await owner.parts.reconciler.reconcile_all()
+            await until_session(owner, "alice", lambda session: owner.next_step("alice", session) is None)
             assert carrier(paths) is owner and set(owner.calls) == {"alice"} and len(owner.calls) == 1
 
     asyncio.run(main())
@@ -207,18 +207,18 @@ def test_a_gateway_keeps_its_clients_if_no_other_one_is_well(others: str, monkey
 
 def test_a_gateway_that_hears_no_client_hands_them_over(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its links are up, but something on the way to the clients is broken."""
-    monkeypatch.setattr(lifecycle, "WELL_FOR_MS", 0)
-    monkeypatch.setattr(reconciler, "SILENT_NS", 10**8)
+    monkeypatch.setattr(node_view, "WELL_FOR_MS", 0)
+    monkeypatch.setattr(health, "SILENT_NS", 10**8)
 
     async def main() -> None:
         async with gateways(3) as paths:
-            names = names_for(paths, "vpn-1", reconciler.SILENT_CLIENTS)
+            names = names_for(paths, "vpn-1", health.SILENT_CLIENTS)
             await serve(paths, *names)
             first, deaf, _ = paths
             deaf.hears = False
 
             async def move(name: str) -> None:
-                session = await until_session(first, name, lambda session: session.binding != lifecycle.NOWHERE)
+                session = await until_session(first, name, lambda session: session.binding != NOWHERE)
                 await first.node.migrate(name, expected_version=session.state_version, to="vpn-2")
 
             await asyncio.gather(*map(move, names))
@@ -236,14 +236,12 @@ def test_the_silence_of_a_sleeping_client_says_nothing_about_a_gateway() -> None
             first, second, _ = paths
             (name,) = names_for(paths, "vpn-1")
             await serve(paths, name)
-            await until_session(first, name, lambda session: session.binding != lifecycle.NOWHERE)
+            await until_session(first, name, lambda session: session.binding != NOWHERE)
             first.kernel[name], second.hears = None, False
-            asleep = await until_session(
-                first, name, lambda s: s.binding is not None and s.binding[0] == reconciler.ASLEEP
-            )
+            asleep = await until_session(first, name, lambda s: s.binding is not None and s.binding[0] == ASLEEP)
             await first.node.migrate(name, expected_version=asleep.state_version, to="vpn-2")
-            await until(lambda: carrier(paths, name) is second and name in second._inside)
-            assert not second._inside[name].called_ns  # These are the clients from which it expects an answer.
+            await until(lambda: carrier(paths, name) is second and name in second.installed)
+            assert not second.installed[name].handshake_started_ns  # So it expects no answer from this client.
             second.kernel[name] = "198.51.100.7:2"
             await until_session(second, name, lambda session: session.binding == ("gateway", "udp", "198.51.100.7:2"))
 
@@ -252,19 +250,19 @@ def test_the_silence_of_a_sleeping_client_says_nothing_about_a_gateway() -> None
 
 def test_the_status_tells_the_last_move_of_a_few_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     """There may be thousands. Those that have come last are worth most."""
-    monkeypatch.setattr(reconciler, "SHOWN_MAX", 1)
+    monkeypatch.setattr(parts, "SHOWN_MAX", 1)
 
     async def main() -> None:
         async with gateways(3, takeover="auto") as paths:
             names = names_for(paths, "vpn-1", 2)
             await serve(paths, *names)
             for name in names:
-                await until_session(paths[0], name, lambda session: session.binding != lifecycle.NOWHERE)
+                await until_session(paths[0], name, lambda session: session.binding != NOWHERE)
             cut_off(paths, paths[0])
             await until(lambda: all(carrier(paths[1:], name) for name in names))
             shown = [path.node.status()["clients"] for path in paths[1:]]
             assert [len(each) for each in shown] == [min(1, len(path.kernel)) for path in paths[1:]]
-            await until(lambda: all("silent_s" in c.notes for path in paths[1:] for c in path._inside.values()))
+            await until(lambda: all("silent_s" in c.notes for path in paths[1:] for c in path.installed.values()))
 
     asyncio.run(main())
 
@@ -312,7 +310,7 @@ def test_a_client_that_was_set_up_half_way_is_set_up_again() -> None:
 def test_a_client_that_cannot_be_set_up_goes_to_each_other_gateway_once(
     others: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lifecycle, "WELL_FOR_MS", 0)
+    monkeypatch.setattr(node_view, "WELL_FOR_MS", 0)
 
     async def main() -> None:
         async with gateways(3) as paths:
@@ -386,8 +384,8 @@ def test_a_gateway_that_cannot_start_says_no_goodbye() -> None:
 
 
 def test_a_gateway_whose_data_path_hangs_gives_its_clients_away(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lifecycle, "WELL_FOR_MS", 0)
-    monkeypatch.setattr(reconciler, "HANGS", 10)
+    monkeypatch.setattr(node_view, "WELL_FOR_MS", 0)
+    monkeypatch.setattr(health, "STALLED_POLLS_MAX", 10)
 
     async def main() -> None:
         async with gateways(3, takeover="auto") as paths:
@@ -419,8 +417,8 @@ def test_a_client_that_comes_back_from_a_lost_gateway_is_called() -> None:
 
 def test_a_client_whose_setup_hangs_goes_to_another_gateway(monkeypatch: pytest.MonkeyPatch) -> None:
     """The rest of the data path works. Nobody could even move the client, because its setup would have to end first."""
-    monkeypatch.setattr(lifecycle, "WELL_FOR_MS", 0)
-    monkeypatch.setattr(reconciler, "CARRY_MAX_S", 0.1, raising=False)
+    monkeypatch.setattr(node_view, "WELL_FOR_MS", 0)
+    monkeypatch.setattr(installed, "CARRY_MAX_S", 0.1)
 
     async def main() -> None:
         async with gateways(3) as paths:

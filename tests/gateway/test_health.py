@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from raftstore.gateway import guard, health
 from raftstore.manage.verdict import verdict
 from raftstore.manage.views import rows
 from tests.support.data_path import DataPath, gateways
@@ -44,7 +45,7 @@ def why_not_ready(path: DataPath) -> str:
 
 
 def test_a_gateway_whose_gate_is_shut_is_not_ready(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(DataPath, "_is_stuck", lambda self: False)
+    monkeypatch.setattr(guard.Guard, "_is_stuck", lambda self: False)
 
     async def main() -> None:
         async with gateways(1) as (path,):
@@ -66,7 +67,7 @@ def test_a_gateway_whose_data_path_keeps_failing_says_why() -> None:
             path.preparations_that_fail = 0
             await until(lambda: path.node.status()["ready"])
             path.may_look.clear()
-            path._patience = 0
+            path.parts.health._stalled_polls = health.STALLED_POLLS_MAX
             await until(lambda: "does not answer" in why_not_ready(path))
 
     asyncio.run(main())

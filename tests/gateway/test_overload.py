@@ -8,7 +8,7 @@ import pytest
 
 from raftstore import Node, Reason, Unavailable, local_cluster
 from raftstore.core import proposals
-from raftstore.gateway import lifecycle
+from raftstore.gateway import NOWHERE, node_view
 from tests.support.data_path import carrier, cut_off, gateways, is_well, names_for, order_failover, serve, until_session
 from tests.support.waiting import until
 
@@ -25,7 +25,7 @@ async def fill_queue(node: Node) -> None:
 
 
 def test_clients_leave_a_gateway_that_is_short_of_space_and_no_new_ones_come(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lifecycle, "WELL_FOR_MS", 0)
+    monkeypatch.setattr(node_view, "WELL_FOR_MS", 0)
 
     async def main() -> None:
         async with gateways(3) as paths:
@@ -44,7 +44,7 @@ def test_clients_leave_a_gateway_that_is_short_of_space_and_no_new_ones_come(mon
 
 @pytest.mark.parametrize("fill", [fill_disk, fill_queue])
 def test_an_overloaded_gateway_renews_its_sessions_and_can_be_drained(fill, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lifecycle, "WELL_FOR_MS", 3_600_000)  # The client does not leave by itself.
+    monkeypatch.setattr(node_view, "WELL_FOR_MS", 3_600_000)  # The client does not leave by itself.
 
     async def main() -> None:
         async with gateways(3, sessions={"ttl_default_ms": 4_000}) as paths:
@@ -69,7 +69,7 @@ def test_a_program_can_keep_and_end_its_sessions_on_a_short_disk() -> None:
             node = nodes["vpn-1"]
             await node.create("alice")
             await fill_disk(node)
-            await node.reattach("alice", expected_version=1, binding=lifecycle.NOWHERE)
+            await node.reattach("alice", expected_version=1, binding=NOWHERE)
             await node.renew("alice", expected_version=2)
             await node.detach("alice", expected_version=3)
             await node.terminate("alice", expected_version=4)
@@ -84,10 +84,10 @@ def test_a_program_can_keep_and_end_its_sessions_on_a_short_disk() -> None:
 def test_attach_fetches_no_session_to_a_node_that_is_short_of_space() -> None:
     async def main() -> None:
         async with local_cluster(3) as nodes:
-            session = await nodes["vpn-1"].create("alice", binding=lifecycle.NOWHERE)
+            session = await nodes["vpn-1"].create("alice", binding=NOWHERE)
             await fill_disk(nodes["vpn-2"])
             with pytest.raises(Unavailable, match="disk space is short"):
-                await nodes["vpn-2"].attach("alice", binding=lifecycle.NOWHERE, nonce=1, timeout_ms=30_000)
+                await nodes["vpn-2"].attach("alice", binding=NOWHERE, nonce=1, timeout_ms=30_000)
             assert await nodes["vpn-1"].get("alice") == session
 
     asyncio.run(main())

@@ -16,7 +16,8 @@ from typing import Any, cast
 
 from raftstore import Node, Rejected, Session, SessionState, Unavailable, local_cluster, ops
 from raftstore.gate import Gate
-from raftstore.gateway import Gateway, lifecycle
+from raftstore.gateway import NOWHERE, Gateway, decision
+from raftstore.gateway.api import parts_of
 from raftstore.node.gateway_reports import GATEWAYS, GatewayReport
 from raftstore.routing import Placement
 from raftstore.system.clock import SystemClock
@@ -54,6 +55,8 @@ class DataPath(Gateway):
     def __init__(self, node: Node, others: list[DataPath], *, has_gate: bool = True) -> None:
         self.wall = FakeGate()
         super().__init__(node, gate=cast(Callable[[str], Gate], lambda name: self.wall) if has_gate else None)
+        self.parts = parts_of(self)
+        self.installed = self.parts.installed.clients
         self.kernel: dict[str, str | None] = {}
         self.keys: dict[str, bytes] = {}
         self.others = others
@@ -99,7 +102,7 @@ class DataPath(Gateway):
             if any(other.passes(entry) for other in self.others if other is not self):
                 self.mistakes.append(f"{session.session_id} passes elsewhere")
             self.places.append(session.binding.remote)
-            remote = "198.51.100.7:1" if session.binding == lifecycle.NOWHERE else session.binding.remote
+            remote = "198.51.100.7:1" if session.binding == NOWHERE else session.binding.remote
             self.kernel[session.session_id], self.keys[session.session_id] = remote if self.hears else None, entry
             if self.fails_after:
                 self.fails_after -= 1
@@ -125,6 +128,10 @@ class DataPath(Gateway):
 
     def problem(self) -> str | None:
         return self.trouble
+
+    def next_step(self, session_id: str, session: Session | None) -> decision.Step | None:
+        """Return what this gateway would do for the client now."""
+        return decision.next_step(self.parts.reconciler.facts(session_id, session))
 
 
 async def until_session(path: DataPath, session_id: str, condition: Callable[[Session], bool]) -> Session:
@@ -190,11 +197,11 @@ async def gateways(size: int, *, without_gate: str = "", **settings: Any) -> Asy
         paths: list[DataPath] = []
         for node in nodes.values():
             path = DataPath(node, paths, has_gate=node.node_id != without_gate)
-            path._ready_ns = 0  # Nobody has served any clients before, so there is no lease to wait for.
+            path.parts.health.ready_by(0)  # Nobody has served any clients before, so there is no lease to wait for.
             await path.start()
         await until(lambda: all(is_well(path, other) for path in paths for other in paths))
         for path in paths:
-            path._look_around()
+            path.parts.cluster.refresh()
         try:
             yield paths
         finally:

@@ -20,7 +20,7 @@ from raftstore import Binding, Node, Session, SessionState
 from raftstore.config import WireguardTable
 from raftstore.demo.devices import make_device
 from raftstore.demo.network import CLIENTS, PORT, SERVER_KEY, SHARED, Namespace, Network
-from raftstore.gateway.reconciler import Inside
+from raftstore.gateway.installed import InstalledClient
 from raftstore.local import loopback_nodes, write_config
 from raftstore.system.programs import run
 from raftstore.wireguard import clients
@@ -111,7 +111,7 @@ class Gateway(Loop):
         """Serve a client. The id of its session is its key."""
         entry = clients.ClientEntry(key, addresses, SERVER).pack()
         self.path.clients = {**self.path.clients, key: entry}
-        self.path._inside[key] = Inside(entry)
+        self.path._installed.clients[key] = InstalledClient(entry)
         binding = Binding("gateway", "udp", endpoint or "none")
         await self.path.carry(Session(key, SessionState.ATTACHED, "vpn-1", 1, 1, binding, 0, 0), entry)
 

@@ -236,7 +236,7 @@ def test_a_gateway_notices_whether_the_inner_network_can_be_reached(site: Site, 
     path = site.first.path
     path._settings = replace(path._settings, health_address=address)
     assert site.first.host.inside(path.problem) is None
-    assert site.first.run(path._attempt(PINGS, path._ping)) is answers
+    assert site.first.run(path._loops.attempt(PINGS, path._ping)) is answers
     assert site.first.host.inside(path.problem) == (None if answers else "10.20.0.99 does not answer")
 
 

@@ -76,8 +76,8 @@ def test_a_client_that_was_called_while_the_rule_was_missing_is_called_again(lon
     gateway.sh("ip rule del priority 5182")
     gateway.take(user, gateway.give_up(user))
     calls = []
-    call = gateway.path._call_again
-    monkeypatch.setattr(gateway.path, "_call_again", lambda keys: calls.append(keys) or call(keys))
+    call = gateway.path._initiate_handshakes
+    monkeypatch.setattr(gateway.path, "_initiate_handshakes", lambda keys: calls.append(keys) or call(keys))
     gateway.restore()
     assert calls == [[user.key]]
     user.talk()
@@ -126,7 +126,7 @@ def test_one_error_does_not_end_the_health_check(lone, monkeypatch):
     gateway.start(health_address=INSIDE[0])
     rule = "icmp type echo-request numgen inc mod 1000 0 reject"
     lone.net.inside.run("nft", f"table ip once {{ chain in {{ type filter hook input priority 0; {rule}; }}; }}")
-    assert gateway.run(gateway.path._attempt(PINGS, gateway.path._ping))
+    assert gateway.run(gateway.path._loops.attempt(PINGS, gateway.path._ping))
 
 
 # --- the source of handshake initiations -----------------------------------------------------------------------------

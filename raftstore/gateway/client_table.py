@@ -1,0 +1,110 @@
+"""The clients in the shared table, and from when on each of them may be served here.
+
+**A client may get another name**, and so another session, whose owner nobody has to ask. So each gateway serves a new
+or changed entry only when all leases have ended that the others had before (`is_settled`). By then the former owner has
+either released the client, or its gate has shut.
+
+**Without a gate** nobody can know that a lost gateway has stopped. So no other gateway begins by itself to serve its
+clients. A client whom the cluster does not know may be among them, so such a client waits, too. While a gateway without
+a gate lives, it reports when it has released all clients that were changed or removed, and the others wait for that
+report (`all_have_released`). They go on waiting if it is removed from the cluster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from hashlib import blake2b
+
+from raftstore.gateway.node_view import NodeView
+from raftstore.node.gateway_reports import GatewayReport
+from raftstore.node.leases import Leases
+from raftstore.node.node import Node
+from raftstore.system.clock import SystemClock
+from raftstore.types import Table
+
+DRIFT = "timing.max_clock_drift_ppm"
+
+
+class ClientTable:
+    """The newest table that this gateway has read."""
+
+    def __init__(self, node: Node, view: NodeView) -> None:
+        self._node = node
+        self._view = view
+        self.version = -1
+        self.entries: Mapping[str, bytes] = {}  # by the id of each client's session
+        self.checksum = ""  # tells one state of `entries` from all others
+        self.settled_ns: dict[str, int] = {}  # from when on each client may be served here
+        self.waits_for: list[str] = []  # gateways that may still serve clients whom this one would have to begin with
+        self._changed: set[str] = set()  # clients whose entry a lost gateway without a gate may not know yet
+        self._without_gate: dict[str, GatewayReport] = {}
+
+    def update(self, table: Table, prefix: str) -> list[str]:
+        """Take a table if it is newer. Returns the clients that were added, changed or removed."""
+        if table.version <= self.version:
+            return []
+        leases = self._view.leases()
+        settled_ns = self._end_of_all(leases)
+        is_first = self.version < 0
+        former = self.entries
+        self.version = table.version
+        self._without_gate = GatewayReport.without_gate(table, leases.by_node)
+        self.entries = {
+            name.removeprefix(prefix): entry for name, entry in table.entries.items() if name.startswith(prefix)
+        }
+        changed = [s for s in {**former, **self.entries} if former.get(s) != self.entries.get(s)]
+        if is_first or changed:
+            self.checksum = blake2b(repr(sorted(self.entries.items())).encode(), digest_size=8).hexdigest()
+        times_ns = self.settled_ns | dict.fromkeys(changed, settled_ns)
+        self.settled_ns = {session_id: times_ns[session_id] for session_id in self.entries}
+        if not is_first:
+            self._changed.update(changed)
+        return changed
+
+    def _end_of_all(self, leases: Leases) -> int:
+        """Return when all these leases have ended. Whoever gets a longer one has seen the present table.
+
+        This node's own lease counts too, because a former process of it may run on another machine. Two clocks may
+        drift in opposite directions.
+        """
+        longest_ms = max((lease.may_act_ms for lease in leases.by_node.values()), default=0)
+        cluster_map = self._node.cluster_map()
+        drift_ppm = int(dict(cluster_map.settings)[DRIFT]) if cluster_map is not None else 0  # There is no lease yet.
+        return SystemClock.now_ns() + longest_ms * (1_000_000 + 2 * drift_ppm)
+
+    def is_settled(self, session_id: str) -> bool:
+        """Return whether nobody can serve the client under another name any more.
+
+        All leases have ended that there were when this process saw the present entry of the client. And if it saw
+        the entry change, no gateway without a gate has been lost in the meantime.
+        """
+        is_over = SystemClock.now_ns() >= self.settled_ns[session_id]
+        return is_over and (session_id not in self._changed or self.all_have_released())
+
+    def all_have_released(self) -> bool:
+        """Return whether nobody can serve clients under former names, or whose sessions the cluster has forgotten."""
+        return not self._unsure_gateways()
+
+    def review_changes(self) -> None:
+        """Note for whom this gateway waits, and forget the changes that all gateways have followed."""
+        self.waits_for = self._unsure_gateways()
+        if not self.waits_for:
+            now_ns = SystemClock.now_ns()
+            self._changed = {s for s in self._changed & self.entries.keys() if now_ns < self.settled_ns[s]}
+
+    def _unsure_gateways(self) -> list[str]:
+        """Return the gateways without a gate that are lost, or have yet to release clients that changed or left."""
+        found = self.unstoppable_gateways()
+        return [n for n, checksum in found.items() if checksum != self.checksum and n != self._node.node_id]
+
+    def unstoppable_gateways(self) -> dict[str, str | None]:
+        """Return the gateways without a gate that have not shut down gracefully, even if they are no members any more.
+
+        For a gateway that lives, the value is what it has reported as `GatewayReport.clients`. For others it is None.
+        """
+        if not self._without_gate:
+            return {}
+        leases = self._view.leases().by_node
+        live = {node_id for node_id, lease in leases.items() if lease.is_live}
+        left = {node_id for node_id, lease in leases.items() if lease.has_left}
+        return {n: report.clients if n in live else None for n, report in self._without_gate.items() if n not in left}

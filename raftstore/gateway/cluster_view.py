@@ -1,0 +1,33 @@
+"""What a `Gateway` has last learnt about its cluster. It asks once a second, and not once for each client."""
+
+from __future__ import annotations
+
+from raftstore.gateway.node_view import NodeView
+from raftstore.node.node import Node
+from raftstore.routing import Placement
+
+
+class ClusterView:
+    """The cluster time, the length of a lease, and the gateways that could take clients."""
+
+    def __init__(self, node: Node, view: NodeView) -> None:
+        self._node = node
+        self._view = view
+        self.time_ms = 0
+        self.lease_ns = node.config.timing.lease_ttl_ms * 1_000_000  # how long the longest lease lasts
+        self.creators = Placement({})  # the gateways that create the sessions of new clients
+        self.refuges = Placement({})  # the gateways that get the clients of this one while it is unhealthy
+
+    def refresh(self) -> None:
+        """Ask the node, which must have caught up."""
+        cluster_map = self._node.cluster_map()
+        assert cluster_map is not None
+        self.time_ms = self._view.leases().cluster_time_ms
+        lease_ms = self._node.config.with_settings(dict(cluster_map.settings)).timing.lease_ttl_ms
+        self.lease_ns = max(self.lease_ns, lease_ms * 1_000_000)  # Others may still hold a longer one of before.
+        self.creators = self._node.successors()
+        self.refresh_refuges()
+
+    def refresh_refuges(self) -> None:
+        """Ask only which other gateways are healthy."""
+        self.refuges = self._view.healthy_others()

@@ -1,0 +1,110 @@
+"""The deadline of the gate, and why it may move.
+
+The gate is an eBPF filter that drops the data path's packets after a deadline (`raftstore/gate.py`). It works while the
+process is dead or hangs. Only `GateDeadline.advance` moves the deadline on. Ten times a second a gateway does this:
+
+1. It reads the end of its node's lease. The node has applied all that stands before that lease in the log.
+2. It finds the clients that are in its data path, but do not belong to this node. They must leave.
+3. It gives both to `cleared`, which returns the newest lease for which all those clients have left.
+4. It gives that lease to `advance`.
+
+**Why the deadline may move to the end of that lease.** Whatever took a client away stands before the lease in the log,
+or behind it. If it stands before, step 2 has found the client, and it has left. If it stands behind, either this
+gateway has released the client first, or the others wait for the end of this very lease, when the gate shuts. This
+needs step 1 to come before step 2. `departures.py` explains why a client that is found later need not be waited for.
+
+**Without a gate** the same steps tell what this gateway has released, and its report tells that to the others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
+
+from raftstore.gate import FOR_GOOD, Gate, GateError
+from raftstore.gateway.departures import Departures
+from raftstore.gateway.node_view import NodeView
+from raftstore.gateway.report import OwnReport
+from raftstore.node.node import Node
+from raftstore.system.clock import SystemClock
+
+GateOpener = Callable[[str], Gate]
+
+
+class Look(NamedTuple):
+    """What a gateway has read before it looked for clients that must leave. A hook reads no table."""
+
+    lease_until_ns: int
+    table_version: int = 0
+    clients_sum: str = ""
+
+
+class GateDeadline:
+    """The gate of one gateway, if it has one, and how far that may open."""
+
+    def __init__(self, node: Node, view: NodeView, report: OwnReport, open_gate: GateOpener | None) -> None:
+        self._node = node
+        self._view = view
+        self._report = report
+        self._open_gate = open_gate
+        self.gate: Gate | None = None
+        # What an earlier run has left in the kernel, if this one has no gate. Only `raftstore run` looks for it. A test
+        # cluster may have a node of the same name, and must not open the gate of a lost gateway on this machine.
+        self.old_gate: Gate | None = None
+        self.guarded_ns = 0  # the end of the last lease for which the gate was open, or 0 if it never was
+        self.departures: Departures[Look] = Departures()
+
+    @property
+    def has_gate(self) -> bool:
+        """Whether the packets stop by themselves when the lease ends."""
+        return self.gate is not None
+
+    async def take_gate(self) -> None:
+        """Get the gate. The node must run, because only the holder of its lock may touch the data path."""
+        node_id = self._node.node_id
+        self._node.table()  # raises Unavailable if the node does not run
+        if self._open_gate is None:
+            self._report.reporter.lacks_gate()
+            return
+        try:
+            self.gate = await asyncio.to_thread(self._open_gate, node_id)
+        except GateError as problem:
+            advice = "Without a gate (--no-gate), others take its clients over only when an operator orders it"
+            raise GateError(f"{node_id} cannot be a gateway, because {problem}. {advice}") from None
+
+    def inherit(self) -> None:
+        """Go on with the deadline that the process before this one has left, so that its clients notice nothing."""
+        if self.gate is None:
+            return
+        if self.gate.deadline_ns == FOR_GOOD:
+            self.gate.shut()  # That process had no gate. So its clients must prove to be ours.
+        elif self.gate.deadline_ns > SystemClock.now_ns():
+            self.guarded_ns = self.gate.deadline_ns  # It has ended a moment ago.
+
+    def cleared(self, look: Look, must_leave: Iterable[str]) -> Look | None:
+        """Return the newest look whose clients have all left, or None. Those found later do not hold it back."""
+        return self.departures.look(look, must_leave)
+
+    def advance(self, cleared: Look) -> None:
+        """Move the deadline to the end of the lease of a look that `cleared` has returned.
+
+        If this run has no gate, the one of an earlier run opens for good. By then the shared table says that this node
+        has no gate. So nobody takes its clients over any more without an operator's order. Those that were taken over
+        before are in the data path no more.
+        """
+        until_ns = cleared.lease_until_ns
+        if self.gate is not None:
+            self.gate.open_until(max(until_ns, self.gate.deadline_ns), cleared.table_version)
+            self.guarded_ns = until_ns or self.guarded_ns
+            return
+        self._report.note_clean(until_ns, cleared.clients_sum)
+        if self.old_gate is not None and self._report.is_known(has_gate=False) and until_ns:
+            self.old_gate.open_until(FOR_GOOD)
+            self.old_gate = None
+
+    def why_shut(self) -> str | None:
+        """Return a sentence if the gate lets no packet pass, or None."""
+        if self.gate is None or self._view.now_ns() < self.gate.deadline_ns:
+            return None
+        return "its gate is shut, and opens when the node has a lease and all clients that it has lost are released"

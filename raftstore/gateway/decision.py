@@ -1,0 +1,114 @@
+"""What a `Gateway` does next for one client. These functions read nothing but their arguments, and change nothing."""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import NamedTuple
+
+from raftstore.gateway.installed import InstalledClient
+from raftstore.gateway.sessions import ASLEEP, NOWHERE
+from raftstore.types import Binding, Session, SessionState
+
+ASLEEP_NS = 180 * 10**9  # A client that does not answer for so long sleeps, and says nothing about the gateway.
+
+
+class Action(Enum):
+    """What can be done for a client. The first two change the data path, and the others the session."""
+
+    RELEASE = auto()  # take it out of the data path
+    INSTALL = auto()  # put it into the data path
+    CREATE = auto()
+    TERMINATE = auto()
+    RESUME = auto()  # after a move to this node
+    BIND_AGAIN = auto()  # after a restart or an outage, so that the node acts for the session again
+    MIGRATE = auto()
+    RECORD_ENDPOINT = auto()  # so that the next owner knows where to send its handshake initiation
+    RENEW = auto()
+
+
+class Step(NamedTuple):
+    """An action with what it needs beside the session."""
+
+    action: Action
+    binding: Binding = NOWHERE
+    to: str = ""  # the node that gets the session
+
+
+class Facts(NamedTuple):
+    """What a gateway knows about one client at one moment."""
+
+    node_id: str  # of this gateway
+    session: Session | None
+    entry: bytes | None  # in the shared table, or None if this is no client
+    installed: InstalledClient | None = None
+    must_leave: bool = False  # It is installed, and `may_stay` is false.
+    is_owned: bool = False  # what `Node.owns` says
+    is_being_given_up: bool = False  # The node has asked for the release of this version of the session.
+    may_install: bool = False  # Nobody can serve it under another name, and the others know this gateway's report.
+    creator: str | None = None  # who may create the session, if there is none or it has ended
+    left_at: Binding = NOWHERE  # where it was when it last left this data path
+    refuge: str | None = None  # who should get it, if this gateway is unhealthy
+    renew_before_ms: int = 0  # A session that ends before this cluster time is renewed.
+    now_ns: int = 0
+
+
+def may_stay(
+    installed: InstalledClient,
+    entry: bytes | None,
+    session: Session | None,
+    *,
+    node_id: str,
+    is_owned: bool,
+    was_guarded: bool,
+) -> bool:
+    """Return whether a client may stay in the data path. `was_guarded` says whether the gate has ever been open.
+
+    It is enough that the session belongs to this node. The node may have just started, or had no lease for a moment, so
+    that it does not act for the session yet. Another node can take such a session only after its release here, or when
+    the lease has ended and the gate has shut. This does not hold without a gate. It does not hold either if the gate
+    was shut when this process began, because the node may have run on another machine since.
+    """
+    if entry is None or entry != installed.entry:
+        return False
+    if is_owned:
+        return True
+    if not was_guarded or session is None:
+        return False
+    return session.owner == node_id and session.state in (SessionState.ATTACHED, SessionState.RECOVERING)
+
+
+def next_step(facts: Facts) -> Step | None:
+    """Return what to do for this client now, or None if all is well or somebody else has to act."""
+    session = facts.session
+    if facts.must_leave:
+        return Step(Action.RELEASE)
+    if session is None or session.state is SessionState.TERMINATED:
+        is_our_turn = facts.entry is not None and facts.creator == facts.node_id
+        return Step(Action.CREATE, facts.left_at) if is_our_turn else None
+    if session.owner != facts.node_id or facts.is_being_given_up:
+        return None
+    if facts.entry is None:
+        return Step(Action.TERMINATE)
+    last = session.last_binding or NOWHERE
+    if session.state is SessionState.FROZEN:
+        return Step(Action.RESUME, last) if session.target == facts.node_id else None
+    if not facts.is_owned:
+        return Step(Action.BIND_AGAIN, last)
+    if facts.refuge is not None:
+        return Step(Action.MIGRATE, to=facts.refuge)
+    if facts.installed is None:
+        return Step(Action.INSTALL) if facts.may_install else None
+    binding = _present_binding(facts.installed, last, facts.now_ns)
+    if binding != last:
+        return Step(Action.RECORD_ENDPOINT, binding)
+    if session.expires_at_ms < facts.renew_before_ms:
+        return Step(Action.RENEW)
+    return None
+
+
+def _present_binding(client: InstalledClient, last: Binding, now_ns: int) -> Binding:
+    """Return from where the client sends, and whether it sleeps. Then its silence says nothing about a gateway."""
+    if client.remote is not None:
+        return NOWHERE._replace(remote=client.remote)
+    sleeps = now_ns - client.handshake_started_ns > ASLEEP_NS
+    return last._replace(transport_id=ASLEEP) if sleeps and last.remote != NOWHERE.remote else last

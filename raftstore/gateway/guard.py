@@ -1,0 +1,77 @@
+"""Finds the clients that must leave the data path of a `Gateway` before the deadline of its gate may move.
+
+`deadline.py` has the steps, and says why their order makes this safe.
+"""
+
+from __future__ import annotations
+
+from raftstore.gateway.client_table import ClientTable
+from raftstore.gateway.cluster_view import ClusterView
+from raftstore.gateway.common import CommonParts
+from raftstore.gateway.deadline import Look
+from raftstore.gateway.health import Health
+from raftstore.gateway.installed import Installed
+from raftstore.gateway.loops import GUARD_S
+from raftstore.gateway.reconciler import Reconciler
+from raftstore.system.clock import SystemClock
+
+
+class Guard:
+    """Keeps the gate of one gateway open, and gives up if a client that must leave does not."""
+
+    def __init__(
+        self,
+        common: CommonParts,
+        table: ClientTable,
+        installed: Installed,
+        cluster: ClusterView,
+        health: Health,
+        reconciler: Reconciler,
+    ) -> None:
+        self._node = common.node
+        self._sessions = common.sessions
+        self._deadline = common.deadline
+        self._lifecycle = common.lifecycle
+        self._table = table
+        self._installed = installed
+        self._cluster = cluster
+        self._health = health
+        self._reconciler = reconciler
+
+    async def look(self) -> None:
+        """Move the deadline of the gate to the end of the newest lease for which no foreign client is left."""
+        until_ns = self._node.lease_until_ns  # before all that follows
+        now_ns = SystemClock.now_ns()
+        has_lease = until_ns > now_ns
+        self._reconciler.read_table(self._node.table())
+        if has_lease and until_ns == self._deadline.guarded_ns:
+            return  # The deadline is right. If a client is lost meanwhile, the node says so.
+        foreign = await self._find_foreign()
+        for session_id in foreign:
+            self._reconciler.enqueue(session_id)
+        if has_lease:
+            self._health.ready_by(now_ns + self._cluster.lease_ns)
+        if not self._installed.is_known or self._lifecycle.is_stopping:
+            return
+        cleared = self._deadline.cleared(Look(until_ns, self._table.version, self._table.checksum), foreign)
+        if not has_lease:
+            self._deadline.departures.forgive_delay()  # Without a lease, this gateway keeps nobody from taking over.
+        if self._is_stuck():
+            # All clients of this node are cut off by now. So others had better take them over.
+            stuck = self._deadline.departures.overdue[0]
+            self._lifecycle.give_up(f"{stuck} is not served here any more, but cannot be removed from the data path")
+        elif cleared is not None:
+            self._deadline.advance(cleared)
+
+    async def _find_foreign(self) -> list[str]:
+        """Return the clients that must leave. This never waits, so no client is installed meanwhile."""
+        foreign = []
+        for session_id in list(self._installed.clients):
+            session = None if self._node.owns(session_id) else await self._sessions.get(session_id)
+            if self._reconciler.must_leave(session_id, session):
+                foreign.append(session_id)
+        return foreign
+
+    def _is_stuck(self) -> bool:
+        """Return whether none of the clients that hold the gate back has left for as long as a lease lasts."""
+        return self._deadline.departures.looks_without_progress * GUARD_S * 10**9 > self._cluster.lease_ns

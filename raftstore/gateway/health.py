@@ -1,0 +1,100 @@
+"""Whether a `Gateway` can serve clients. An unhealthy one hands its clients over, and the others give it none."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+
+from raftstore.gateway.common import CommonParts
+from raftstore.gateway.installed import DataPath, InstalledClient
+from raftstore.system.clock import SystemClock
+
+SILENT_CLIENTS = 10  # So many clients that do not answer mean that the gateway is cut off from them ...
+SILENT_NS = 5 * 10**9  # ... after this time.
+UNREACHABLE_HOLD_NS = 600 * 10**9  # for how long it takes itself for cut off then, unless a client answers
+STALLED_POLLS_MAX = (
+    100  # A data path that is silent for so many checks, or 10 s, is given up if another one is healthy.
+)
+NEVER_NS = 1 << 63
+DATA_PATH = "the data path"  # what the reconciling of all clients is called in the log
+
+log = logging.getLogger("raftstore.gateway")
+
+
+class Health:
+    """The health of one gateway, judged by its data path, its disk and the answers of its clients."""
+
+    def __init__(self, common: CommonParts, data_path: DataPath) -> None:
+        self._common = common
+        self._node_id = common.node.node_id
+        self._data_path = data_path
+        self.problem: str | None = None  # what the last check has found
+        self.warnings: list[str] = []
+        self._ready_ns = NEVER_NS  # from when on this gateway could serve every client. Before, it waits for a lease.
+        self._stalled_polls = 0  # how many checks have passed since the data path last answered
+        self._answer_ns = 0  # when a client last answered a handshake initiation
+        self._unreachable_until_ns = 0
+
+    def why_unhealthy(self) -> str | None:
+        """Return why the other gateways should give this one no clients, or None."""
+        if SystemClock.now_ns() < self._ready_ns:
+            return "the gateway has just started, and waits for the lease of whoever served its clients before"
+        return self.problem
+
+    def why_data_path_fails(self) -> str | None:
+        """Return why the data path cannot be set up or asked, or None."""
+        if error := self._common.loops.last_errors.get(DATA_PATH):
+            return f"its data path fails: {error}"
+        return "its data path does not answer" if self._stalled_polls > STALLED_POLLS_MAX else None
+
+    def ready_by(self, ready_ns: int) -> None:
+        """Take note that all leases from before this gateway's start have ended by this time."""
+        self._ready_ns = min(self._ready_ns, ready_ns)
+
+    def excuse_stall(self) -> None:
+        """Take note that the data path owes no answer now."""
+        self._stalled_polls = 0
+
+    def note_poll(self, clients: Iterable[InstalledClient]) -> None:
+        """Take note that the data path has answered, and see whether the clients answer their handshake initiations."""
+        now_ns = SystemClock.now_ns()
+        self.excuse_stall()
+        awaited = [client for client in clients if client.handshake_started_ns]
+        for client in awaited:
+            if client.remote is not None:
+                client.notes["silent_s"] = (now_ns - client.silent_ns) // 10**9
+                client.handshake_started_ns = 0
+                self._unreachable_until_ns = 0
+                self._answer_ns = now_ns
+        silent = [client for client in awaited if self._answer_ns < client.handshake_started_ns <= now_ns - SILENT_NS]
+        if len(silent) >= SILENT_CLIENTS:
+            self._unreachable_until_ns = now_ns + UNREACHABLE_HOLD_NS
+
+    def check(self) -> bool:
+        """Look for a problem, and return whether `problem` has changed. Give up if the data path hangs."""
+        view = self._common.view
+        self._stalled_polls += 1  # This counts checks and not time, because the whole process may have been stopped.
+        if self._stalled_polls > STALLED_POLLS_MAX and view.healthy_others().weights:
+            self._common.lifecycle.give_up("the data path does not answer, and other gateways are well")
+        problem = self._data_path.problem() or view.disk_problem()
+        if problem is None and SystemClock.now_ns() < self._unreachable_until_ns:
+            problem = "no client answers"
+        if problem == self.problem:
+            return False
+        if problem is None:
+            log.info("%s is healthy again", self._node_id)
+        else:
+            log.warning("%s is unhealthy: %s", self._node_id, problem)
+        self.problem = problem
+        return True
+
+    async def note_warnings(self) -> None:
+        """Ask the data path for its warnings, and log those that have come or gone."""
+        former = self.warnings
+        self.warnings = list(self._data_path.warnings())
+        for warning in self.warnings:
+            if warning not in former:
+                log.warning("%s: %s", self._node_id, warning)
+        for warning in former:
+            if warning not in self.warnings:
+                log.info("%s no longer warns: %s", self._node_id, warning)

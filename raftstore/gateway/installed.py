@@ -1,0 +1,140 @@
+"""Which clients are in the data path of a `Gateway`, and the calls that put them in and take them out.
+
+A client counts as installed from before `carry` begins until `release` has returned. So the count errs on the safe
+side. Both calls hold the session's lock, and `carry` begins only while `owns()` is true.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from raftstore.gateway.common import CommonParts
+from raftstore.gateway.sessions import ASLEEP, NOWHERE
+from raftstore.status import ClientStatus
+from raftstore.system.clock import SystemClock
+from raftstore.types import Binding, Session
+
+CARRY_MAX_S = 30.0  # how long it may take to set up one client. After two such attempts another gateway gets it.
+LEFT_S = 600.0  # for how long a gateway knows where a client was that it has released
+
+
+class DataPath(Protocol):
+    """What a subclass of `Gateway` fills in. That class describes each member."""
+
+    @property
+    def prefix(self) -> str: ...
+
+    async def carry(self, session: Session, entry: bytes) -> None: ...
+
+    async def release(self, session_id: str) -> None: ...
+
+    async def endpoints(self) -> Mapping[str, str | None]: ...
+
+    async def prepare(self) -> None: ...
+
+    async def close(self) -> None: ...
+
+    def problem(self) -> str | None: ...
+
+    def warnings(self) -> Sequence[str]: ...
+
+
+@dataclass(slots=True)
+class InstalledClient:
+    """A client that may be in the data path."""
+
+    entry: bytes | None  # what the shared table said when the client got there, or None if it must leave
+    silent_ns: int = 0  # since when its tunnel may have been silent before it came
+    handshake_started_ns: int = 0  # since when a handshake initiation has had no answer, or 0
+    remote: str | None = None  # from where it has sent last
+    notes: ClientStatus = field(default_factory=ClientStatus)  # what `status()` tells of it
+
+
+class Installed:
+    """The clients in one data path."""
+
+    def __init__(self, common: CommonParts, data_path: DataPath) -> None:
+        self._node = common.node
+        self._sessions = common.sessions
+        self._lifecycle = common.lifecycle
+        self._data_path = data_path
+        self.clients: dict[str, InstalledClient] = {}  # what `endpoints` has found, and all that has changed since
+        self._was_polled = asyncio.Event()
+        self._touched: set[str] = set()  # clients that were changed since the last poll began
+        self._silent_ns: dict[str, int] = {}  # since when clients of lost gateways are silent that are not here yet
+        self._left_at: dict[str, Binding] = {}
+
+    @property
+    def is_known(self) -> bool:
+        """Whether this process has looked into the data path, in which an earlier one may have left clients."""
+        return self._was_polled.is_set()
+
+    def left_at(self, session_id: str) -> Binding:
+        """Return where a client was when it left. If it begins anew, it is sought there, but need not answer."""
+        return self._left_at.get(session_id, NOWHERE)
+
+    def note_takeover(self, session_id: str, silent_ns: int) -> None:
+        """Take note that a client comes from a lost gateway, and may have been silent since that time."""
+        self._silent_ns[session_id] = silent_ns
+        if (client := self.clients.get(session_id)) is not None:
+            client.entry = None  # Others have served it since it came, so it has to come anew and get a handshake.
+
+    async def install(self, session: Session, entry: bytes) -> None:
+        """Put a client into the data path, if the node still acts for it. After an error it is taken out again."""
+        session_id = session.session_id
+        async with self._sessions.lock(session_id):
+            if not self._node.owns(session_id, session.epoch) or self._lifecycle.is_stopping:
+                return
+            silent_ns = self._silent_ns.pop(session_id, SystemClock.now_ns())
+            client = InstalledClient(entry, silent_ns, notes={"arrived_at": int(time.time())})
+            self.clients[session_id] = client
+            try:
+                async with asyncio.timeout(CARRY_MAX_S):
+                    await self._data_path.carry(session, entry)
+            except Exception:
+                client.entry = None  # It may be there half way, and must leave before the next attempt.
+                await self._take_out(session_id)
+                raise
+            finally:
+                self._touched.add(session_id)
+            binding = session.binding or NOWHERE
+            if binding.remote != NOWHERE.remote and binding.transport_id == NOWHERE.transport_id:
+                client.handshake_started_ns = SystemClock.now_ns()
+
+    async def release(self, session_id: str) -> None:
+        """Return when the client is not in the data path."""
+        await self._was_polled.wait()
+        async with self._sessions.lock(session_id):
+            if session_id in self.clients:
+                await self._take_out(session_id)
+
+    async def _take_out(self, session_id: str) -> None:
+        try:
+            await self._data_path.release(session_id)
+        finally:
+            self._touched.add(session_id)
+        client = self.clients.pop(session_id)
+        if client.remote is not None:
+            self._left_at[session_id] = Binding(ASLEEP, "udp", client.remote)
+            asyncio.get_running_loop().call_later(LEFT_S, self._left_at.pop, session_id, None)
+
+    async def poll(self, entries: Mapping[str, bytes]) -> None:
+        """Ask the data path whom it carries. A client that is new to this process has come by its entry in `entries`.
+
+        Without such an entry it must leave.
+        """
+        self._touched.clear()
+        found = await self._data_path.endpoints()
+        for session_id in {**found, **self.clients}:
+            if session_id in self._touched or self._sessions.is_locked(session_id):
+                continue  # It was changed during the poll.
+            if session_id in found:
+                client = self.clients.setdefault(session_id, InstalledClient(entries.get(session_id)))
+                client.remote = found[session_id]
+            else:
+                del self.clients[session_id]
+        self._was_polled.set()

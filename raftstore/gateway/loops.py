@@ -1,0 +1,57 @@
+"""Work that a gateway repeats until it stops, and the last error of each piece of work."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+
+from raftstore.errors import Rejected
+
+GUARD_S = 0.1  # how often the deadline of the gate moves
+COMPARE_S = 1.0  # how often a gateway compares its data path with the cluster, and tries again what has failed
+
+log = logging.getLogger("raftstore.gateway")
+
+Work = Callable[[], Awaitable[object]]
+
+
+class Loops:
+    """The background tasks of one gateway. Each piece of work has a name, which the log shows."""
+
+    def __init__(self, node_id: str) -> None:
+        self._node_id = node_id
+        self._tasks: list[asyncio.Task[None]] = []
+        self.last_errors: dict[str, str] = {}  # by name, for the work whose last attempt has failed
+
+    def repeat(self, name: str, work: Work, pause_s: float) -> None:
+        """Do this work again and again, until the gateway stops."""
+
+        async def loop() -> None:
+            while True:
+                is_done = await self.attempt(name, work)
+                await asyncio.sleep(pause_s if is_done else min(pause_s, COMPARE_S))
+
+        self._tasks.append(asyncio.get_running_loop().create_task(loop()))
+
+    async def attempt(self, name: str, work: Work) -> bool:
+        """Do this work, and return whether it has succeeded.
+
+        If it fails, somebody tries again soon. So an error is logged only when it is a new one.
+        """
+        try:
+            await work()
+        except Exception as found:
+            error = str(found) or repr(found)
+            if self.last_errors.get(name) != error:
+                level = logging.INFO if isinstance(found, Rejected) else logging.WARNING  # Somebody was faster.
+                log.log(level, "%s has a problem with %s: %s", self._node_id, name, error)
+            self.last_errors[name] = error
+            return False
+        self.last_errors.pop(name, None)
+        return True
+
+    def cancel(self) -> None:
+        """End all work that is repeated."""
+        for task in self._tasks:
+            task.cancel()

@@ -1,0 +1,44 @@
+"""What both kinds of gateway ask their node beyond its public methods."""
+
+from __future__ import annotations
+
+from raftstore.node.leases import Leases, read_leases
+from raftstore.node.node import Node
+from raftstore.routing import Placement
+
+WELL_FOR_MS = 10_000  # A gateway gets the clients of another one only after it has been healthy for so long.
+
+
+class NodeView:
+    """Typed answers of a running node. Nothing here changes anything."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._runtime = node._runtime
+
+    @property
+    def incarnation(self) -> str:
+        """What tells this process of the node from all others, as a report names it."""
+        return f"{self._runtime.incarnation:016x}"
+
+    def now_ns(self) -> int:
+        """Return the time on the clock by which the node counts its lease."""
+        return self._runtime.clock.now_ns()
+
+    def leases(self) -> Leases:
+        """Return the leases of all nodes. Raises Unavailable if the node does not run."""
+        return self._node._call(read_leases)
+
+    def healthy_others(self) -> Placement:
+        """Return the gateways that may get clients of this one."""
+        return self._node.successors(well_for_ms=WELL_FOR_MS)
+
+    def disk_problem(self) -> str | None:
+        """Return a problem while the node refuses new sessions because of its disk. It stops if that gets worse."""
+        return None if self._runtime.core.why_storage_refuses() is None else "its disk is short of space, or too slow"
+
+    def why_drained(self) -> str | None:
+        """Return a sentence if the node is drained, or None."""
+        record = self._runtime.machine.nodes.get(self._node.node_id)
+        is_drained = record is not None and record.draining
+        return "it is drained, and takes no clients until it is restarted" if is_drained else None
