@@ -7,7 +7,7 @@ its `cluster.conf`. The node creates, binds and moves sessions, and `owns()` tel
 
 from importlib import import_module
 from importlib.machinery import PathFinder
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raftstore.errors import (
     ChangeUnknown,
@@ -78,7 +78,7 @@ else:
         "local_cluster": "raftstore.local",
     }
 
-    def __getattr__(name: str) -> Any:
+    def __getattr__(name: str) -> object:
         """Import a public name. Python calls this only for names that the module does not have yet."""
         if name not in _HOMES:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

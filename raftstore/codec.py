@@ -55,7 +55,7 @@ _pack_header = _header.pack
 _unpack_header = _header.unpack_from
 
 U64_MAX = (1 << 64) - 1
-Check = Callable[[Any], bool]
+Check = Callable[[object], bool]
 # By the name of a message, or by (name, the first level at which it looks like this): its number, and the names of its
 # fields with spaces between them.
 Schemas = Mapping[str | tuple[str, int], tuple[int, str]]
@@ -163,22 +163,22 @@ class MalformedMessage(Exception):  # noqa: N818 - names what came
 # The checks compare the exact type, because isinstance would accept True as a number.
 
 
-def is_u64(value: Any) -> bool:
+def is_u64(value: object) -> bool:
     """Return whether `value` is a whole number from 0 to 2**64 - 1."""
     return type(value) is int and 0 <= value <= U64_MAX
 
 
-def is_bool(value: Any) -> bool:
+def is_bool(value: object) -> bool:
     """Return whether `value` is True or False."""
     return type(value) is bool
 
 
-def is_bytes(value: Any) -> bool:
+def is_bytes(value: object) -> bool:
     """Return whether `value` is a byte string."""
     return type(value) is bytes
 
 
-def is_entries(value: Any) -> bool:
+def is_entries(value: object) -> bool:
     """Return whether `value` is a piece of a Raft log.
 
     That is a list of [bytes, index, term] in which each index follows the one before and no term is smaller than the
@@ -244,7 +244,7 @@ class MessageCodec:
         name, fields = known
         if len(parts) != len(fields) + 1:
             raise MalformedMessage(f"the message {name} has {len(parts) - 1} fields instead of {len(fields)}")
-        message: dict[str, Any] = {"type": name}
+        message: dict[str, object] = {"type": name}
         for (field, check), value in zip(fields, parts[1:], strict=True):
             if not check(value):
                 raise MalformedMessage(f"the message {name} has an invalid value in its field {field}")

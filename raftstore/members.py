@@ -127,7 +127,7 @@ def why_level_too_low(applied: ClusterMap | None, level: int, feature: str) -> U
     return Unavailable(Reason.CHANGE_REFUSED, detail)
 
 
-def map_as_dict(cluster_map: ClusterMap) -> dict[str, Any]:
+def map_as_dict(cluster_map: ClusterMap) -> dict[str, object]:
     """Return a map in plain JSON types, for people and for the HTTP API. Store ids are hexadecimal digits."""
     members = [{**member._asdict(), "store_id": f"{member.store_id:016x}"} for member in cluster_map.members]
     return {**cluster_map._asdict(), "members": members, "settings": dict(cluster_map.settings)}
@@ -227,7 +227,7 @@ def read_map_entry(payload: bytes) -> MapEntry | None:
     return MapEntry(stamp_ms, wall_ms, asked_by, cluster_map)
 
 
-def read_map(fields: Any) -> ClusterMap | None:
+def read_map(fields: object) -> ClusterMap | None:
     """Return the map that msgpack has decoded to these fields, or None if they are none. Never raises."""
     if type(fields) is not list or len(fields) != len(ClusterMap._fields):
         return None
@@ -264,7 +264,7 @@ def _is_text(value: object) -> bool:
     return type(value) is str and len(value) <= TEXT_MAX and value.isprintable()
 
 
-def _is_member(fields: Any) -> bool:
+def _is_member(fields: object) -> bool:
     if type(fields) is not list or len(fields) != len(Member._fields):
         return False
     node_id, address, role, weight, store_id = fields
@@ -272,7 +272,7 @@ def _is_member(fields: Any) -> bool:
     return bool(names and _is_number(weight) and _is_number(store_id, 64) and (role != LEARNER or not store_id))
 
 
-def _is_setting(pair: Any) -> bool:
+def _is_setting(pair: object) -> bool:
     return type(pair) is list and len(pair) == 2 and _is_text(pair[0]) and (_is_number(pair[1]) or _is_text(pair[1]))
 
 

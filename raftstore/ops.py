@@ -75,17 +75,17 @@ class Field(ABC):
         self.problem = problem  # what `validate` tells a caller whose value is not allowed
         self.optional = optional
 
-    def allows(self, value: Any) -> bool:
+    def allows(self, value: object) -> bool:
         """Whether the field may hold the value."""
         return self._is_valid(value) or (value is None and self.optional)
 
-    def validate(self, value: Any) -> None:
+    def validate(self, value: object) -> None:
         """Raise InvalidArgument unless the field may hold the value."""
         if not self.allows(value):
             raise InvalidArgument(self.name, self.problem)
 
     @abstractmethod
-    def _is_valid(self, value: Any) -> bool:
+    def _is_valid(self, value: object) -> bool:
         """Whether the value has the right type and lies within its bounds."""
 
 
@@ -95,7 +95,7 @@ class Word(Field):
     def __init__(self, name: str, optional: bool = False) -> None:
         super().__init__(name, f"must be 1 to {ID_CHARS_MAX} printable ASCII characters without spaces", optional)
 
-    def _is_valid(self, value: Any) -> bool:
+    def _is_valid(self, value: object) -> bool:
         return is_id(value)
 
 
@@ -107,7 +107,7 @@ class Number(Field):
         self.low = low
         self.high = high
 
-    def _is_valid(self, value: Any) -> bool:
+    def _is_valid(self, value: object) -> bool:
         return type(value) is int and self.low <= value <= self.high
 
 
@@ -118,7 +118,7 @@ class Choice(Field):
         super().__init__(name, "must be " + " or ".join(f'"{choice}"' for choice in choices), optional)
         self.choices = choices
 
-    def _is_valid(self, value: Any) -> bool:
+    def _is_valid(self, value: object) -> bool:
         return type(value) is str and value in self.choices
 
 
@@ -128,7 +128,7 @@ class Flag(Field):
     def __init__(self, name: str, optional: bool = False) -> None:
         super().__init__(name, "must be true or false", optional)
 
-    def _is_valid(self, value: Any) -> bool:
+    def _is_valid(self, value: object) -> bool:
         return type(value) is bool
 
 
@@ -142,7 +142,7 @@ class Text(Field):
     def __init__(self, name: str) -> None:
         super().__init__(name, f"must be 1 to {BINDING_TEXT_CHARS_MAX} printable ASCII characters")
 
-    def _is_valid(self, value: Any) -> bool:
+    def _is_valid(self, value: object) -> bool:
         return _is_text(value)
 
 
@@ -153,7 +153,7 @@ class Transport(Field):
         limit = f"each 1 to {BINDING_TEXT_CHARS_MAX} printable ASCII characters"
         super().__init__(name, f"must be transport_id, proto and remote, {limit}", optional)
 
-    def _is_valid(self, value: Any) -> bool:
+    def _is_valid(self, value: object) -> bool:
         if not isinstance(value, (list, tuple)) or len(value) != 3:
             return False
         return _is_text(value[0]) and _is_text(value[1]) and _is_text(value[2])
@@ -165,7 +165,7 @@ class Candidates(Field):
     def __init__(self, name: str) -> None:
         super().__init__(name, f"must be a list of at most {SWEEP_MAX} pairs of a session id and a version")
 
-    def _is_valid(self, value: Any) -> bool:
+    def _is_valid(self, value: object) -> bool:
         if type(value) is not list or len(value) > SWEEP_MAX:
             return False
         return all(
@@ -182,7 +182,7 @@ class TableChanges(Field):
         values = f"each with None or at most {TABLE_VALUE_BYTES_MAX} bytes, and {TABLE_CHANGE_BYTES_MAX} bytes in all"
         super().__init__(name, f"must hold {names}, {values}")
 
-    def _is_valid(self, value: Any) -> bool:
+    def _is_valid(self, value: object) -> bool:
         if not isinstance(value, (list, tuple)) or not 0 < len(value) <= TABLE_CHANGES_MAX:
             return False
         if not all(isinstance(pair, (list, tuple)) and len(pair) == 2 and is_id(pair[0]) for pair in value):
@@ -233,7 +233,7 @@ class Operation:
         """Return where the field of this name stands among the fields."""
         return self._names.index(name)
 
-    def validate(self, fields: tuple[Any, ...]) -> None:
+    def validate(self, fields: tuple[object, ...]) -> None:
         """Raise InvalidArgument for the first field that may not hold its value. One that is left out holds None."""
         for at, field in enumerate(self.fields):
             field.validate(fields[at] if at < len(fields) else None)
@@ -284,7 +284,7 @@ OP_NAMES: Final[dict[int, str]] = {number: op.name for number, op in BY_NUMBER.i
 # -- what stands in the log ------------------------------------------------------------------------------------------
 
 
-def is_well_formed(found: Any, level: int) -> bool:
+def is_well_formed(found: object, level: int) -> bool:
     """Whether a decoded value is an operation of this protocol level with allowed fields.
 
     This is the machine's first check.
@@ -305,7 +305,7 @@ def is_well_formed(found: Any, level: int) -> bool:
     return True
 
 
-def readable_id(op: Any, level: int) -> tuple[int, int]:
+def readable_id(op: object, level: int) -> tuple[int, int]:
     """The number and the `seq` of an operation that is not well-formed, so that its refusal can name it.
 
     Each is 0 if it cannot be read.

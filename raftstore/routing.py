@@ -40,7 +40,7 @@ from collections import abc
 from collections.abc import Callable, Iterator
 from hashlib import sha256
 from struct import Struct
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raftstore.config import node_tag
 from raftstore.errors import InvalidArgument
@@ -209,7 +209,7 @@ FORMS = {"nginx": _nginx, "haproxy": _haproxy}  # Each returns the text of the f
 
 if not TYPE_CHECKING:
 
-    def __getattr__(name: str) -> Any:
+    def __getattr__(name: str) -> object:
         """Return a deprecated name. Python calls this only for names that the module does not have."""
         if name.startswith("_"):  # The import system asks for `__path__`, even while it imports the module below.
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

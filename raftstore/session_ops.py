@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable
-from typing import Any
 
 from raftstore import ops
 from raftstore.types import Binding, Session
@@ -33,7 +32,7 @@ class SessionOps(ABC):
     """
 
     @abstractmethod
-    def _do(self, op: ops.Operation, fields: tuple[Any, ...], timeout_ms: int | None) -> Awaitable[Session]:
+    def _do(self, op: ops.Operation, fields: tuple[object, ...], timeout_ms: int | None) -> Awaitable[Session]:
         """Carry out one operation. `fields` are in the order of `op.fields`, and None stands for a default."""
 
     async def create(

@@ -10,13 +10,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import accumulate
-from typing import Any
 
 from prometheus_client import CollectorRegistry, Counter, Histogram, generate_latest
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from raftstore.compat.api import old_metrics
+from raftstore.status import HistogramStatus, PeerStatus, Status
 
 ROLES = ("leader", "follower", "candidate", "learner", "new")
 
@@ -79,28 +79,28 @@ _HISTOGRAMS: Mapping[str, str] = {
 }
 
 
-def _gauges(status: Mapping[str, Any]) -> Iterator[Metric]:
+def _gauges(status: Mapping[str, object]) -> Iterator[Metric]:
     for key, name, text, factor in _GAUGES:
-        if status.get(key) is not None:
-            yield GaugeMetricFamily(name, text, value=status[key] * factor)
+        if isinstance(value := status.get(key), int | float):
+            yield GaugeMetricFamily(name, text, value=value * factor)
     info = GaugeMetricFamily("raftstore_node_info", "Which node this is", labels=["cluster", "node", "incarnation"])
     info.add_metric([str(status.get(k, "")) for k in ("cluster", "node", "incarnation")], 1)
     yield info
 
 
-def _roles(status: Mapping[str, Any]) -> Metric:
+def _roles(status: Status) -> Metric:
     metric = GaugeMetricFamily("raftstore_role", "1 for the role that the node has", labels=["role"])
     for role in ROLES:
         metric.add_metric([role], float(status.get("role") == role))
     return metric
 
 
-def _peers(peers: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
+def _peers(peers: Sequence[PeerStatus]) -> Iterator[Metric]:
     for key, name, text, factor in _PEER_GAUGES:
         metric = GaugeMetricFamily(name, text, labels=["peer"])
         for peer in peers:
-            if peer.get(key) is not None:
-                metric.add_metric([str(peer["node"])], peer[key] * factor)
+            if isinstance(value := peer.get(key), int | float):
+                metric.add_metric([peer["node"]], value * factor)
         yield metric
 
 
@@ -118,7 +118,7 @@ def _counters(counters: Mapping[str, float]) -> Iterator[Metric]:
     yield from families.values()
 
 
-def _histogram(name: str, value: Mapping[str, Any]) -> Metric:
+def _histogram(name: str, value: HistogramStatus) -> Metric:
     """A histogram from {"le": bounds, "counts": numbers, "sum": sum}.
 
     The numbers are one for each bound, and one for all values above the last bound. The unit stands at the end of the
@@ -136,7 +136,7 @@ class ApiMetrics(Collector):
     Each node has a registry of its own, because several nodes can run in one process.
     """
 
-    def __init__(self, status: Callable[[], Mapping[str, Any]]) -> None:
+    def __init__(self, status: Callable[[], Status]) -> None:
         self._status = status
         self._registry = registry = CollectorRegistry(auto_describe=False)
         registry.register(self)

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from base64 import b64encode
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import aclosing
 from heapq import nsmallest
-from typing import Any
 
 from aiohttp import web
 
@@ -82,7 +81,7 @@ class NodeHandlers:
             session["preferred_owner"] = self._node.preferred_owner(session["session_id"])
         return answer({"op_id": str(op_id), **found})
 
-    async def drain(self, request: web.Request, **options: Any) -> web.Response:
+    async def drain(self, request: web.Request, **options: int) -> web.Response:
         """Move all sessions away. The answer comes when that is done, or at once from a sticky node."""
         progress = await asked(self._node, request).drain(**options)
         body: DrainAnswer = {"outcome": "draining" if progress["remaining"] else "drained", **progress}
@@ -110,7 +109,7 @@ class NodeHandlers:
         """Begin the cluster. The answer comes when it serves."""
         return answer({"map": map_as_dict(await asked(self._node, request).bootstrap())})
 
-    async def table(self, request: web.Request, after: str = "", **options: Any) -> web.Response:
+    async def table(self, request: web.Request, after: str = "", **options: str) -> web.Response:
         """A page of the table. The answer's `next` is the `after` of the next page, which may have a newer version."""
         version, entries = await self._node.read_table(**options)
         await self._turns.next()
@@ -118,11 +117,13 @@ class NodeHandlers:
         shown = {name: b64encode(entries[name]).decode() for name in names}
         return answer({"version": version, "entries": shown, "next": names[-1] if len(names) == TABLE_PAGE else None})
 
-    async def change_table(self, request: web.Request, **arguments: Any) -> web.Response:
+    async def change_table(
+        self, request: web.Request, expected_version: int, changes: Mapping[str, bytes | None]
+    ) -> web.Response:
         """Change some entries of the table at once."""
-        return answer({"version": await asked(self._node, request).change_table(**arguments)})
+        return answer({"version": await asked(self._node, request).change_table(expected_version, changes)})
 
-    async def snapshot(self, request: web.Request, **options: Any) -> web.StreamResponse:
+    async def snapshot(self, request: web.Request, **options: str) -> web.StreamResponse:
         """The state of the whole cluster as a file.
 
         It costs the node memory until the caller has read it. So one caller at a time gets it, for SNAPSHOT_MAX_S. The

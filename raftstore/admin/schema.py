@@ -36,7 +36,7 @@ ISOLATED_PEERS_MAX = 16
 _DIGITS = re.compile(r"[0-9]{1,16}\Z")
 
 # A reader gets the name and the value of an argument. It returns the checked value or raises InvalidArgument.
-Reader = Callable[[str, Any], Any]
+Reader = Callable[[str, Any], object]
 
 
 class Argument(NamedTuple):
@@ -50,21 +50,21 @@ class Argument(NamedTuple):
 def checked(field: ops.Field) -> Reader:
     """A reader for values that this field of an operation may hold."""
 
-    def read(_name: str, value: Any) -> Any:
+    def read(_name: str, value: object) -> object:
         field.validate(value)
         return value
 
     return read
 
 
-def node_id(name: str, value: Any) -> str:
+def node_id(name: str, value: object) -> str:
     """The id of a node."""
     if isinstance(value, str) and NODE_ID.match(value):
         return value
     raise InvalidArgument(name, "must be a node id: 1 to 32 of a-z, 0-9 and '-'")
 
 
-def cluster_map(name: str, value: Any) -> ClusterMap:
+def cluster_map(name: str, value: object) -> ClusterMap:
     """A cluster map, as `GET /v1/map` shows it."""
     found = map_from_dict(value)
     if found is None:
@@ -80,19 +80,20 @@ def table_changes(name: str, value: Any) -> dict[str, bytes | None]:
         raise InvalidArgument(name, "must be an object with a Base64 text, or null, for each name") from None
 
 
-def node_ids(name: str, value: Any) -> list[str]:
+def node_ids(name: str, value: object) -> list[str]:
     """A list of node ids."""
     if not isinstance(value, list) or len(value) > ISOLATED_PEERS_MAX:
         raise InvalidArgument(name, f"must be a list of at most {ISOLATED_PEERS_MAX} node ids")
     return [node_id(f"{name}[{i}]", item) for i, item in enumerate(value)]
 
 
-def binding(name: str, value: Any) -> Binding:
+def binding(name: str, value: object) -> Binding:
     """A Binding from an object with its three texts."""
     if not isinstance(value, dict):
         raise InvalidArgument(name, 'must be an object with "transport_id", "proto" and "remote"')
     parts = {part: Argument(checked(ops.Text(f"{name}.{part}")), required=True) for part in Binding._fields}
-    return Binding(**_read_object(value, parts, f"{name}."))
+    _read_object(value, parts, f"{name}.")
+    return Binding(**value)
 
 
 def _body_of(op: ops.Operation) -> Mapping[str, Argument]:
@@ -123,7 +124,7 @@ CHANGE_TABLE: Mapping[str, Argument] = {
 ISOLATE: Mapping[str, Argument] = {"peers": Argument(node_ids, required=True)}
 
 
-async def read_arguments(request: web.Request, fields: Mapping[str, Argument]) -> dict[str, Any]:
+async def read_arguments(request: web.Request, fields: Mapping[str, Argument]) -> dict[str, object]:
     """The arguments of a request: those in the JSON body of a POST, or else those in the query.
 
     InvalidArgument names the first field with a mistake.
@@ -133,7 +134,7 @@ async def read_arguments(request: web.Request, fields: Mapping[str, Argument]) -
     return _read_object(_object(list(request.query.items())), fields)
 
 
-async def _read_body(request: web.Request) -> Any:
+async def _read_body(request: web.Request) -> object:
     """The JSON value in a body. An empty body counts as an empty object.
 
     A body that is too long is answered with 413, unread if the caller announced its length. A slow one is answered with
@@ -149,7 +150,7 @@ async def _read_body(request: web.Request) -> Any:
     return _parse(raw) if raw.strip() else {}
 
 
-def _read_object(data: Any, fields: Mapping[str, Argument], place: str = "") -> dict[str, Any]:
+def _read_object(data: object, fields: Mapping[str, Argument], place: str = "") -> dict[str, object]:
     """The arguments in an object. InvalidArgument names the first field with a mistake, and `place` before it."""
     if not isinstance(data, dict):
         raise InvalidArgument("body", "must be a JSON object")
@@ -157,7 +158,7 @@ def _read_object(data: Any, fields: Mapping[str, Argument], place: str = "") -> 
         if name not in fields:
             known = ", ".join(fields) or "none"
             raise InvalidArgument(place + shown(name), f"is an unknown field; known are {known}")
-    values: dict[str, Any] = {}
+    values: dict[str, object] = {}
     for name, field in fields.items():
         if name not in data:
             if field.required:
@@ -167,7 +168,7 @@ def _read_object(data: Any, fields: Mapping[str, Argument], place: str = "") -> 
     return values
 
 
-def _parse(raw: bytes) -> Any:
+def _parse(raw: bytes) -> object:
     try:
         return json.loads(raw.decode(), object_pairs_hook=_object, parse_constant=_constant)
     except InvalidArgument:
@@ -176,8 +177,8 @@ def _parse(raw: bytes) -> Any:
         raise InvalidArgument("body", f"is not JSON: {problem}") from None
 
 
-def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    found: dict[str, Any] = {}
+def _object(pairs: list[tuple[str, object]]) -> dict[str, object]:
+    found: dict[str, object] = {}
     for name, value in pairs:
         if name in found:
             raise InvalidArgument(shown(name), "is given twice")
@@ -201,7 +202,7 @@ def shown(name: str) -> str:
 def number_text(low: int, high: int) -> Reader:
     """A reader for integers from `low` to `high` that are written in digits."""
 
-    def read(name: str, value: Any) -> int:
+    def read(name: str, value: str) -> int:
         if _DIGITS.match(value) and low <= int(value) <= high:
             return int(value)
         raise InvalidArgument(name, f"must be an integer from {low} to {high}")
@@ -209,7 +210,7 @@ def number_text(low: int, high: int) -> Reader:
     return read
 
 
-def flag_text(field: str, value: Any) -> bool:
+def flag_text(field: str, value: object) -> bool:
     """True for `?follow`, `?follow=1` and `?follow=true`. False for 0 and false."""
     if value in ("", "1", "true"):
         return True

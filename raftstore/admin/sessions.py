@@ -6,7 +6,7 @@ import re
 from collections import Counter
 from collections.abc import Awaitable
 from functools import partial
-from typing import Any
+from typing import TypedDict, Unpack
 from urllib.parse import unquote
 
 import orjson
@@ -22,7 +22,7 @@ from raftstore.node.listing import Turns
 from raftstore.node.node import Node
 from raftstore.ops import SESSION_ID
 from raftstore.transport.certs import GATEWAY, OPERATOR, READ
-from raftstore.types import Reason, Session
+from raftstore.types import Reason, Session, SessionState
 
 LISTINGS_PER_CLIENT_MAX = 8  # pages that one client may ask for at once; a further one is refused with OVERLOADED
 WRITTEN_AT_ONCE = 100  # so many sessions of a page are written before the node's loop does something else
@@ -32,6 +32,17 @@ _BROKEN_ESCAPE = re.compile(r"%(?![0-9A-Fa-f]{2})")
 # aiohttp's own pattern allows no braces, but an id may have them. This one also allows an empty id, so that the answer
 # can name the mistake.
 _ONE = "/v1/sessions/{session_id:[^/]*}"
+
+
+class _Selection(TypedDict, total=False):
+    owner: str
+    state: SessionState
+    after: str
+
+
+class _ReadOptions(TypedDict, total=False):
+    consistency: str
+    timeout_ms: int
 
 
 class SessionHandlers:
@@ -55,7 +66,7 @@ class SessionHandlers:
             Route("GET", f"{_ONE}/explain", READ, schema.NOTHING, self.explain),
         ]
 
-    async def op(self, name: str, request: web.Request, **arguments: Any) -> web.Response:
+    async def op(self, name: str, request: web.Request, **arguments: object) -> web.Response:
         """Carry out the operation of `SessionOps` that has this name."""
         session_id = _session_id(request) if "session_id" in request.match_info else None  # The node makes an id.
         if arguments.get("operator"):  # Then it may end sessions of other nodes too.
@@ -72,7 +83,9 @@ class SessionHandlers:
             raise
         return answer(with_preference({"session": session.as_dict()}, self._node.preferred_owner(session.session_id)))
 
-    async def list_sessions(self, request: web.Request, limit: int = 100, **options: Any) -> web.Response:
+    async def list_sessions(
+        self, request: web.Request, limit: int = 100, **options: Unpack[_Selection]
+    ) -> web.Response:
         """A page of the sessions that this node knows. The answer's `next` is the `after` of the next page."""
         client = caller_of(request).user.name
         if self._listings[client] >= LISTINGS_PER_CLIENT_MAX:
@@ -84,7 +97,7 @@ class SessionHandlers:
         finally:
             self._listings -= Counter([client])
 
-    async def _page(self, limit: int, **options: Any) -> web.Response:
+    async def _page(self, limit: int, **options: Unpack[_Selection]) -> web.Response:
         """Write the page in slices, because writing all of it at once would hold up the node's loop."""
         found = await self._node.list_sessions(limit=limit, **options)
         written: list[bytes] = []
@@ -97,7 +110,7 @@ class SessionHandlers:
         body = b'{"sessions":[%b],"next":%b}\n' % (b",".join(written), following)
         return web.Response(body=body, content_type="application/json", charset="utf-8")
 
-    async def get(self, request: web.Request, **options: Any) -> web.Response:
+    async def get(self, request: web.Request, **options: Unpack[_ReadOptions]) -> web.Response:
         """One session, up to date unless the query asks for this node's own copy."""
         session_id = _session_id(request)
         return await self._told(session_id, self._node.get(session_id, **options))

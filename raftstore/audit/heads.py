@@ -6,7 +6,7 @@ import json
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, cast
+from typing import TypedDict, cast
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
@@ -22,6 +22,17 @@ from raftstore.transport.tls import certificates_in, has_signed, uris_in
 ALGORITHM = ec.ECDSA(hashes.SHA256())
 
 
+class SignedHead(TypedDict):
+    """A line that `sign_head` has made, without its signature."""
+
+    cluster: str
+    node: str
+    number: int  # of the last event that the head covers
+    head: str
+    time: str
+    certificate: str
+
+
 def sign_head(report: VerifyReport, node: NodeConfig) -> str:
     """Return the chain head at the end of a node's trail as a line of JSON, signed with the key of the node."""
     own = Issued.read(node.cert, node.key)
@@ -31,7 +42,7 @@ def sign_head(report: VerifyReport, node: NodeConfig) -> str:
     return json.dumps(head | {"signature": key.sign(json.dumps(head).encode(), ALGORITHM).hex()})
 
 
-def read_heads(path: Path, ca_path: Path) -> list[dict[str, Any]]:
+def read_heads(path: Path, ca_path: Path) -> list[SignedHead]:
     """Return the heads in a file. Raises StorageError if a line was not signed by the node that it names.
 
     The certificate may have expired since.
@@ -56,7 +67,7 @@ def read_heads(path: Path, ca_path: Path) -> list[dict[str, Any]]:
     return heads
 
 
-def contradictions(heads: Sequence[dict[str, Any]], reports: Sequence[VerifyReport], are_separate: bool) -> list[str]:
+def contradictions(heads: Sequence[SignedHead], reports: Sequence[VerifyReport], are_separate: bool) -> list[str]:
     """Return a sentence for each signed head that the trails do not confirm.
 
     If nodes have separate trails, only that of the node which has signed counts.

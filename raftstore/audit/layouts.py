@@ -29,7 +29,7 @@ class Layout:
         self._op_names = op_names
         self._op_codes: dict[str | None, int] = {None: 0, **{name: code for code, name in op_names.items()}}
 
-    def row_of(self, event: Event) -> tuple[Any, ...]:
+    def row_of(self, event: Event) -> tuple[object, ...]:
         """Return the columns of an event up to its time, with names in the place of numbers."""
         values = dict(zip(self.fields, event, strict=True))
         values["event"] = self._event_names[values["event"]]

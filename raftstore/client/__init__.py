@@ -3,7 +3,7 @@
 A client can steer sessions, but it cannot act for them, because it holds no lease.
 """
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raftstore.client.reading import CertificateEnded, Forbidden, NoAnswer, Placed, RequestFailed, Unreachable
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from raftstore.client.client import Client
 else:
 
-    def __getattr__(name: str) -> Any:
+    def __getattr__(name: str) -> object:
         """Import the client when somebody first asks for it, because it needs aiohttp and the outcomes do not."""
         if name != "Client":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -14,13 +14,14 @@ import json
 import re
 import ssl
 from base64 import b64decode, b64encode
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from types import MappingProxyType
 from typing import Any, Self, cast
 from urllib.parse import quote
 
 import aiohttp
+from aiohttp.connector import Connection
 from yarl import URL
 
 from raftstore.client.reading import (
@@ -50,6 +51,8 @@ AFTER_MOST_NAMES = "~"  # A page of the table that begins here is short.
 TABLE_PAGES_MAX = 1_000  # of which 64 are enough if nobody changes the table in the meantime
 LINE_BYTES_MAX = 1 << 20  # the longest audit event
 ANSWER_MARGIN_S = 1.0  # at its deadline the node answers "unknown" with an op id, so wait a little longer for that
+
+_Query = Mapping[str, str | int | None]  # None leaves the parameter out.
 
 
 class Client(SessionOps):
@@ -111,7 +114,7 @@ class Client(SessionOps):
         name = "create" if op is revive else op.name
         return (await self.op(name, **arguments, timeout_ms=timeout_ms)).session
 
-    async def op(self, name: str, session_id: str | None, **arguments: Any) -> Placed:
+    async def op(self, name: str, session_id: str | None, **arguments: object) -> Placed:
         """Carry out the operation of SessionOps that has this name.
 
         Returns the session, and the node where it had better be.
@@ -226,7 +229,7 @@ class Client(SessionOps):
         """Bring a changed cluster map into force. The version of `wanted` is one more than that of the present map."""
         return self._map_in(await self._json("POST", "/v1/map", {"map": map_as_dict(wanted)}))
 
-    def _map_in(self, body: dict[str, Any]) -> ClusterMap:
+    def _map_in(self, body: dict[str, object]) -> ClusterMap:
         found = map_from_dict(body.get("map"))
         if found is None:
             raise RequestFailed(self.endpoint, 200, "the answer holds no cluster map")
@@ -294,7 +297,7 @@ class Client(SessionOps):
     # ---- transport
 
     @asynccontextmanager
-    async def _stream(self, path: str, query: Mapping[str, Any]) -> AsyncIterator[aiohttp.StreamReader]:
+    async def _stream(self, path: str, query: _Query) -> AsyncIterator[aiohttp.StreamReader]:
         """The content of an answer that may take any time."""
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S)
         try:
@@ -302,19 +305,21 @@ class Client(SessionOps):
                 self._url(path, query), timeout=timeout, read_bufsize=LINE_BYTES_MAX
             ) as response:
                 if response.status != 200:
-                    self._good(response.status, _object(await response.content.read(ANSWER_BYTES_MAX)))
+                    raise_outcome(
+                        self.endpoint, response.status, _object(await response.content.read(ANSWER_BYTES_MAX))
+                    )
                 yield response.content
         except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as problem:
             raise self._problem(problem) from None
 
     async def _json(
-        self, method: str, path: str, body: dict[str, Any] | None = None, query: Mapping[str, Any] | None = None
-    ) -> dict[str, Any]:
+        self, method: str, path: str, body: dict[str, object] | None = None, query: _Query | None = None
+    ) -> CheckedAnswer:
         return self._good(*await self._call(method, path, body, query))
 
     async def _call(
-        self, method: str, path: str, body: dict[str, Any] | None = None, query: Mapping[str, Any] | None = None
-    ) -> tuple[int, dict[str, Any]]:
+        self, method: str, path: str, body: dict[str, object] | None = None, query: _Query | None = None
+    ) -> tuple[int, CheckedAnswer]:
         total_s = self._timeout_s
         timeout_ms = (body or query or {}).get("timeout_ms")
         if isinstance(timeout_ms, int):
@@ -332,7 +337,7 @@ class Client(SessionOps):
             except (aiohttp.ClientError, TimeoutError, OSError) as problem:
                 raise self._problem(problem, changes=method == "POST") from None
         try:
-            return status, _object(raw, lambda fields: CheckedAnswer(fields, self._who))
+            return status, _checked_object(raw, self._who)
         except ValueError:
             raise RequestFailed(self.endpoint, status, "the answer is not a JSON object") from None
 
@@ -356,12 +361,12 @@ class Client(SessionOps):
         finally:
             self._turns.release()
 
-    def _good(self, status: int, body: dict[str, Any]) -> dict[str, Any]:
+    def _good(self, status: int, body: CheckedAnswer) -> CheckedAnswer:
         if status != 200:
             raise_outcome(self.endpoint, status, body)
         return body
 
-    def _placed(self, body: dict[str, Any]) -> Placed:
+    def _placed(self, body: CheckedAnswer) -> Placed:
         try:
             return placed_from(body["session"])
         except (KeyError, TypeError, ValueError):
@@ -379,7 +384,7 @@ class Client(SessionOps):
             self._http = aiohttp.ClientSession(connector=connector, auto_decompress=False)
         return self._http
 
-    def _url(self, path: str, query: Mapping[str, Any] | None = None) -> URL:
+    def _url(self, path: str, query: _Query | None = None) -> URL:
         url = URL(self._base + path, encoded=True)  # yarl must not touch "/" and ".." in ids, which are quoted already
         return url.update_query({key: value for key, value in (query or {}).items() if value is not None})
 
@@ -424,7 +429,7 @@ class _NodeConnector(aiohttp.TCPConnector):
         self._node_id = node_id
         self._revoked = revoked
 
-    async def connect(self, *args: Any, **more: Any) -> Any:
+    async def connect(self, *args: Any, **more: Any) -> Connection:
         """Return a connection, before anything is sent on it."""
         from raftstore.transport import tls  # Whoever has made the TLS context has imported this already.
 
@@ -450,8 +455,15 @@ def _of(session_id: str, rest: str = "") -> str:
     return f"/v1/sessions/{quoted}{rest}"
 
 
-def _object(raw: bytes, hook: Callable[[dict[str, Any]], dict[str, Any]] | None = None) -> dict[str, Any]:
-    value = json.loads(raw, object_hook=hook)
+def _checked_object(raw: bytes, who: str) -> CheckedAnswer:
+    value = json.loads(raw, object_hook=lambda fields: CheckedAnswer(fields, who))
+    if not isinstance(value, CheckedAnswer):
+        raise ValueError("not an object")
+    return value
+
+
+def _object(raw: bytes) -> dict[str, Any]:
+    value = json.loads(raw)
     if not isinstance(value, dict):
         raise ValueError("not an object")
     return value

@@ -7,6 +7,7 @@ the node. The other errors of this file say what went wrong on the way to the no
 from __future__ import annotations
 
 from collections.abc import Mapping
+from types import UnionType
 from typing import Any, NamedTuple, NoReturn
 
 from raftstore.errors import ChangeUnknown, InvalidArgument, OutcomeUnknown, RaftstoreError, Rejected, Unavailable
@@ -15,7 +16,7 @@ from raftstore.types import Binding, OpId, Reason, Session, SessionState
 
 # The types of those fields with which the client and the command line compute. A field has the same type in every
 # answer that has it.
-_KINDS: dict[str, Any] = {
+_KINDS: dict[str, type | UnionType] = {
     **dict.fromkeys(("cluster_time_ms", "event_seq", "lease_remaining_ms"), int),
     **dict.fromkeys(("chain_index", "epoch", "freeze_by_ms", "lag", "last_contact_ms", "reattach_by_ms"), int | None),
     **dict.fromkeys(("node", "node_id", "strategy"), str),
@@ -78,7 +79,7 @@ class CheckedAnswer(dict[str, Any]):
     RequestFailed, which names the node and the field. `who` is the node as an operator knows it.
     """
 
-    def __init__(self, fields: Mapping[str, Any], who: str) -> None:
+    def __init__(self, fields: Mapping[str, object], who: str) -> None:
         super().__init__(fields)
         self._who = who
 
@@ -90,7 +91,7 @@ class CheckedAnswer(dict[str, Any]):
             raise self._unusable(f"has a field {field!r} of another kind than expected")
         return value
 
-    def get(self, field: str, default: Any = None) -> Any:
+    def get(self, field: str, default: object = None) -> Any:
         if field not in self:
             return default
         return self[field]
@@ -122,7 +123,7 @@ def session_from(data: Mapping[str, Any]) -> Session:
     )
 
 
-def _binding(shown: Mapping[str, Any] | None) -> Binding | None:
+def _binding(shown: Mapping[str, object] | None) -> Binding | None:
     return None if shown is None else Binding(**{k: _text(v) for k, v in shown.items()})
 
 
@@ -142,7 +143,7 @@ def placed_from(data: Mapping[str, Any]) -> Placed:
     return Placed(session_from(data), node_from(data.get("preferred_owner")))
 
 
-def node_from(value: Any) -> str | None:
+def node_from(value: object) -> str | None:
     """The id of a node, or None. Raises TypeError for anything else."""
     return None if value is None else _text(value)
 
@@ -188,13 +189,13 @@ def _rejected(body: Mapping[str, Any]) -> Rejected:
     )
 
 
-def _text(value: Any) -> str:
+def _text(value: object) -> str:
     if not isinstance(value, str):
         raise TypeError(f"{value!r} is not a text")
     return value
 
 
-def _number(value: Any) -> int:
+def _number(value: object) -> int:
     if type(value) is not int:
         raise TypeError(f"{value!r} is not an integer")
     return value

@@ -45,7 +45,7 @@ class ClusterConfig(Tables):
         return cls.from_dict(read_toml(Path(path)), base_dir=Path(path).parent, source=str(path))
 
     @classmethod
-    def from_dict(cls, data: Mapping[str, Any], *, base_dir: str | Path = ".", source: str = "<dict>") -> Self:
+    def from_dict(cls, data: Mapping[str, object], *, base_dir: str | Path = ".", source: str = "<dict>") -> Self:
         """Do what `load` does, but with values that are in memory already. Relative paths start at `base_dir`."""
         data, deprecated = compat.modernize(data)
         return cls(**ConfigReader(source, Path(base_dir).absolute()).read(data), deprecated=deprecated)

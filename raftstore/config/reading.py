@@ -66,7 +66,7 @@ def node_tag(node_id: str) -> str:
     return hashlib.sha256(b"node\0" + node_id.encode("ascii")).hexdigest()[:8]
 
 
-def read_toml(path: Path) -> dict[str, Any]:
+def read_toml(path: Path) -> dict[str, object]:
     """Return the content of the file. Raises ConfigError if it cannot be read or is not valid TOML."""
     try:
         with path.open("rb") as file:
@@ -121,7 +121,7 @@ class ConfigReader:
             values["wireguard"] = self.wireguard(data["wireguard"], values["strategy"], values["nodes"])
         return values
 
-    def known(self, where: str, data: Mapping[str, Any], keys: tuple[str, ...]) -> None:
+    def known(self, where: str, data: Mapping[str, object], keys: tuple[str, ...]) -> None:
         """Check that a table has no key but `keys`. `where` is its name, or empty for the top of the file.
 
         A misspelled key would otherwise be ignored, and its default would count without anybody noticing.
@@ -137,7 +137,7 @@ class ConfigReader:
                 remedy = f"Did you mean {near[0]!r}?" if near else f"Remove it. The known keys are {', '.join(keys)}."
             raise self.fail(f"{where}.{name}" if where else str(name), "this key is unknown here", remedy)
 
-    def cluster_name(self, data: Mapping[str, Any]) -> str:
+    def cluster_name(self, data: Mapping[str, object]) -> str:
         """Return the name of the cluster, which has no default."""
         name = data.get("cluster")
         if isinstance(name, str) and CLUSTER_NAME.match(name):
@@ -145,14 +145,14 @@ class ConfigReader:
         remedy = "Use 1 to 64 letters, digits, '.', '_' and '-', as in cluster = \"vpn\"."
         raise self.fail("cluster", _problem_with(name), remedy)
 
-    def choice(self, data: Mapping[str, Any], key: str, allowed: tuple[str, ...], where: str = "") -> str:
+    def choice(self, data: Mapping[str, object], key: str, allowed: tuple[str, ...], where: str = "") -> str:
         """Return the value of a key that allows only a few words. The first one is the default."""
         value = data.get(key, allowed[0])
         if value in allowed and isinstance(value, str):
             return value
         raise self.fail(where + key, _problem_with(value), "Use " + " or ".join(f'"{word}"' for word in allowed) + ".")
 
-    def shared_choices(self, data: Mapping[str, Any]) -> dict[str, str]:
+    def shared_choices(self, data: Mapping[str, object]) -> dict[str, str]:
         """Return the shared keys that have no table."""
         chosen = {key: self.choice(data, key, allowed) for key, allowed in SHARED_CHOICES.items()}
         if chosen == {"partition_policy": "terminate", "takeover": "auto"}:
@@ -160,7 +160,7 @@ class ConfigReader:
             raise self.fail("takeover", problem, 'Use "manual", or partition_policy = "deny".')
         return chosen
 
-    def table(self, name: str, kind: type[_T], data: Any) -> _T:
+    def table(self, name: str, kind: type[_T], data: object) -> _T:
         """Return one table, such as [timing], with every value checked against its range in `tables.py`."""
         if not isinstance(data, Mapping):
             raise self.fail(name, "this must be a table", f"Write [{name}] on a line of its own.")
@@ -178,7 +178,7 @@ class ConfigReader:
                 raise self.fail(f"{name}.{key}", _problem_with(value), remedy)
         return kind(**data)
 
-    def text(self, key: str, value: Any, *, empty: bool = False) -> str:
+    def text(self, key: str, value: object, *, empty: bool = False) -> str:
         """Check that a value is a text on one line. `empty` allows the empty text."""
         if isinstance(value, str) and value.isprintable() and (value or empty):
             return value
@@ -224,7 +224,7 @@ class ConfigReader:
 
     # ---- [wireguard]
 
-    def wireguard(self, data: Any, strategy: str, nodes: tuple[NodeConfig, ...]) -> WireguardTable:
+    def wireguard(self, data: object, strategy: str, nodes: tuple[NodeConfig, ...]) -> WireguardTable:
         """Return the table [wireguard], with addresses in their usual form."""
         table = self.table("wireguard", WireguardTable, data)
         if strategy == "sticky":
@@ -260,7 +260,7 @@ class ConfigReader:
         key_path = str(self.base_dir / table.key)
         return replace(table, address=address, key=key_path, clients=clients, networks=networks, health_address=health)
 
-    def ip(self, key: str, value: Any, kind: Callable[[str], object], example: str) -> str:
+    def ip(self, key: str, value: object, kind: Callable[[str], object], example: str) -> str:
         """Read an IP address or a network."""
         text = self.text(f"wireguard.{key}", value, empty=True)
         return str(self.parsed(f"wireguard.{key}", text, kind, f'it like "{example}"'))
@@ -315,7 +315,7 @@ class ConfigReader:
             role=role,
         )
 
-    def role(self, where: str, table: Mapping[str, Any], strategy: str) -> str:
+    def role(self, where: str, table: Mapping[str, object], strategy: str) -> str:
         """Return what a node does in a new cluster."""
         role = self.choice(table, "role", ROLES, f"{where}.")
         if strategy == "sticky" and role != VOTER:
@@ -323,7 +323,7 @@ class ConfigReader:
             raise self.fail(f"{where}.role", problem, "Remove this key.")
         return role
 
-    def weight(self, key: str, table: Mapping[str, Any], role: str) -> int:
+    def weight(self, key: str, table: Mapping[str, object], role: str) -> int:
         """Return the weight of a node. A witness has none, because no session may begin there."""
         value = table.get("weight", int(role != WITNESS))
         if type(value) is not int or not 0 <= value <= WEIGHT_MAX:
@@ -363,6 +363,6 @@ def _with_fitting_heartbeat(timing: TimingTable) -> TimingTable:
     return replace(timing, heartbeat_interval_ms=fitting_ms)
 
 
-def _problem_with(value: Any) -> str:
+def _problem_with(value: object) -> str:
     """Say that a key is missing (None) or has a value that is not allowed."""
     return "this key is missing" if value is None else f"the value {value!r} is not allowed"

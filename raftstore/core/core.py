@@ -25,7 +25,7 @@ import logging
 from collections import deque
 from collections.abc import Callable
 from random import Random
-from typing import Any, Final
+from typing import Final
 
 from raftstore.codec import MalformedMessage
 from raftstore.config import Address, ClusterConfig
@@ -279,7 +279,7 @@ class Core:
         self.known_refusal = None
         self._guard(self._run_step)
 
-    def _guard(self, work: Callable[..., None], *args: Any) -> None:
+    def _guard(self, work: Callable[..., None], *args: object) -> None:
         """Do a part of the node's work, unless it has stopped. If the work fails, the node stops for good."""
         if self.stopped is not None:
             return

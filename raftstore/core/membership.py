@@ -300,6 +300,6 @@ class Membership:
                 "already, and start it again",
             )
 
-    def _send(self, peer_id: str, message: dict[str, Any]) -> None:
+    def _send(self, peer_id: str, message: dict[str, object]) -> None:
         self._core.ask_step()  # It lets the message leave.
         self._core.exchange.send(peer_id, message)

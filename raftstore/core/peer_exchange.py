@@ -376,7 +376,7 @@ class PeerExchange:
         """Send a sum over this node's state to all other nodes."""
         self.tell_all({"type": "state_sum", **state_sum._asdict()})
 
-    def tell_all(self, message: Mapping[str, Any]) -> None:
+    def tell_all(self, message: Mapping[str, object]) -> None:
         """Send a message of this module to all other nodes."""
         for peer in self._raft.peer_ids:
             self.send(peer, message)
@@ -415,7 +415,7 @@ class PeerExchange:
         if not self._core.leader.accept_forwarded(message["group"], peer_id, incarnation):
             self.send(peer_id, {"type": "forward_refused"})
 
-    def send(self, peer_id: str, message: Mapping[str, Any]) -> None:
+    def send(self, peer_id: str, message: Mapping[str, object]) -> None:
         """Send a message of this module to another node. It leaves at the end of the present step."""
         data = PROTOCOL.encode(message, self._raft.journal.level)
         if data:

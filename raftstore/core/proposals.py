@@ -193,7 +193,7 @@ class Requests:
         request.is_upkeep = self.is_upkeep
         return request
 
-    def check_node(self, node_id: Any) -> None:
+    def check_node(self, node_id: object) -> None:
         """Raise InvalidArgument unless the cluster has a node with that id.
 
         Without a cluster map this node has just started. It refuses the operation for that reason, and cluster.conf may

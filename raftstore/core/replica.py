@@ -26,12 +26,12 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Sequence
-from typing import Any, Protocol
+from typing import Protocol
 
 from raftstore import ops
 from raftstore.core.lease import OWN_TIMEOUT_MS, AnyCore, ClusterClock, Owned
 from raftstore.core.proposals import Answer, Proposals, Request, Ticket, committed_or_rejected
-from raftstore.ownership.events import RecentEvents
+from raftstore.ownership.events import Event, RecentEvents
 from raftstore.ownership.machine import Machine, Step
 from raftstore.ownership.records import (
     ATTACHED,
@@ -75,7 +75,7 @@ class Observer(Protocol):
     def committed_late(self, seq: int, record: SessionRecord) -> None:
         """Called when a session was bound after its caller had given up. This node does not act for it."""
 
-    def audited(self, index: int, first_number: int, events: list[tuple[Any, ...]], head: bytes) -> None:
+    def audited(self, index: int, first_number: int, events: list[Event], head: bytes) -> None:
         """Called for each applied entry with its audit events, which may be none.
 
         `first_number` is the number of the first event, and `head` is the end of the hash chain after the entry.

@@ -10,8 +10,9 @@ import copy
 import functools
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar
+from typing import Concatenate, ParamSpec, Self, TypeVar
 
+from raftstore.audit.lines import Line
 from raftstore.config import ClusterConfig
 from raftstore.errors import Unavailable
 from raftstore.node.node import START_TIMEOUT_MS, Node
@@ -23,7 +24,9 @@ T = TypeVar("T")
 LAST_ANSWERS_S = 5.0  # how long a stopping node waits until the threads that still ask it have their answers
 
 
-def _waits(method: Callable[Concatenate[Node, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[BlockingNode, P], T]:
+def _waits(
+    method: Callable[Concatenate[Node, P], Coroutine[object, None, T]],
+) -> Callable[Concatenate[BlockingNode, P], T]:
     """Make a method that lets the calling thread wait for a coroutine of `Node`."""
 
     @functools.wraps(method)
@@ -65,7 +68,7 @@ class BlockingNode:
     def _serve(self) -> None:
         self._loop.run_forever()
 
-    def _run(self, work: Coroutine[Any, Any, T]) -> T:
+    def _run(self, work: Coroutine[object, None, T]) -> T:
         if not self._thread.is_alive():  # Nobody would do the work. In a forked child this is always so.
             work.close()
             raise self._node.not_running()
@@ -126,7 +129,7 @@ class BlockingNode:
         same._node = self._node.asked_by(name)
         return same
 
-    def events(self, after: int = 0) -> Iterator[dict[str, Any]]:
+    def events(self, after: int = 0) -> Iterator[Line]:
         """Iterate over the audit events after number `after`, and block until there is a new one. See `Node.events`."""
         events = self._node.events(after)
         while True:

@@ -76,13 +76,13 @@ class Inbox:
             self._then()
 
 
-def settle(future: asyncio.Future[Any], result: object) -> None:
+def settle(future: asyncio.Future[T], result: T) -> None:
     """Give a caller its result, unless it has left."""
     if not future.done():
         future.set_result(result)
 
 
-def _settle_all(answers: list[tuple[asyncio.Future[Any], Any]]) -> None:
+def _settle_all(answers: list[tuple[asyncio.Future[Any], object]]) -> None:
     for future, result in answers:
         settle(future, result)
 
@@ -98,15 +98,17 @@ class Bridge:
         self.loop = loop
         self.inbox = Inbox(loop, then)
         # The answers that have gathered in this turn of the loop, by the event loops on which their callers wait.
-        self._answers: dict[asyncio.AbstractEventLoop, list[tuple[asyncio.Future[Any], Any]]] = {}
-        self._waiting: dict[asyncio.Future[Any], Any] = {}  # callers, with the answer that each gets if the loop ends
+        self._answers: dict[asyncio.AbstractEventLoop, list[tuple[asyncio.Future[Any], object]]] = {}
+        self._waiting: dict[
+            asyncio.Future[Any], object
+        ] = {}  # callers, with the answer that each gets if the loop ends
         self._running: set[ThreadFuture[Any]] = set()  # coroutines that somebody waits for
         self._node_thread: threading.Thread | None = None
         if thread_name is not None:
             self._node_thread = threading.Thread(target=loop.run_forever, name=thread_name, daemon=True)
             self._node_thread.start()
 
-    async def run(self, work: Coroutine[Any, Any, T]) -> T:
+    async def run(self, work: Coroutine[object, None, T]) -> T:
         """Run a coroutine on the node's loop and return its result. Raises Unavailable if that loop ends first."""
         if self.loop is asyncio.get_running_loop():
             return await work
@@ -169,7 +171,7 @@ class Bridge:
             problem = f"the node's event loop has not answered for {CALL_WAIT_S:g} s; look for what holds it up"
             raise Unavailable(Reason.OVERLOADED, problem) from None
 
-    def _answer(self, caller_loop: asyncio.AbstractEventLoop, future: asyncio.Future[Any], result: object) -> None:
+    def _answer(self, caller_loop: asyncio.AbstractEventLoop, future: asyncio.Future[T], result: T) -> None:
         """Send a caller its answer at the next turn of the node's loop, together with the others of this turn."""
         if not self._answers:
             self.loop.call_soon(self.send_answers)

@@ -10,7 +10,7 @@ import asyncio
 import inspect
 import logging
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from raftstore.errors import InvalidArgument
 
@@ -33,9 +33,9 @@ class Calls:
     """The calls of callbacks that have not ended yet. Only the application's event loop uses it."""
 
     def __init__(self) -> None:
-        self._running: set[asyncio.Future[Any]] = set()  # The loop itself keeps only weak references to its tasks.
+        self._running: set[asyncio.Future[object]] = set()  # The loop itself keeps only weak references to its tasks.
 
-    def call(self, callback: Callable[..., object], *arguments: Any) -> object:
+    def call(self, callback: Callable[..., object], *arguments: object) -> object:
         """Return what the callback returns, or a future of it if that must be awaited. An error is logged."""
         try:
             result = callback(*arguments)
@@ -46,7 +46,7 @@ class Calls:
             return result
         loop = asyncio.get_running_loop()
         if not asyncio.isfuture(result):
-            running: asyncio.Future[Any] = loop.create_task(_logged(result))
+            running: asyncio.Future[object] = loop.create_task(_logged(result))
         elif result.get_loop() is loop:
             running = result  # The application has started it, and deals with its errors.
         else:

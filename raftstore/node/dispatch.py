@@ -26,7 +26,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
 from raftstore.core.proposals import Answer, Request
@@ -49,7 +49,7 @@ NodeCallback = Callable[[str], object]  # node id
 LateCommitCallback = Callable[[OpId, Session], bool | Awaitable[bool]]
 TableCallback = Callable[[Table], object]
 ReleaseCallback = Callable[[Session], object]  # a plain function, or one that returns something to await
-News = Iterable[tuple[Any, ...]]  # the arguments of each call
+News = Iterable[tuple[object, ...]]  # the arguments of each call
 
 RELEASE_MAX_S = 3.0  # how long the application may take to release a session
 LATE_ANSWER_MAX_S = 3.0  # how long an `on_late_commit` that must be awaited may take. After that its answer is no.

@@ -104,10 +104,10 @@ class Environment:
     """The functions that make the outer parts of a node. Each is called like the production class that it replaces."""
 
     disk: Callable[[], Disk] = OsDisk
-    storage_worker: Callable[..., Any] = StorageWorker
-    audit_trail: Callable[..., Any] = AuditTrail
+    storage_worker: Callable[..., Any] = StorageWorker  # The simulator's worker is no subclass.
+    audit_trail: Callable[..., AuditTrail] = AuditTrail
     links: Callable[..., PeerLinks] = make_links
-    watchdog: Callable[..., Any] = Watchdog
+    watchdog: Callable[..., Watchdog] = Watchdog
     random_bits: Callable[[int], int] = secrets.randbits  # for incarnations, which nobody may guess or repeat
     entropy: Callable[[int], bytes] = os.urandom  # for the ids of new sessions and the names of log segments
     keep_entries: int = KEEP_ENTRIES

@@ -16,8 +16,8 @@ import heapq
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
-from typing import Any
 
+from raftstore.audit.lines import Line
 from raftstore.audit.trail import AuditTrail
 from raftstore.core.replica import Replica
 from raftstore.errors import InvalidArgument, Unavailable
@@ -163,7 +163,7 @@ class EventStream:
         """Tell all who wait that there may be new events."""
         self._arrived.set()
 
-    async def next(self, after: int, replica: Replica, audit: AuditTrail) -> list[dict[str, Any]]:
+    async def next(self, after: int, replica: Replica, audit: AuditTrail) -> list[Line]:
         """Return events with numbers above `after`, up to EVENTS_AT_ONCE_MAX. Waits until there is one.
 
         Events that memory no longer holds come from the audit files, once they are on disk there. If events are missing
@@ -178,7 +178,7 @@ class EventStream:
         finally:
             self._waits.discard(wait)
 
-    async def _next(self, after: int, replica: Replica, audit: AuditTrail) -> list[dict[str, Any]]:
+    async def _next(self, after: int, replica: Replica, audit: AuditTrail) -> list[Line]:
         while True:
             await self._turns.next()
             recent = replica.recent_events.after(after, EVENTS_AT_ONCE_MAX)

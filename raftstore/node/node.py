@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 from uvloop import new_event_loop
 
 from raftstore import ops
+from raftstore.audit.lines import Line
 from raftstore.compat import node as compat
 from raftstore.config import ClusterConfig
 from raftstore.converted import is_converted
@@ -394,7 +395,7 @@ class Node(SessionOps):
         """Whether this process works at all, whatever the cluster does. The form is that of `ready`."""
         return self._call(status.alive)
 
-    async def events(self, after: int = 0) -> AsyncIterator[dict[str, Any]]:
+    async def events(self, after: int = 0) -> AsyncIterator[Line]:
         """Yield the audit events after number `after`, and wait for new ones. Raises Unavailable after a stop."""
         while True:
             runtime = self._opened()

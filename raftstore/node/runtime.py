@@ -19,7 +19,6 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from random import Random
-from typing import Any
 from weakref import WeakSet
 
 from raftstore import ops
@@ -47,6 +46,7 @@ from raftstore.node.session_turns import SessionTurns
 from raftstore.node.takeover import Takeovers
 from raftstore.node.upkeep import why_not_taken
 from raftstore.ownership import ATTACHED, Machine, SessionRecord, to_session
+from raftstore.ownership.events import Event
 from raftstore.ownership.records import FROZEN
 from raftstore.status import SecurityEvent
 from raftstore.storage.worker import CLOSE_MAX_S
@@ -420,7 +420,7 @@ class Runtime(Admission):
         if core.stopped is None:
             core.replica.detach(record)
 
-    def audited(self, index: int, first_number: int, events: list[tuple[Any, ...]], head: bytes) -> None:
+    def audited(self, index: int, first_number: int, events: list[Event], head: bytes) -> None:
         """Queue the audit events of one applied entry, and send the answers of its operations."""
         self.answers_ready()  # This comes first, because the callers' threads take a while to wake up.
         self.audit.append(index, first_number, events, head)

@@ -33,7 +33,7 @@ _array_header: Final[Callable[[int], bytes]] = msgpack.Packer().pack_array_heade
 
 
 def pack_op(
-    op: Operation, seq: int, deadline_ms: int, fields: tuple[Any, ...] = (), asked_by: str | None = None
+    op: Operation, seq: int, deadline_ms: int, fields: tuple[object, ...] = (), asked_by: str | None = None
 ) -> bytes:
     """Return the bytes of an operation as the log keeps them. `op.validate` must have accepted its fields."""
     packed = _pack((op.number, seq, deadline_ms) + fields)

@@ -87,7 +87,7 @@ class FrozenState:
         yield pack((TRAILER, len(self.sessions), results, state_sum(self), self.origin))
 
 
-def _header(state: Machine | FrozenState) -> tuple[Any, ...]:
+def _header(state: Machine | FrozenState) -> tuple[object, ...]:
     nodes = [[*node, state.remembered[node.node_id].low_seq] for node in state.nodes.values()]
     counters = (state.index, state.clock_ms, state.last_wall_ms, state.event_seq, state.floor, state.jumped_ms)
     return ((*counters, state.table.version), state.head, state.cluster_map, nodes)

@@ -235,7 +235,7 @@ class Elections(Seams, ABC):
             return
         self._ask_voters("request_vote", transfer=transfer)
 
-    def _ask_voters(self, kind: str, **fields: Any) -> None:
+    def _ask_voters(self, kind: str, **fields: object) -> None:
         """Tell all nodes whose votes would count how far this log is."""
         for peer in self.peer_ids:
             if self._is_seated(peer):

@@ -19,7 +19,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from random import Random
-from typing import Any
 
 from pysyncobj.transport import Transport
 
@@ -35,7 +34,7 @@ from raftstore.system.clock import Clock
 TERM_LEAP_MAX = 1 << 32  # No member can have missed so many elections, because they would take more than 40 years.
 ROUTINE = frozenset({"append_entries", "next_node_idx", "heartbeat", "heartbeat_response"})  # see `has_work`
 
-Apply = Callable[[int, int, bytes], Any]  # Gets index, term and payload of an entry. An empty entry has no payload.
+Apply = Callable[[int, int, bytes], object]  # Gets index, term and payload of an entry. An empty entry has no payload.
 
 
 class HardenedSyncObj(Snapshots):

@@ -29,7 +29,7 @@ question it belongs to.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from pysyncobj.transport import Transport
@@ -91,7 +91,7 @@ SendBytes = Callable[[str, bytes], bool]
 HELD_MESSAGES_MAX = 65_536  # Beyond this the oldest ones are dropped. Raft repeats every message that matters.
 
 
-def encode(message: dict[str, Any], level: int = LEVEL_MIN) -> bytes:
+def encode(message: Mapping[str, object], level: int = LEVEL_MIN) -> bytes:
     """Return the bytes of a Raft message at a protocol level."""
     return PROTOCOL.encode(message, level)
 

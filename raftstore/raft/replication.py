@@ -23,7 +23,6 @@ from __future__ import annotations
 import logging
 from abc import abstractmethod
 from collections import deque
-from typing import Any
 
 from raftstore.raft.election import LONG_AGO_NS, Elections, Message
 from raftstore.raft.journal import NO_OP, DiskState, entry_bytes
@@ -422,7 +421,7 @@ class Replication(Elections):
         self._reset_election_deadline(now)
         return True
 
-    def _answer(self, peer: str, kind: str, message: Message, **fields: Any) -> None:
+    def _answer(self, peer: str, kind: str, message: Message, **fields: object) -> None:
         """Answer a leader's message. Each answer has this node's term and says whether its disk is fine.
 
         The answer repeats the round and the time of the question. From them the leader learns until when this node

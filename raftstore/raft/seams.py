@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from random import Random
-from typing import Any
 
 from pysyncobj import SyncObj, SyncObjConf
 from pysyncobj.node import Node as PeerNode
@@ -221,11 +220,11 @@ class Seams(SyncObj, RaftState):  # type: ignore[misc]  # the library ships no t
             )
         self.commit_index = max(index, self.commit_index)
 
-    def _send(self, peer_id: str, kind: str, **fields: Any) -> None:
+    def _send(self, peer_id: str, kind: str, **fields: object) -> None:
         """Send a message. It has the term of this node, unless `fields` names another one."""
         self._SyncObj__transport.send(self.peers[peer_id], {"type": kind, "term": self.term, **fields})
 
-    def _unreachable(self, *_args: Any, **_kwargs: Any) -> Any:
+    def _unreachable(self, *_args: object, **_kwargs: object) -> object:
         raise InvariantViolation("a method of PySyncObj was called that raftstore has switched off; this is a bug")
 
 

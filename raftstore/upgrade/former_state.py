@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -31,7 +31,7 @@ class FormerState:
     is_settled: bool = True
     departed: dict[str, int] = field(default_factory=dict)  # the last version of each session that went elsewhere
 
-    def adopt(self, epoch: int, nodes: Iterable[Sequence[Any]]) -> None:
+    def adopt(self, epoch: int, nodes: Iterable[tuple[str, int, bool]]) -> None:
         """Go by a new mapping, which is not settled yet."""
         self.mapping_epoch = epoch
         self.weights = {node_id: 0 if is_draining else weight for node_id, weight, is_draining in nodes}

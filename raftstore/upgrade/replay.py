@@ -27,6 +27,7 @@ from raftstore.errors import StorageError
 from raftstore.ops import FIELDS_AT, NUMBER_AT, SEQ_AT, SESSION_ID_AT
 from raftstore.ownership.batches import BATCH_FORMAT, decode_batch
 from raftstore.ownership.events import Event, chain_next, pack_events
+from raftstore.ownership.records import Op
 from raftstore.raft.journal import REGULAR
 from raftstore.system.disk import Disk
 from raftstore.upgrade.former_directory import FormerDirectory
@@ -137,7 +138,7 @@ class _Entry:
         self._apply_piece([stamp_ms, wall_ms, jump_ms, []])
         for node_id, incarnation, low_seq, group in groups:
             sender = [node_id, incarnation, low_seq]
-            translated: list[Any] = []
+            translated: list[Op] = []
             for op in group:
                 if not (type(op) is list and len(op) >= FIELDS_AT and type(op[NUMBER_AT]) is int):
                     raise InexactError("holds an operation that cannot be read")
@@ -161,7 +162,7 @@ class _Entry:
                 fields[_OP_AT] = CREATE_MAPPED
             self._events.append(tuple(fields))
 
-    def _translate(self, op: list[Any], waiting: int) -> list[Any]:
+    def _translate(self, op: Op, waiting: int) -> Op:
         """Return today's form of an operation. `waiting` operations before it have not been applied yet."""
         state = self._state
         if state.mapping_epoch and op[NUMBER_AT] in STICKY_MOVES:
@@ -179,7 +180,7 @@ class _Entry:
             return [ops.create.number, *(op[1:-1] if op[NUMBER_AT] == CREATE_MAPPED else op[1:])]
         return op
 
-    def _follow_audit(self, node_id: str, incarnation: int, op: list[Any]) -> None:
+    def _follow_audit(self, node_id: str, incarnation: int, op: Op) -> None:
         """Give an operation that changes no session the event and the effect that it has in the audit files."""
         if self._told is None:
             raise InexactError("changes the settings or the mapping, and the audit files lack the entry")

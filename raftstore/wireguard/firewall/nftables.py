@@ -85,7 +85,7 @@ def _rule(tests: list[Test], statement: dict[str, Any]) -> FilterRule:
     return FilterRule(tuple(tests), _VERDICTS[kind], value["target"] if kind in ("jump", "goto") else "")
 
 
-def _has_header(left: Any, packet: Packet) -> Answer:
+def _has_header(left: object, packet: Packet) -> Answer:
     """Return whether the packet has the header of the field `left`. Otherwise neither `==` nor `!=` matches."""
     match left:
         case {"payload": {"protocol": "ip" | "ip6" as header}}:
@@ -95,7 +95,7 @@ def _has_header(left: Any, packet: Packet) -> Answer:
     return True
 
 
-def _equals(left: Any, right: Any, packet: Packet) -> Answer:
+def _equals(left: object, right: object, packet: Packet) -> Answer:
     """Return whether the field `left` of the packet has the value `right`, or one of its values."""
     match left, right:
         case _, {"set": [*values]} | [*values]:
@@ -121,7 +121,7 @@ def _equals(left: Any, right: Any, packet: Packet) -> Answer:
     return None
 
 
-def _field_equals(header: str, name: str, value: Any, packet: Packet) -> Answer:
+def _field_equals(header: str, name: str, value: object, packet: Packet) -> Answer:
     addresses = packet.source if name == "saddr" else packet.destination
     match name, value:
         case "saddr" | "daddr", str() if header in ("ip", "ip6"):
