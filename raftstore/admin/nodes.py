@@ -106,7 +106,7 @@ class NodeHandlers:
         return answer({"map": map_as_dict(await asked(self._node, request).change_map(body["map"]))})
 
     async def bootstrap(self, request: web.Request) -> web.Response:
-        """Begin the cluster. The answer comes when it serves."""
+        """Bootstrap the cluster. The answer comes when it serves."""
         return answer({"map": map_as_dict(await asked(self._node, request).bootstrap())})
 
     async def table(self, request: web.Request, after: str = "", **options: str) -> web.Response:

@@ -111,7 +111,7 @@ class SessionHandlers:
         return web.Response(body=body, content_type="application/json", charset="utf-8")
 
     async def get(self, request: web.Request, **options: Unpack[_ReadOptions]) -> web.Response:
-        """One session, up to date unless the query asks for this node's own copy."""
+        """One session. The read is linearizable unless the query asks for this node's own copy."""
         session_id = _session_id(request)
         return await self._told(session_id, self._node.get(session_id, **options))
 

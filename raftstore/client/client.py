@@ -210,14 +210,14 @@ class Client(SessionOps):
         return cast(FailoverAnswer, await self._json("POST", "/v1/failover", {"owner": owner}))
 
     async def bootstrap(self) -> ClusterMap:
-        """Begin the cluster. All nodes must run on empty data directories. If it has begun, nothing changes."""
+        """Bootstrap the cluster. All nodes must run on empty data directories. A second call changes nothing."""
         return self._map_in(await self._json("POST", "/v1/bootstrap", {}))
 
     async def cluster_map(self, *, consistency: str = "local") -> ClusterMap | None:
-        """Who belongs to the cluster and the shared settings, or None before the cluster has begun.
+        """Who belongs to the cluster and the shared settings, or None before the bootstrap.
 
         A node that is cut off tells an old map. With `consistency="linearizable"` you get Unavailable from it instead,
-        and also before the cluster has begun.
+        and also before the bootstrap.
         """
         if consistency != "local":
             # After this read the node's copy holds all that was finished before. Nodes of every release offer it.
@@ -396,7 +396,7 @@ class Client(SessionOps):
             case aiohttp.ClientConnectorCertificateError(
                 certificate_error=ssl.SSLCertVerificationError(verify_code=10)  # X509_V_ERR_CERT_HAS_EXPIRED
             ):
-                return CertificateEnded(self.endpoint, "its certificate has ended")
+                return CertificateEnded(self.endpoint, "its certificate has expired")
             case aiohttp.ClientConnectorCertificateError() | aiohttp.ClientSSLError():
                 return Unreachable(self.endpoint, f"the TLS handshake failed: {problem}")
             case aiohttp.ClientConnectorError():

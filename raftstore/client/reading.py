@@ -38,7 +38,7 @@ class Unreachable(RaftstoreError):  # noqa: N818 - an outcome, not a failure
 
 
 class CertificateEnded(Unreachable):
-    """The certificate of the node is not valid any more, so nothing was sent."""
+    """The certificate of the node has expired, so nothing was sent."""
 
 
 class NoAnswer(RaftstoreError):  # noqa: N818 - an outcome, not a failure

@@ -433,7 +433,7 @@ class Core:
         return ticket.seq
 
     def may_read_now(self) -> bool:
-        """Return whether a read of this replica is up to date now, without asking anybody. Any thread may call this."""
+        """Return whether a read of this replica is linearizable now, without asking anybody. Any thread may call this."""
         return self.stopped is None and self.agreement.is_reached and self.raft.holds_read_lease()
 
     def read(self, waiter: Waiter) -> Unavailable | None:

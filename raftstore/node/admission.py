@@ -181,7 +181,7 @@ class Admission:
         raise error_of(answer, request, self.op_id(ticket.seq))
 
     def read(self, timeout_ms: int | None, deliver: Callable[[RaftstoreError | None], object]) -> None:
-        """Deliver None as soon as a read of this replica is up to date, or the error that says why that cannot be."""
+        """Deliver None as soon as a read of this replica is linearizable, or the error that says why that cannot be."""
         Read(self, deliver, timeout_ms or self.config.timing.op_timeout_ms).ask()
 
 

@@ -101,7 +101,7 @@ class BlockingNode:
             raise
 
     def stop(self, *, drain: bool = False) -> None:
-        """Stop the node in good order. See `Node.stop`."""
+        """Shut the node down gracefully. See `Node.stop`."""
         if self._thread.is_alive():
             self._run(self._node.stop(drain=drain))
             self._end()

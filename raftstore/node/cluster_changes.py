@@ -26,7 +26,7 @@ REFUSED_TIMES = 6  # A refusal counts when it has come so often. A new leader do
 
 
 async def bootstrap(core: Core, asked_by: str) -> ClusterMap:
-    """Begin the cluster, unless it has begun already. Returns the cluster map when this node has applied one.
+    """Bootstrap the cluster, unless that is done already. Returns the cluster map when this node has applied one.
 
     The other nodes may just be starting, so this waits for them for a while. It also waits if another node knows the
     cluster already, because this one may be about to hear of it.

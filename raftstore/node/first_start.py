@@ -1,4 +1,4 @@
-"""Begins a cluster that `raftstore init` has made for one machine, so that nobody has to type `raftstore bootstrap`.
+"""Bootstraps a cluster that `raftstore init` has made for one machine, so that nobody has to type `raftstore bootstrap`.
 
 `init` leaves a mark in the data directory of each node (raftstore/storage/start_mark.py). The founder begins the
 cluster when `bootstrap` would be allowed, and when **every** node of cluster.conf runs on a directory with its mark.
@@ -34,12 +34,12 @@ from raftstore.system.disk import Disk
 
 log = logging.getLogger("raftstore.node")
 
-ASKED_BY = "raftstore init"  # who has begun the cluster, for the audit trail
+ASKED_BY = "raftstore init"  # who has bootstrapped the cluster, for the audit trail
 LOOK_AGAIN_S = 0.05  # how often the founder looks whether all nodes are connected
 
 
 async def begin_if_marked(core: Core, disk: Disk) -> None:
-    """Begin the cluster as soon as all nodes run on their marked directories. Only the founder calls this.
+    """Bootstrap the cluster as soon as all nodes run on their marked directories. Only the founder calls this.
 
     Returns when this node belongs to a cluster or has stopped.
     """
@@ -51,7 +51,7 @@ async def begin_if_marked(core: Core, disk: Disk) -> None:
             problem = await loop.run_in_executor(None, _why_unmarked, disk, core.file_config, running)
             if problem is not None:
                 unmarked = running
-                log.info("%s does not begin the cluster by itself, because %s", core.node_id, problem)
+                log.info("%s does not bootstrap the cluster by itself, because %s", core.node_id, problem)
             elif _empty_founders(core) == running:  # A node may have been replaced while the marks were read.
                 core.speak(lambda: core.membership.bootstrap(ASKED_BY))
         await asyncio.sleep(LOOK_AGAIN_S)

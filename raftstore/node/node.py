@@ -145,7 +145,7 @@ class Node(SessionOps):
             raise
 
     async def stop(self, *, drain: bool = False) -> None:
-        """Stop the node in good order, so that other nodes can take its sessions over at once.
+        """Shut the node down gracefully, so that other nodes can take its sessions over at once.
 
         With `drain` it moves its sessions to them first.
         """
@@ -321,9 +321,9 @@ class Node(SessionOps):
         self._requests.timeout_ms.validate(timeout_ms)
         if elsewhere := self._runtime.why_elsewhere(session_id):
             raise elsewhere
-        return status.get_session(await self._up_to_date(consistency, timeout_ms), session_id)
+        return status.get_session(await self._ready_to_read(consistency, timeout_ms), session_id)
 
-    async def _up_to_date(self, consistency: str, timeout_ms: int | None = None) -> Runtime:
+    async def _ready_to_read(self, consistency: str, timeout_ms: int | None = None) -> Runtime:
         """Return the runtime when its copy holds all that was finished before this call.
 
         With `consistency="local"` return it at once.
@@ -343,7 +343,7 @@ class Node(SessionOps):
         `consistency` means the same as for `get`. `raftstore snapshot restore` makes a new cluster from the file. Read
         it to its end soon, because until then the node needs more memory for each session that changes.
         """
-        runtime = await self._up_to_date(consistency)
+        runtime = await self._ready_to_read(consistency)
         index, term, frozen = self._bridge.call(runtime.persistence.freeze)
         try:
             for piece in encode_file(SnapshotHeader(index, term, digest16(self.config.cluster)), frozen.chunks()):
@@ -415,7 +415,7 @@ class Node(SessionOps):
 
     async def read_table(self, *, consistency: str = "linearizable") -> Table:
         """Read the table. `consistency` means the same as for `get`."""
-        return (await self._up_to_date(consistency)).machine.table
+        return (await self._ready_to_read(consistency)).machine.table
 
     async def change_table(self, expected_version: int, changes: Mapping[str, bytes | None]) -> int:
         """Give these names new values, all at once, and return the new version of the table. None removes a name.
@@ -454,9 +454,9 @@ class Node(SessionOps):
         return await self._bridge.run(self._opened().takeovers.order(owner, self._requests.asked_by))
 
     async def bootstrap(self) -> ClusterMap:
-        """Begin the cluster, once in its life, when all nodes of `cluster.conf` run on empty data directories.
+        """Bootstrap the cluster, once in its life, when all nodes of `cluster.conf` run on empty data directories.
 
-        Any node can be asked. Returns the cluster map. If the cluster has begun already, nothing changes.
+        Any node can be asked. Returns the cluster map. A second call changes nothing.
         """
         return await self._bridge.run(cluster_changes.bootstrap(self._opened().core, self._asked_by()))
 
@@ -466,7 +466,7 @@ class Node(SessionOps):
     def cluster_map(self) -> ClusterMap | None:
         """Return who belongs to the cluster and the shared settings, as this node has applied them.
 
-        The answer is None before the cluster has begun.
+        The answer is None before the bootstrap.
         """
         return self._opened().machine.cluster_map
 
@@ -493,7 +493,7 @@ class Node(SessionOps):
     def successors(self, *, well_for_ms: int | None = None) -> Placement:
         """Which nodes would get the sessions of a lost one now. All nodes find the same, unless one lags behind.
 
-        With `well_for_ms` these are the other gateways that have been well for so long, and there may be none.
+        With `well_for_ms` these are the other gateways that have been healthy for so long, and there may be none.
         """
         without = "" if well_for_ms is None else self.node_id
         return self._call(lambda runtime: successors(runtime, without, well_for_ms))

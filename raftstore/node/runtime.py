@@ -58,7 +58,7 @@ from raftstore.types import Reason
 log = logging.getLogger("raftstore.node")
 
 SECURITY_EVENTS_MAX = 256  # how many the status shows. The log has all of them.
-STOP_STEP_MS = 1_500  # how long each step of a stop in good order may take
+STOP_STEP_MS = 1_500  # how long each step of a graceful shutdown may take
 
 _RUNTIMES: WeakSet[Runtime] = WeakSet()  # all that this process has, so that a forked child can disable its copies
 
@@ -207,7 +207,7 @@ class Runtime(Admission):
         return f"{self.failed[0]}: {self.failed[1]}"
 
     async def stop(self, *, drain: bool, may_say_goodbye: bool = True) -> None:
-        """Stop the node in good order. A second call waits for the first."""
+        """Shut the node down gracefully. A second call waits for the first."""
         async with self._opening:  # A start that was cancelled releases everything first.
             if self._stop_task is None:
                 self._stop_task = asyncio.get_running_loop().create_task(self._stop(drain, may_say_goodbye))

@@ -22,14 +22,14 @@ if TYPE_CHECKING:
     from raftstore.node.runtime import Runtime
 
 EXPLANATIONS: dict[Reason, str] = {
-    Reason.OWNERSHIP_CONFLICT: "another node owns it; reattach there, or fail over here when its lease has ended",
+    Reason.OWNERSHIP_CONFLICT: "another node owns it; reattach there, or fail over here when its lease has expired",
     Reason.SESSION_NOT_FOUND: "no session has this id, or it ended so long ago that the cluster has forgotten it",
     Reason.SESSION_EXPIRED: "its time is over, and the cluster is about to end it; create a new session",
     Reason.SESSION_TERMINATED: "it has ended; create a new session, or name its version to begin it again",
     Reason.SESSION_FROZEN: "it is being moved, and its new owner must resume it first; try again in a moment",
-    Reason.NODE_NOT_LIVE: "the lease of this node has ended, or the node has left the cluster",
+    Reason.NODE_NOT_LIVE: "the lease of this node has expired, or the node has left the cluster",
     Reason.NODE_FENCED: "a newer process runs under the id of this node",
-    Reason.OWNER_STILL_LIVE: "an older process of this node may still act for it; wait until its lease has ended",
+    Reason.OWNER_STILL_LIVE: "an older process of this node may still act for it; wait until its lease has expired",
 }
 
 
@@ -227,7 +227,11 @@ def ready(runtime: Runtime, why_not_serving: str | None = None) -> list[tuple[st
         ("lease", core.lease.is_held, f"{core.lease.remaining_ms()} ms left"),
         ("caught_up", lag <= runtime.config.limits.inflight_entries_max, f"{lag} committed entries not applied"),
         ("accepting", refusal is None, "ok" if refusal is None else str(refusal)),
-        ("certificate", True, "not used" if certificates is None else f"ends on {certificates.checked.end:%Y-%m-%d}"),
+        (
+            "certificate",
+            True,
+            "not used" if certificates is None else f"expires on {certificates.checked.end:%Y-%m-%d}",
+        ),
         *([("gateway", False, why_not_serving)] if why_not_serving else []),
     ]
 

@@ -143,7 +143,7 @@ class RecentEvents:
     """The newest audit events, without a gap in their numbers. Only the node's event loop uses them.
 
     The events of an entry stay packed, in the form that the hash chain covers. Most of them are never read. As tuples
-    they would take much memory and push out of the processor's caches what the next entries need.
+    they would take much memory and push out of the CPU's caches what the next entries need.
     """
 
     def __init__(self) -> None:

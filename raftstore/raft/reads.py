@@ -47,7 +47,7 @@ class Reads(Replication):
         self.read_lease_until_ns = 0  # Other threads read this number, so it is only ever replaced as a whole.
 
     def read_index(self, callback: ReadCallback) -> bool:
-        """Find out which entry a node must have applied so that a read of its state is up to date.
+        """Find out which entry a node must have applied so that a read of its state is linearizable.
 
         `callback` gets the index of that entry, or None if this node loses the leadership first. It is called once, on
         the event loop, and possibly before this method returns. If this node is not ready to lead, or `reads_max` reads
@@ -62,7 +62,7 @@ class Reads(Replication):
         return True
 
     def holds_read_lease(self) -> bool:
-        """Return whether a read of this node's state is up to date now, without asking other nodes.
+        """Return whether a read of this node's state is linearizable now, without asking other nodes.
 
         Any thread may call this. The caller must look at the state after this call, and never before.
         """

@@ -18,7 +18,7 @@ Endpoint = Address  # a host name or an IP address, and a port. A node that list
 class AcceptLimits:
     """Limits for strangers, which are accepted connections that have not said yet who they are or what they want.
 
-    They keep a stranger from using up the memory, the file descriptors or the processor time of the node.
+    They keep a stranger from using up the memory, the file descriptors or the CPU time of the node.
     """
 
     strangers_max: int = 64  # When there are more, an old one is closed for each new one (ACCEPT_LIMIT).

@@ -249,7 +249,7 @@ class Listener:
     def _acceptable(self, listening: socket.socket) -> None:
         """Accept a few connections, and pause for a time that grows with their number.
 
-        A TLS handshake costs much processor time. Because of the pause, a flood of them leaves most of it to the node.
+        A TLS handshake costs much CPU time. Because of the pause, a flood of them leaves most of it to the node.
         """
         taken = 0
         while taken < self._limits.accepts_at_once_max:

@@ -382,7 +382,7 @@ def test_certificates_that_have_ended_are_named(cluster: FakeCluster, tmp_path: 
     cluster.on_loop(api.stop())
     assert (status.exit_code, status.stdout.endswith("nodes: raftstore cert renew vpn-1\n")) == (1, True)
     for refused in (one, some):
-        assert "its certificate has ended" in refused.stderr and "`raftstore cert renew NODE...`" in refused.stderr
+        assert "its certificate has expired" in refused.stderr and "`raftstore cert renew NODE...`" in refused.stderr
         assert "raftstore run" not in refused.stderr
     assert "operator.pem: this certificate expired on" in mine.stderr and "cert renew operator" in mine.stderr
 

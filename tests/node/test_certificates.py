@@ -14,6 +14,6 @@ def test_a_node_says_when_its_certificate_ends() -> None:
             end, status = node.certificates.checked.end, node.status()
             assert status["certificate_end_ms"] == end.timestamp() * 1_000
             assert status["authorities"] == [status["authority"]]
-            assert ("certificate", True, f"ends on {end:%Y-%m-%d}") in node.ready()
+            assert ("certificate", True, f"expires on {end:%Y-%m-%d}") in node.ready()
 
     asyncio.run(main())

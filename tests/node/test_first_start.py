@@ -123,7 +123,7 @@ def test_only_an_operator_begins_a_cluster_unless_all_marks_fit(tmp_path, caplog
 
     async def main(configs):
         async with running(*configs) as nodes:
-            while "does not begin the cluster by itself" not in caplog.text:  # noqa: ASYNC110 - a log has no event
+            while "does not bootstrap the cluster by itself" not in caplog.text:  # noqa: ASYNC110 - a log has no event
                 await asyncio.sleep(0.01)
             assert {node.status()["role"] for node in nodes} == {"new"}
             await nodes[0].bootstrap()
