@@ -31,7 +31,11 @@ from jepsen_like.runner import Plan, Run, show_progress
 from jepsen_like.workloads.catalogue import WORKLOADS
 from raftstore.system.programs import CommandError
 
-PASS, FAIL, UNKNOWN, BAD_ARGUMENTS, CRASH = 0, 1, 2, 254, 255
+PASS = 0
+FAIL = 1
+UNKNOWN = 2
+BAD_ARGUMENTS = 254
+CRASH = 255
 # This machine can do none of the faults that were asked for, so nothing was run. `test` then ends with UNKNOWN, and
 # `test-all` does not count the run.
 UNAVAILABLE = -1

@@ -250,7 +250,8 @@ class Op:
     @property
     def op_ids(self) -> list[str]:
         """All ids under which the op is in the log."""
-        one, several = self.told("op_id"), self.told("op_ids") or []
+        one = self.told("op_id")
+        several = self.told("op_ids") or []
         return [str(op_id) for op_id in ([] if one is None else [one]) + [i for i in several if i != one]]
 
     def __str__(self) -> str:

@@ -219,7 +219,8 @@ class Run:
         self, cluster: Cluster, workload: Workload, lanes: Sequence[Sequence[schedule.Planned]]
     ) -> None:
         assert self.recorder is not None
-        recorder, plan = self.recorder, self.plan
+        recorder = self.recorder
+        plan = self.plan
         _tell_quorum(cluster, recorder)
         cluster.tell = lambda f, node, value: recorder.event("nemesis", f, value, node=node)
         cluster.now_ns = recorder.now_ns
@@ -254,7 +255,8 @@ class Run:
             self.problems.append(f"healing: {problem}")
 
     def _works(self, load: Load, cluster: Cluster, workload: Workload) -> list[Any]:
-        plan, nodes = self.plan, cluster.nodes
+        plan = self.plan
+        nodes = cluster.nodes
         rate = plan.rate / plan.workers
         works: list[Any] = [load.work(i, nodes[i % len(nodes)], rate) for i in range(plan.workers)]
         works += [load.watch(node) for node in nodes]

@@ -80,7 +80,8 @@ class FrameFault(Enum):
 
 Frame = tuple[int, bytes]  # type, payload
 
-_TYPE_MIN, _TYPE_MAX = min(FrameType), max(FrameType)
+_TYPE_MIN = min(FrameType)
+_TYPE_MAX = max(FrameType)
 
 
 def frame_header(frame_type: int, payload_bytes: int) -> bytes:
@@ -135,7 +136,9 @@ class FrameDecoder:
 
     def _parse(self, data: bytes | bytearray) -> list[Frame]:
         frames: list[Frame] = []
-        start, end, bound = 0, len(data), self._bound
+        start = 0
+        end = len(data)
+        bound = self._bound
         view = data if type(data) is bytes else memoryview(data)  # Either way each payload is copied only once.
         self._need = HEADER_BYTES
         while end - start >= HEADER_BYTES:
@@ -186,7 +189,8 @@ def is_entries(value: object) -> bool:
     """
     if type(value) is not list:
         return False
-    last_index, last_term = None, 0
+    last_index = None
+    last_term = 0
     for entry in value:
         if type(entry) is not list or len(entry) != 3:
             return False
@@ -195,7 +199,8 @@ def is_entries(value: object) -> bool:
             return False
         if (last_index is not None and index != last_index + 1) or term < last_term:
             return False
-        last_index, last_term = index, term
+        last_index = index
+        last_term = term
     return True
 
 

@@ -130,11 +130,13 @@ class Gate:
     """
 
     def __init__(self, path: str, descriptor: int) -> None:
-        self._path, self._map = path, descriptor
+        self._path = path
+        self._map = descriptor
         self._name = os.path.basename(path).removeprefix("raftstore-")
         weakref.finalize(self, os.close, descriptor)
         page = mmap.mmap(descriptor, mmap.PAGESIZE)
-        self._deadline, self._version = ctypes.c_uint64.from_buffer(page), ctypes.c_uint64.from_buffer(page, 8)
+        self._deadline = ctypes.c_uint64.from_buffer(page)
+        self._version = ctypes.c_uint64.from_buffer(page, 8)
         self._filters: set[tuple[str, str, str]] = set()  # device, direction, handle
 
     @classmethod

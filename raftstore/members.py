@@ -339,7 +339,8 @@ def why_not_change(now: ClusterMap, wanted: ClusterMap, leader: LeaderView) -> s
             return f"{node_id} is not connected, so nobody knows which release it runs; start it, or remove it"
         if not leader.levels[node_id][0] <= wanted.level <= leader.levels[node_id][1]:
             return f"the release on {node_id} does not speak level {wanted.level}; install one there that does"
-    before, after = now.seats, wanted.seats
+    before = now.seats
+    after = wanted.seats
     if len(set(before.items()) ^ set(after.items())) > 1:
         return "at most one member can get or lose its vote at a time"
     for node_id, _ in after.items() - before.items() - set(leader.caught_up):

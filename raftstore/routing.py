@@ -102,7 +102,8 @@ def _log_table() -> tuple[int, ...]:
     """
     table = []
     for k in range(2**_STEP_BITS):
-        x, log = (2**_STEP_BITS + k) << (_WORK_BITS - _STEP_BITS), 0
+        x = (2**_STEP_BITS + k) << (_WORK_BITS - _STEP_BITS)
+        log = 0
         for _ in range(LOG_BITS):
             x = x * x >> _WORK_BITS
             bit = x >> (_WORK_BITS + 1)
@@ -128,7 +129,8 @@ def cost(h: int) -> int:
     n = 2 * h + 1
     e = n.bit_length() - 1
     f = (n << (64 - e)) - 2**64
-    k, r = f >> 56, f >> 24 & 0xFFFFFFFF
+    k = f >> 56
+    r = f >> 24 & 0xFFFFFFFF
     low = LOG_TABLE[k]
     return ((65 - e) << LOG_BITS) - low - ((LOG_TABLE[k + 1] - low) * r >> LOG_BITS)
 
@@ -159,10 +161,14 @@ class Placement:
             node_cost = cost(h)
             if best is not None:
                 # Compares node_cost / weight with best_cost / best_weight. Products are exact, and quotients are not.
-                ours, theirs = node_cost * best_weight, best_cost * weight
+                ours = node_cost * best_weight
+                theirs = best_cost * weight
                 if ours > theirs or (ours == theirs and h <= best_h):
                     continue
-            best, best_cost, best_h, best_weight = node_id, node_cost, h, weight
+            best = node_id
+            best_cost = node_cost
+            best_h = h
+            best_weight = weight
         return best
 
 

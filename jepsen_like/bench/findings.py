@@ -15,11 +15,15 @@ from rich.table import Table
 from jepsen_like.bench.results import OURS
 from jepsen_like.bench.trials.base import Finding
 
-FULL, LEADER, FOLLOWER = "transition/256/all", "transition/1/leader", "transition/1/follower"
+FULL = "transition/256/all"
+LEADER = "transition/1/leader"
+FOLLOWER = "transition/1/follower"
 READS = ("read/1/leader", "read/1/follower")
 OWNS = "owns/1/leader"
-RATE_MIN, RATE_GOAL = 60_000.0, 120_000.0
-ASYNCIO_CLIENT, NATIVE_BEST = "etcd-aetcd", "etcd-wire"
+RATE_MIN = 60_000.0
+RATE_GOAL = 120_000.0
+ASYNCIO_CLIENT = "etcd-aetcd"
+NATIVE_BEST = "etcd-wire"
 NOT_COMPARED = "not asked for: --parts comparison"
 
 Entries = Mapping[tuple[str, str], Mapping[str, Any]]

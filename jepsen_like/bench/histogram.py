@@ -63,7 +63,8 @@ class HdrHistogram:
         """
         if not self.counts:
             return None
-        wanted, seen = q * self.total, 0
+        wanted = q * self.total
+        seen = 0
         for index in sorted(self.counts):
             seen += self.counts[index]
             if seen >= wanted:
@@ -78,7 +79,8 @@ class HdrHistogram:
     def from_json(cls, given: Mapping[str, object]) -> HdrHistogram:
         """Return the histogram that `as_json` has written. Raises ValueError if it is none."""
         found = cls()
-        counts, longest = given["counts"], given["max_ns"]
+        counts = given["counts"]
+        longest = given["max_ns"]
         if not isinstance(counts, Mapping) or not isinstance(longest, int):
             raise ValueError("not a histogram")
         found.counts = {int(index): int(count) for index, count in counts.items()}

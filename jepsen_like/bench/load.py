@@ -57,7 +57,8 @@ class BenchLoad:
 
         That is the number of ops by outcome, the seconds that passed, and the latencies of the ops that succeeded.
         """
-        self._refused, self._failures = 0, Counter()
+        self._refused = 0
+        self._failures = Counter()
         if kind == "owns":
             return self._owns(seconds)
         ops = [self._op(kind, number) for number in range(callers)]
@@ -157,7 +158,9 @@ class BenchLoad:
         if not isinstance(self._target, DataPath):
             raise ValueError("this peer answers over the network only: it has no owns()")
         session_id = self._ids[0]
-        version, owns, clock = self._versions[session_id], self._target.owns, time.perf_counter_ns
+        version = self._versions[session_id]
+        owns = self._target.owns
+        clock = time.perf_counter_ns
         batches: list[int] = []
         first = begun = clock()
         end = begun + int(

@@ -104,7 +104,8 @@ def tables(result: Mapping[str, Any]) -> list[Table]:
 
 
 def _machine(result: Mapping[str, Any]) -> Table:
-    known, machine = result["limits"], result["machine"]
+    known = result["limits"]
+    machine = result["machine"]
     table = Table(title=f"this machine: {machine['cpus']} CPUs, {machine['system']}", title_justify="left")
     table.add_column("limit, median over turns")
     table.add_column("measured", justify="right")

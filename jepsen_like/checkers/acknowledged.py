@@ -162,7 +162,8 @@ def _told_later(history: Iterable[Event], log: _Log, errors: Errors) -> int:
     for event in history:
         if event["f"] != "outcome":
             continue
-        one_id, outcome = event["value"]["op_id"], event["value"]["outcome"]
+        one_id = event["value"]["op_id"]
+        outcome = event["value"]["outcome"]
         found = len(log.by_id(one_id))
         count += outcome != "unknown"
         what = f"event {event.get('index')}: {event['node']} says that {one_id} is {outcome}"

@@ -51,7 +51,8 @@ def _numbers(trail: Trail, errors: Errors) -> None:
             errors.add(MISSING, f"{trail.node}: audit event {number} where {due} was due")
         if event["index"] < index:
             errors.add(MISSING, f"{trail.node}: audit event {number}: log index {event['index']} after {index}")
-        due, index = number + 1, event["index"]
+        due = number + 1
+        index = event["index"]
 
 
 def _chain(trail: Trail, final: Mapping[str, Any], errors: Errors) -> None:

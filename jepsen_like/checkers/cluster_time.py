@@ -56,7 +56,8 @@ def _passes(events: Sequence[Event], test: Mapping[str, Any], lasted_ms: int, er
         if event["number"] == before["number"] + 1:
             passed_ms += event["at_ms"] - before["at_ms"] - int(event["detail"] if event["event"] == JUMP else 0)
         if event["event"] == JUMP:
-            jumps, jump_ms = jumps + 1, int(event["detail"])
+            jumps = jumps + 1
+            jump_ms = int(event["detail"])
             if limit_ms is not None and jump_ms > limit_ms:
                 errors.add(
                     TOO_FAST,
@@ -79,7 +80,8 @@ def _ttls(events: Sequence[Event], ops: Sequence[Op], test: Mapping[str, Any], e
     ends_ms: dict[str, int] = {}  # of the sessions whose end is known
     known = 0
     for event in filter(is_transition, events):
-        session_id, at_ms = event["session_id"], event["at_ms"]
+        session_id = event["session_id"]
+        at_ms = event["at_ms"]
         end_ms = ends_ms.get(session_id)
         what = f"{session_id}: audit event {event['number']} ({event['event']}) at {at_ms} ms"
         if end_ms is not None and at_ms >= end_ms and event["op"] != "sweep":

@@ -76,7 +76,8 @@ def gather(history: Iterable[Event], uncertainty_ns: int) -> dict[str, list[Sigh
         value: Mapping[str, Any] = event.get("value") or {}
         if event["f"] == "owns" and not value.get("owns", "from" in value):
             continue
-        index, is_former = event.get("index", position), bool(value.get("former"))
+        index = event.get("index", position)
+        is_former = bool(value.get("former"))
         if "from" in value:
             sight = Sight(value["from"], value["to"], event["node"], value.get("epoch"), True, index, is_former)
         else:

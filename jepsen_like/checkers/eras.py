@@ -33,7 +33,9 @@ NAME = "eras"
 NOT_ABOVE = "a restored cluster told a number that is not above those of the past"
 FORGOTTEN = "a restored cluster has lost a session that was saved"
 NOT_SAVED = "what was acknowledged before a backup is not in it"
-RESTORE, EMPTIED, RETURNED = "restore", "emptied", "returned"
+RESTORE = "restore"
+EMPTIED = "emptied"
+RETURNED = "returned"
 NOTHING: Mapping[str, Any] = {"sessions": [], "table": {"version": 0, "entries": {}}, "floor": 0, "last_event": 0}
 
 
@@ -57,7 +59,8 @@ def split(history: Sequence[Event], finals: Finals | None = None) -> list[Era]:
     behind: dict[str | None, int] = {}  # by node, the era of those that still run on data of before
     asked_in: dict[int, int] = {}  # by client, the era of its last question
     for event in history:
-        node, process = event.get("node"), event["process"]
+        node = event.get("node")
+        process = event["process"]
         if event["f"] == RESTORE:
             former = event["value"]["former"]
             behind = {name: behind.get(name, len(eras) - 1) for name in former}
@@ -130,7 +133,8 @@ def _of(told: Mapping[str, Any], who: str) -> Iterator[tuple[int, str]]:
 def _kept(before: Iterable[Event], restore: Event, errors: Errors) -> None:
     """Check what was saved, and that the new cluster begins with all of it."""
     value = restore["value"]
-    saved, begun = sessions_of(value["saved"]), sessions_of(value)
+    saved = sessions_of(value["saved"])
+    begun = sessions_of(value)
     for session_id, session in saved.items():
         now = begun.get(session_id)
         if now is None or now["owner"] != session["owner"]:

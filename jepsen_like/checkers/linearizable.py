@@ -88,12 +88,14 @@ def search(model: Model, steps: Sequence[Step], budget: Budget, initial: Any = N
     """
     head = _chain(steps)
     missing = sum(step.ret is not None for step in steps)
-    state, done = model.initial if initial is None else initial, 0
+    state = model.initial if initial is None else initial
+    done = 0
     been = {(done, state)}
     over = _Over(head)
     path: list[tuple[list[_Move], _Link | None, Any]] = []
     moves, stuck = _moves(head, state, model)
-    furthest, fewest = Outcome(False, stuck, state), missing
+    furthest = Outcome(False, stuck, state)
+    fewest = missing
     cost = _cost(steps)
     while missing:
         budget.spend(cost)
@@ -105,12 +107,14 @@ def search(model: Model, steps: Sequence[Step], budget: Budget, initial: Any = N
                 continue
             been.add(at)
             path.append((moves, link, state))
-            done, state = now_done, new
+            done = now_done
+            state = new
             if link is not None:
                 missing -= _take_out(link)
             moves, stuck = _moves(head, state, model)
             if missing < fewest or (missing == fewest and not moves):
-                furthest, fewest = Outcome(False, stuck, state, _last(path)), missing
+                furthest = Outcome(False, stuck, state, _last(path))
+                fewest = missing
         elif path:
             moves, link, state = path.pop()
             if link is not None:
@@ -129,7 +133,8 @@ class _Over:
     """
 
     def __init__(self, head: _Link) -> None:
-        link, self._endless = head.next, list[tuple[int, int]]()
+        link = head.next
+        self._endless = list[tuple[int, int]]()
         while link is not None:
             if link.bit and link.end is None and link.step is not None:
                 self._endless.append((link.step.before, link.bit))
@@ -184,7 +189,8 @@ def _chain(steps: Iterable[Step]) -> _Link:
     marks.sort(key=lambda mark: mark[:2])
     head = last = _Link(None)
     for _, _, link in marks:
-        last.next, link.previous = link, last
+        last.next = link
+        link.previous = last
         last = link
     return head
 

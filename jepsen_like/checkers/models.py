@@ -36,7 +36,10 @@ from jepsen_like.history import Op, binding_of, session_words
 
 Apply = Callable[[Any], Any]  # a state to the next one, or None: it cannot have happened here
 
-ATTACHED, RECOVERING, FROZEN, TERMINATED = "ATTACHED", "RECOVERING", "FROZEN", "TERMINATED"
+ATTACHED = "ATTACHED"
+RECOVERING = "RECOVERING"
+FROZEN = "FROZEN"
+TERMINATED = "TERMINATED"
 LIVE = (ATTACHED, RECOVERING)
 UNBOUNDED = 1 << 62  # a version that no session reaches
 
@@ -199,7 +202,8 @@ Seen = tuple[int, int, str | None, str | None, str | None]
 
 def seen_of(session: Mapping[str, Any]) -> Seen:
     """Return the part of an answer's session that the model predicts."""
-    owner, state = session.get("owner"), session.get("state")
+    owner = session.get("owner")
+    state = session.get("state")
     return (session["state_version"], session["epoch"], owner, state, binding_of(session.get("binding")))
 
 

@@ -98,7 +98,8 @@ def _judge(op: Op, minority: Minority, allowed_ns: int, late_ns: int, answered: 
     """Check one op. If its node lacked a majority and had to refuse, note how long the refusal took."""
     if op.completion is None or op.f == "get-local":
         return
-    begin, end = op.invoke["time"], op.completion["time"]
+    begin = op.invoke["time"]
+    end = op.completion["time"]
     since = minority.lacking_since(op.node, end)
     if op.type == "ok" and since is not None and begin > since and end > since + late_ns:
         errors.add(ANSWERED, f"{op}: succeeded {(end - since) / MS:.0f} ms after {op.node} had lost the majority")

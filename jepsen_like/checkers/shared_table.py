@@ -59,13 +59,15 @@ def _never_back(ops: Iterable[Op], errors: Errors) -> None:
     """An op that began after an answer must not show an older version, and a change must make a newer one."""
     good = [op for op in ops if op.ret is not None and op.type == "ok"]
     marks = sorted([(op.call, False, op) for op in good] + [(op.ret or 0, True, op) for op in good], key=lambda m: m[0])
-    highest, floors = 0, {}
+    highest = 0
+    floors = {}
     for _, is_end, op in marks:
         if not is_end:
             floors[op.call] = highest
             continue
         assert op.completion is not None
-        version, floor = op.completion["value"]["version"], floors[op.call]
+        version = op.completion["value"]["version"]
+        floor = floors[op.call]
         if version < floor + (op.f == "change_table"):
             errors.add(WENT_BACK, f"{op}: version {version}, and version {floor} was there before it began")
         highest = max(highest, version)

@@ -35,7 +35,8 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
     errors = Errors(LOST, FORKED, BROKEN_LINE, WENT_BACK, WRONG_STEP)
     ops = pair(history)
     last_states = finals_of(history, finals)
-    trails, begun = trails_of(last_states), first_state(history)
+    trails = trails_of(last_states)
+    begun = first_state(history)
     lines, floor = transitions(trails, begun["floor"])
     whole = any(trail.is_whole for trail in trails)
     for session_id, events in lines.items():
@@ -73,7 +74,8 @@ def _one_line(
     """Check that each transition of a session follows from the one before. A restored cluster knows it as `begun`."""
     before: Event | None = None if begun is None else {**begun, "to_state": begun["state"], "number": "Restored"}
     for event in events:
-        version, epoch = event["state_version"], event["epoch"]
+        version = event["state_version"]
+        epoch = event["epoch"]
         what = f"{session_id}: audit event {event['number']} ({event['event']}, version {version}, epoch {epoch})"
         if event["from_state"] is None:
             _begins(what, event, before, whole, errors)
@@ -89,7 +91,8 @@ def _one_line(
 
 def _begins(what: str, event: Event, before: Event | None, whole: bool, errors: Errors) -> None:
     """Check the first transition of a life, which may be the second life of a forgotten id."""
-    version, floor = event["state_version"], event["floor"]
+    version = event["state_version"]
+    floor = event["floor"]
     if whole and (version, event["epoch"]) != (floor + 1, floor + 1):
         errors.add(BROKEN_LINE, f"{what} begins a session, and the floor is {floor}")
     if before is not None and (version <= before["state_version"] or (whole and before["to_state"] != "TERMINATED")):
@@ -156,7 +159,8 @@ def _arithmetic(op: Op, errors: Errors) -> None:
     An op that succeeded added as many versions as it has transitions. VERSION_MISMATCH must not name the very version
     that the caller expected.
     """
-    session, expected = op.session, op.args.get("expected_version")
+    session = op.session
+    expected = op.args.get("expected_version")
     if session is None or op.is_read:
         return
     version = session["state_version"]

@@ -34,7 +34,9 @@ READY_WAIT_S = 40.0
 STOP_WAIT_S = 15.0
 COMMAND_WAIT_S = 30.0
 POLL_S = 0.05
-RUN_S, HALT_S = 0.02, 0.08  # how long a starving process runs and halts in turn, so it gets a fifth of a processor
+# How long a starving process runs and halts in turn, so that it gets a fifth of a CPU.
+RUN_S = 0.02
+HALT_S = 0.08
 CALL_TIMEOUT_S = 4.0
 LOG_SHOWN_CHARS = 1_500
 REFUSAL_CHARS = 600

@@ -71,7 +71,8 @@ class Sessions(SyncObj):  # type: ignore[misc]  # the library ships no types
             session["owner"] = node
             session["epoch"] += 1
         if f == "terminate":
-            session["state"], session["binding"] = "TERMINATED", None
+            session["state"] = "TERMINATED"
+            session["binding"] = None
         elif f != "renew":
             session["binding"] = None if f == "detach" else binding
             session["state"] = "RECOVERING" if session["binding"] is None else "ATTACHED"
@@ -122,7 +123,8 @@ class StockNode:
         return any(str(other) == peer and self._objects.isNodeConnected(other) for other in self._objects.otherNodes)
 
     async def answer(self, asked: Mapping[str, Any]) -> Answer:
-        f, key = asked["f"], asked.get("key", "")
+        f = asked["f"]
+        key = asked.get("key", "")
         if f == "status":
             return self.status()
         if f == "owns":

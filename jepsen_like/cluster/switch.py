@@ -25,7 +25,8 @@ REORDER_EXTRA_MS = 5.0  # extra delay for a frame that others overtake
 FRAME_BYTES_MAX = 65_600
 BROADCAST = b"\xff" * 6
 _ETH_P_ALL = 3
-_SOL_PACKET, _PACKET_IGNORE_OUTGOING = 263, 23
+_SOL_PACKET = 263
+_PACKET_IGNORE_OUTGOING = 23
 
 
 class Due(NamedTuple):
@@ -69,7 +70,8 @@ class Forwarding:
                     self._send(now_ns, source, other, frame)
 
     def _send(self, now_ns: int, source: str, target: str, frame: bytes) -> None:
-        shape, rng = self._shape, self._rng
+        shape = self._shape
+        rng = self._rng
         if (source, target) in self._cuts:
             self.counts["cut"] += 1
             return
@@ -84,7 +86,8 @@ class Forwarding:
             self._enqueue(now_ns, source, target, frame)
 
     def _enqueue(self, now_ns: int, source: str, target: str, frame: bytes) -> None:
-        shape, rng = self._shape, self._rng
+        shape = self._shape
+        rng = self._rng
         if len(self._queue) >= QUEUE_FRAMES_MAX:
             self.counts["overflowed"] += 1
             return

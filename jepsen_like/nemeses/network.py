@@ -51,7 +51,8 @@ class Partition:
 
 def pairs_of(form: str, order: Sequence[str]) -> set[Pair]:
     """The directed pairs that a form cuts. The order of the nodes says who has which role."""
-    first, others = order[0], order[1:]
+    first = order[0]
+    others = order[1:]
     half = len(order) // 2
     match form:
         case "isolate":

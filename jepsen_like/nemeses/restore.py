@@ -58,7 +58,8 @@ class Restore:
     async def start(self, cluster: Cluster, detail: Detail) -> Done:
         check_whole(cluster)
         first, former, *lost = detail["order"]
-        backup, saved_from = None, cluster.now_ns()
+        backup = None
+        saved_from = cluster.now_ns()
         if detail["form"] == "snapshot":
             backup = cluster.directory / f"{saved_from}.snap"
             status, said = await cluster.command(first, "snapshot", "save", str(backup))
@@ -138,10 +139,12 @@ async def begin_again(cluster: Cluster, case: Restoration) -> None:
         program.write_config(cluster.directory, members, cluster.hosts)
         directory = cluster.data_dir(case.first)
         if case.backup is None:
-            saved, saved_from = await asyncio.to_thread(state_in, directory), None
+            saved = await asyncio.to_thread(state_in, directory)
+            saved_from = None
             words = ["recover", "--confirm", CONFIRMATION]
         else:
-            saved, saved_from = load_backup(case.backup).machine, case.saved_from
+            saved = load_backup(case.backup).machine
+            saved_from = case.saved_from
             words = ["snapshot", "restore", str(case.backup)]
         status, said = await cluster.command(case.first, *words, "--node", case.first)
         if status != 0:

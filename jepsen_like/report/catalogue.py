@@ -63,7 +63,8 @@ def listed(run: Path, store: Path) -> Listed:
     """Return the row of one run. If its files are damaged, the row has no verdict."""
     if (run / BENCH_FILE).exists():
         return _bench(run, store)
-    results, test = _object(run / "results.json"), _object(run / "test.json")
+    results = _object(run / "results.json")
+    test = _object(run / "test.json")
     word, look = word_of(valid_of(results)) if "valid" in results else ("no verdict", "none")
     failed = [check.checker for check in checks_of(results) if check.valid in (False, "unknown")]
     events = results.get("events")

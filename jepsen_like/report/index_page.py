@@ -80,7 +80,9 @@ def _text(value: Any) -> str:
 
 
 def _summary(material: Material) -> str:
-    events, nodes, seconds = len(material.events), len(material.nodes), material.end_ns / 1e9
+    events = len(material.events)
+    nodes = len(material.nodes)
+    seconds = material.end_ns / 1e9
     return f"{material.directory.name}: {events} events, {nodes} nodes, {seconds:.1f} s"
 
 
@@ -92,7 +94,8 @@ def _missing(material: Material, plots: Mapping[str, str]) -> str:
 
 
 def _again(material: Material) -> str:
-    line, seed = material.test.get("replay"), material.test.get("seed")
+    line = material.test.get("replay")
+    seed = material.test.get("seed")
     said = "" if seed is None else f" (seed {_text(seed)})"
     shown = "The parameters do not tell how." if line is None else f'<pre id="again">{_text(line)}</pre>'
     return f"<h2>The same run again{said}</h2>{shown}"
@@ -129,7 +132,8 @@ def _errors(kind: ErrorKind, places: Places) -> str:
             where = urlencode({"t": f"{place.begin / 1e9:.6f}", "session": place.key}, quote_via=quote)
             shown += f' <a href="ownership.html#{_text(where)}">show</a>'
         items.append(shown)
-    first, others = items[:EXAMPLES_SHOWN], items[EXAMPLES_SHOWN:]
+    first = items[:EXAMPLES_SHOWN]
+    others = items[EXAMPLES_SHOWN:]
     more = (
         f"<details><summary>{len(others)} more examples</summary><ul>{_items(others)}</ul></details>" if others else ""
     )

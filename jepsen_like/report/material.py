@@ -128,7 +128,8 @@ def _faults(events: Sequence[Event], missing: list[str]) -> list[Fault]:
 
 
 def _is_event(event: Event) -> bool:
-    time, index = event.get("time"), event.get("index", 0)
+    time = event.get("time")
+    index = event.get("index", 0)
     is_placed = type(time) is int and time >= 0 and type(index) is int
     return is_placed and event.get("type") in TYPES and isinstance(event.get("f"), str) and "process" in event
 
@@ -146,7 +147,9 @@ def pair_leniently(events: Iterable[Event]) -> list[Op]:
             ops.append(op)
         elif process in open_ops:
             op = open_ops.pop(process)
-            op.ret, op.completion, op.type = position, event, event["type"]
+            op.ret = position
+            op.completion = event
+            op.type = event["type"]
     return ops
 
 
@@ -172,7 +175,8 @@ def _check(name: str, told: Mapping[str, Any]) -> Verdict:
         if isinstance(kind, Mapping) and type(kind.get("total")) is int
     ]
     valid: Valid = "not checked" if told.get("valid") == "not checked" else valid_of(told)
-    why, remark = str(told.get("why") or ""), str(told.get("remark") or "")
+    why = str(told.get("why") or "")
+    remark = str(told.get("remark") or "")
     return Verdict(valid, name, kinds, why, _dict(told.get("stats")), remark)
 
 

@@ -163,7 +163,8 @@ def latency_raw(axes: Axes, material: Material) -> None:
     for point in found:
         groups.setdefault((point.outcome, point.f), []).append(point)
     for (outcome, f), chosen in sorted(groups.items(), key=lambda group: OUTCOMES.index(group[0][0])):
-        xs, ys = [point.time_s for point in chosen], [point.latency_ms for point in chosen]
+        xs = [point.time_s for point in chosen]
+        ys = [point.latency_ms for point in chosen]
         axes.plot(xs, ys, shapes[f], ms=4, color=COLOURS[outcome], alpha=0.75, mew=0)
     for outcome in OUTCOMES:
         count = sum(point.outcome == outcome for point in found)

@@ -64,7 +64,9 @@ class Timeline:
         self.material = material
         self.nodes = Names(material.nodes)
         self.kinds = Names(sorted({fault.kind for fault in material.faults}))  # as in the plots
-        self.fs, self.reasons, self.states = Names(), Names(), Names()
+        self.fs = Names()
+        self.reasons = Names()
+        self.states = Names()
         self.checkers = Names()
         self.notes = list(material.missing)
         self.places = Places(material.events)
@@ -178,7 +180,8 @@ class Timeline:
     def _bars(self, sights: Mapping[str, Sequence[dual_owner.Sight]]) -> dict[str, list[list[int]]]:
         """By session: [begin, end, node, epoch, how many sights, 1 if exact]"""
         lanes: dict[str, list[list[int]]] = {}
-        left, total = BARS_MAX, 0
+        left = BARS_MAX
+        total = 0
         for key, its_sights in sights.items():
             bars = [
                 [us(begin), us(end), self.nodes.number(node), _number(epoch), count, int(is_exact)]
@@ -221,7 +224,8 @@ class Timeline:
             value = event.get("value")
             if event["f"] != "role" or not isinstance(value, Mapping):
                 continue
-            node, now = str(event.get("node")), us(int(event["time"]))
+            node = str(event.get("node"))
+            now = us(int(event["time"]))
             if node in open_terms:
                 open_terms.pop(node)[1] = now
             if value.get("role") == "leader":
@@ -289,7 +293,8 @@ def joined(sights: Iterable[dual_owner.Sight]) -> list[tuple[int, int, str, int 
     running: dict[tuple[str, int | None], list[dual_owner.Sight]] = {}
 
     def close(found: Sequence[dual_owner.Sight]) -> None:
-        first, last = found[0], found[-1]
+        first = found[0]
+        last = found[-1]
         begin, end = (first.end, last.begin) if first.end < last.begin else (first.begin, first.begin)
         bars.append((begin, end, first.node, first.epoch, len(found), False))
 

@@ -148,7 +148,7 @@ class SimGate(gate.Gate):
     def __init__(self, kernel: Kernel) -> None:
         self._deadline: Any = kernel
         self._version = kernel.version
-        self._lock, self._opened_until_ns = threading.Lock(), 0
+        self._lock = threading.Lock()
 
     def _attach(self, device: str, use: str, programs: dict[str, str], **values: int) -> None:
         """There are no devices."""

@@ -48,7 +48,9 @@ class Host:
     """A gateway with keepalived."""
 
     def __init__(self, net: Network, number: int, user: User, directory: Path, stack: contextlib.ExitStack) -> None:
-        self.name, self._net, self._host = f"vpn-{number}", net, net.gateways[number - 1]
+        self.name = f"vpn-{number}"
+        self._net = net
+        self._host = net.gateways[number - 1]
         self._tunnel = make_device(self._host)
         peer = ("peer", user.key, "allowed-ips", ",".join(user.addresses))
         own = ("listen-port", str(PORT), "private-key", "/dev/stdin")
@@ -104,10 +106,12 @@ def run(fault: str) -> Trial:
         traffic = stack.enter_context(contextlib.closing(Traffic(net, user)))
         wait_until(lambda: len(traffic.answers) > FLOWING and bool(traffic.tcp_answers))
         [broken] = [host for host in hosts if host.has_address()]
-        start_s, former = time.monotonic(), traffic.served[user.addresses[0]].gateway
+        start_s = time.monotonic()
+        former = traffic.served[user.addresses[0]].gateway
         broken.break_(fault)
         wait_until(lambda: traffic.served[user.addresses[0]].gateway != former)
-        middle_s, enough = time.monotonic(), len(traffic.answers) + FLOWING
+        middle_s = time.monotonic()
+        enough = len(traffic.answers) + FLOWING
         wait_until(lambda: len(traffic.answers) > enough and traffic.tcp_answers[-1:] > [middle_s])
         end_s = time.monotonic()
         successor = next(host.name for host in hosts if host is not broken and host.has_address())

@@ -21,11 +21,21 @@ _PUBLIC_KEY = re.compile(rb"^public_key=(\w+)$", re.MULTILINE)
 
 # The names are those of linux/netlink.h, linux/genetlink.h and linux/wireguard.h.
 NETLINK_GENERIC = 16
-NLM_F_REQUEST, NLM_F_ACK, NLM_F_DUMP_INTR, NLM_F_DUMP = 0x1, 0x4, 0x10, 0x300
-NLMSG_ERROR, NLMSG_DONE = 2, 3
+NLM_F_REQUEST = 0x1
+NLM_F_ACK = 0x4
+NLM_F_DUMP_INTR = 0x10
+NLM_F_DUMP = 0x300
+NLMSG_ERROR = 2
+NLMSG_DONE = 3
 NLA_TYPE_MASK = 0x3FFF
-GENL_ID_CTRL, CTRL_CMD_GETFAMILY, CTRL_ATTR_FAMILY_ID, CTRL_ATTR_FAMILY_NAME = 16, 3, 1, 2
-WG_CMD_GET_DEVICE, WGDEVICE_A_IFNAME, WGDEVICE_A_PEERS, WGPEER_A_PUBLIC_KEY = 0, 2, 8, 1
+GENL_ID_CTRL = 16
+CTRL_CMD_GETFAMILY = 3
+CTRL_ATTR_FAMILY_ID = 1
+CTRL_ATTR_FAMILY_NAME = 2
+WG_CMD_GET_DEVICE = 0
+WGDEVICE_A_IFNAME = 2
+WGDEVICE_A_PEERS = 8
+WGPEER_A_PUBLIC_KEY = 1
 _NLMSGHDR = struct.Struct("IHH8x")  # length, type and flags
 _GENLMSGHDR = struct.Struct("BB2x")  # command and version
 _NLATTR = struct.Struct("HH")  # length and type
@@ -94,7 +104,8 @@ class Netlink:
             said = self._socket.recv(RECEIVE_BYTES)
             while said:
                 length, kind, flags = _NLMSGHDR.unpack_from(said)
-                body, said = said[_NLMSGHDR.size : length], said[_aligned(length) :]
+                body = said[_NLMSGHDR.size : length]
+                said = said[_aligned(length) :]
                 if kind in (NLMSG_ERROR, NLMSG_DONE):
                     if error := -struct.unpack_from("i", body)[0]:
                         raise DeviceError(os.strerror(error))

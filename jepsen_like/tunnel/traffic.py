@@ -49,7 +49,8 @@ class Traffic:
         self.answers: list[float] = []  # when the answers to them came, by `time.monotonic`
         self.tcp_answers: list[float] = []
         self.broken = 0  # how many TCP connections have ended
-        self._user, self._near = user, net.near
+        self._user = user
+        self._near = net.near
         self._selector = selectors.DefaultSelector()
         self._open: set[socket.socket] = set()
         self._inside = udp(net.inside, INSIDE[0], ECHO_PORT)  # Nobody reads from it, because `_question` sees all.
@@ -102,7 +103,9 @@ class Traffic:
 
     def _answer(self, client: socket.socket) -> None:
         with contextlib.suppress(OSError):
-            gateway, address, now_s = client.recv(2000), client.getsockname()[0], time.monotonic()
+            gateway = client.recv(2000)
+            address = client.getsockname()[0]
+            now_s = time.monotonic()
             last = self.served[address]
             since_s = last.since_s if last.gateway == gateway else now_s
             self.served[address] = Served(now_s, gateway, since_s)
@@ -131,7 +134,9 @@ class Traffic:
     def _question(self, listener: socket.socket) -> None:
         """Look at a packet from a gateway. If it is a datagram for us, answer it."""
         packet, (_, _, _, _, gateway) = listener.recvfrom(2000)
-        source, port, wanted = packet[12:16], packet[20:22], packet[22:24]
+        source = packet[12:16]
+        port = packet[20:22]
+        wanted = packet[22:24]
         if packet[9] != socket.IPPROTO_UDP or int.from_bytes(wanted, "big") != ECHO_PORT:
             return
         address = socket.inet_ntoa(source)

@@ -91,7 +91,9 @@ class Laboratory:
     """A cluster of gateways, with a user who never stops talking, and other clients. Make it with `Laboratory.open`."""
 
     def __init__(self, site: Site, user: User, crowd: Crowd) -> None:
-        self.site, self.user, self._crowd = site, user, crowd
+        self.site = site
+        self.user = user
+        self._crowd = crowd
         self._entries = {CLIENT: user.entry, **crowd.entries}
         self._known_overlaps = 0
         self.traffic: Traffic
@@ -149,10 +151,13 @@ class Laboratory:
         begin_s = time.monotonic()
         if fault == "rolling":
             await self._restart_others(before.owner)
-        traffic, first_packet, broken = self.traffic, len(self.traffic.arrived) - 1, self.traffic.broken
+        traffic = self.traffic
+        first_packet = len(self.traffic.arrived) - 1
+        broken = self.traffic.broken
         former = traffic.served[self.user.addresses[0]].gateway
         concerned = [address for address, last in traffic.served.items() if last.gateway == former]
-        last_ms, start_s = None, time.monotonic()
+        last_ms = None
+        start_s = time.monotonic()
         await self._break(fault, before)
         if fault in CONCERN_ONE:
             await until("the user's session has another epoch", partial(self._served, than=before.epoch))
@@ -167,7 +172,8 @@ class Laboratory:
         await self._flows()
         middle_s = time.monotonic()
         await self._heal(before.owner)
-        end_s, last_packet = time.monotonic(), len(traffic.arrived)
+        end_s = time.monotonic()
+        last_packet = len(traffic.arrived)
         after = await until("the user has one gateway", self._served)
         problems = overlaps_in_words(self.watch.carriers.overlaps[self._known_overlaps :])
         self._known_overlaps = len(self.watch.carriers.overlaps)
@@ -196,7 +202,9 @@ class Laboratory:
 
     async def _break(self, fault: str, session: Session) -> None:
         owner = session.owner
-        process, tunnel, api = self.site.processes[owner], self.site.tunnels[owner], self.site.clients[owner]
+        process = self.site.processes[owner]
+        tunnel = self.site.tunnels[owner]
+        api = self.site.clients[owner]
         other = min(self.site.hosts.keys() - {owner})
 
         async def ask(operation: Callable[..., Awaitable[Session]], **arguments: str) -> bool:
@@ -280,7 +288,8 @@ class Laboratory:
         for node_id, process in self.site.processes.items():
             if not process.is_running:  # A service manager would do the same.
                 self.site.start(node_id)
-        entries, youngest_ms = (await self.site.clients["vpn-1"].read_table()).entries, 0
+        entries = (await self.site.clients["vpn-1"].read_table()).entries
+        youngest_ms = 0
         for node_id, api in self.site.clients.items():
             status = await api.status()
             report = orjson.loads(entries.get(GATEWAYS + node_id, b"{}"))
@@ -301,7 +310,8 @@ class Laboratory:
 
     async def _flows(self) -> None:
         """Wait until every client has got an answer from now on, the user many, and one through her TCP connection."""
-        traffic, now_s = self.traffic, time.monotonic()
+        traffic = self.traffic
+        now_s = time.monotonic()
         enough = len(traffic.answers) + FLOWING
 
         async def have_come() -> bool:

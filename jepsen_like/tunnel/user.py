@@ -51,7 +51,9 @@ class User:
         self.key = clients.public_key(self._private)
         self.addresses = clients.free_addresses(CLIENTS, [])
         self.entry = clients.ClientEntry(self.key, self.addresses, SERVER)
-        self.client, self._host, self._inside = make_device(host), host, net.inside
+        self.client = make_device(host)
+        self._host = host
+        self._inside = net.inside
         self._pairs: list[tuple[socket.socket, socket.socket]] = []
 
     def connect(self, endpoint: str) -> None:
@@ -101,7 +103,8 @@ class Crowd:
         self.entries: dict[str, clients.ClientEntry] = {}  # what the gateways have to know, by the client's name
         used = list(taken)
         for number in range(1, size + 1):
-            key, [address] = clients.new_key(), clients.free_addresses(CLIENTS[:1], used)
+            key = clients.new_key()
+            [address] = clients.free_addresses(CLIENTS[:1], used)
             used.append(address)
             self._members.append((f"m{number}", key, address))
             self.entries[f"client-{number}"] = clients.ClientEntry(clients.public_key(key), (address,), SERVER)
@@ -136,7 +139,8 @@ class SlowPath:
 
     def __init__(self, host: Namespace, rtt_ms: int) -> None:
         self._delay_s = rtt_ms / 2_000
-        self._client_side, self._far_side = udp(host, "127.0.0.1", PORT), udp(host, "0.0.0.0")
+        self._client_side = udp(host, "127.0.0.1", PORT)
+        self._far_side = udp(host, "0.0.0.0")
         # when each packet goes on, and whether it comes from the client
         self._waiting: deque[tuple[float, bytes, bool]] = deque()
         self._has_ended = threading.Event()
@@ -176,7 +180,8 @@ def behind_nat(net: Network) -> Namespace:
 
     The router lets nobody in who was not called first. It has only IPv4, because IPv6 needs no NAT.
     """
-    router, home = net.add_host(outer=202), net.add_host()
+    router = net.add_host(outer=202)
+    home = net.add_host()
     cable = ("type", "veth", "peer", "name", "outer", "netns", str(home.pid))
     router.run("ip", "link", "add", "home", *cable)
     router.run("ip", "-batch", "-", text="address add 192.168.1.1/24 dev home\nlink set home up")

@@ -63,8 +63,10 @@ class Watch:
     def __init__(self, site: Site, names: Mapping[str, str]) -> None:
         """`names` has the names of the clients by their public keys."""
         self.carriers = Carriers()
-        self._site, self._names = site, names
-        self._looks, self._start_s = 0, time.monotonic()
+        self._site = site
+        self._names = names
+        self._looks = 0
+        self._start_s = time.monotonic()
         self._gates = {
             node_id: Gate.open(node_id, bpffs=f"/proc/{host.pid}/root/sys/fs/bpf", watch=True)
             for node_id, host in site.hosts.items()

@@ -140,7 +140,8 @@ class ApiMetrics(Collector):
         self._status = status
         self._registry = registry = CollectorRegistry(auto_describe=False)
         registry.register(self)
-        counter, histogram = partial(Counter, registry=registry), partial(Histogram, registry=registry)
+        counter = partial(Counter, registry=registry)
+        histogram = partial(Histogram, registry=registry)
         self.requests = counter("raftstore_api_requests", "HTTP requests to the API", ["route", "status"])
         self.seconds = histogram("raftstore_api_request_seconds", "Time from a request to its answer")
         self.refused = counter("raftstore_api_connections_refused", "Callers beyond api_connections_max")

@@ -89,7 +89,8 @@ class AdminServer:
     """
 
     def __init__(self, node: Node, *, debug_faults: bool = False, wait_for_address: bool = False) -> None:
-        config, endpoint = node.config, node.config.node(node.node_id).api
+        config = node.config
+        endpoint = node.config.node(node.node_id).api
         bind = endpoint.path or endpoint.address
         assert bind is not None
         # Callers that are served may use a quarter of the descriptors, and callers that have not sent a request yet may
@@ -100,9 +101,12 @@ class AdminServer:
         slots_max = min(config.limits.api_connections_max, descriptors // 4)
         if endpoint.kind == "tcp":
             self._tls: TlsContexts | None = node.certificates
-            limits, slots_of_one_max = TLS_LIMITS, -(-slots_max // ONE_IN)
+            limits = TLS_LIMITS
+            slots_of_one_max = -(-slots_max // ONE_IN)
         else:
-            self._tls, limits, slots_of_one_max = None, LOCAL_LIMITS, slots_max
+            self._tls = None
+            limits = LOCAL_LIMITS
+            slots_of_one_max = slots_max
         self._node = node
         self._rights = (0, False)  # what the rights of callers depend on: `TlsContexts.look_again`, `Node.is_converted`
         self._timer: asyncio.TimerHandle | None = None
@@ -124,7 +128,8 @@ class AdminServer:
         )
         self._turns = Turns()
         self._audit = AuditStream(node)
-        middlewares, body_bytes_max = [self._count, outcomes, self._guard], config.limits.api_body_bytes_max
+        middlewares = [self._count, outcomes, self._guard]
+        body_bytes_max = config.limits.api_body_bytes_max
         app = web.Application(middlewares=middlewares, client_max_size=body_bytes_max)
         routes = [
             *SessionHandlers(node, self._turns).routes(),

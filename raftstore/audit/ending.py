@@ -67,7 +67,8 @@ def _last_batch(file: BinaryIO, offset: int, layout: Layout) -> tuple[int, Posit
     `offset` is where the lines after the header begin. Blocks that never reached the disk read as zeros. No line holds
     a zero byte, so everything from the first one on is left out.
     """
-    end, position = offset, None
+    end = offset
+    position = None
     for line in lines_of(file):
         if b"\0" in line:
             break
@@ -75,7 +76,8 @@ def _last_batch(file: BinaryIO, offset: int, layout: Layout) -> tuple[int, Posit
         if not line.endswith(TIME_ENDS):  # Other lines of a batch end with their time, and this check is fast.
             fields = parse_line(line, layout)
             if found := fields and position_of(fields):
-                end, position = offset, found
+                end = offset
+                position = found
     return end, position
 
 

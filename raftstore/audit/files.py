@@ -241,7 +241,9 @@ class AuditFiles:
         If a sync of the former process failed, the system still shows the bytes, but has given up writing them to the
         disk. Another sync would succeed without writing them either. Therefore everything is written again.
         """
-        self._path, self._file, self._durable_bytes = path, self._disk.open(str(path)), size
+        self._file = self._disk.open(str(path))
+        self._path = path
+        self._durable_bytes = size
         self._file.truncate(size)
         for offset in range(0, size, BLOCK_BYTES):
             self._file.pwrite(self._file.pread(min(BLOCK_BYTES, size - offset), offset), offset)
@@ -259,7 +261,8 @@ def archive_files(source: Path, archive: Path) -> int:
     OS_DISK.makedirs(str(archive))
     paths = list_files(source)[:-2]
     for path in paths:
-        content, target = path.read_bytes(), archive / f"{path.name}.gz"
+        content = path.read_bytes()
+        target = archive / f"{path.name}.gz"
         if target.exists():  # An interrupted call may have left it.
             with open_lines(target) as archived:
                 if archived.read() != content:

@@ -152,7 +152,8 @@ def parse_line(line: bytes, layout: Layout = PRESENT) -> Line | None:
 def position_of(fields: Line) -> Position | None:
     """How far the trail has come after a line that ends a batch or is a gap. None for any other line."""
     number = fields.get("to") if fields.get("event") == GAP_EVENT else fields.get("number")
-    index, head = fields.get("index"), head_of(fields, "head")
+    index = fields.get("index")
+    head = head_of(fields, "head")
     if head is None or type(number) is not int or type(index) is not int:
         return None
     return Position(number, index, head)

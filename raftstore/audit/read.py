@@ -120,7 +120,8 @@ def _removed(first: int, last: int) -> Line:
 
 
 def _events_after(file: BinaryIO, after: int, layout: Layout) -> Iterator[Line]:
-    low, high = 0, file.seek(0, os.SEEK_END)
+    low = 0
+    high = file.seek(0, os.SEEK_END)
     while high - low > BISECT_BYTES_MIN:
         middle = (low + high) // 2
         file.seek(middle)

@@ -30,7 +30,9 @@ def search(paths: Sequence[Path], session_id: str | None) -> Iterator[Line]:
     needle = b"" if session_id is None else b",%b," % orjson.dumps(session_id)
     following = None  # the number of the first event in the next file
     for path in reversed(paths):
-        found, before, lacks_head = [], b"", False
+        found = []
+        before = b""
+        lacks_head = False
         with open_lines(path) as file:
             layout = read_layout(path, file)
             while block := file.read(BLOCK_BYTES) + file.readline(LINE_BYTES_MAX):
@@ -42,7 +44,8 @@ def search(paths: Sequence[Path], session_id: str | None) -> Iterator[Line]:
                         lacks_head = line.endswith(TIME_ENDS)
                     if line.endswith(b"\n"):  # A crash or a running writer can leave half a line at the end.
                         before = line
-        last, head = event_in(before, layout) or {"number": first_of(path) - 1}, None
+        last = event_in(before, layout) or {"number": first_of(path) - 1}
+        head = None
         if following is None or last["number"] + 1 < following:
             yield _gap(last["number"] + 1, following and following - 1, last)
         following = first_of(path)
@@ -57,7 +60,8 @@ def search(paths: Sequence[Path], session_id: str | None) -> Iterator[Line]:
 
 
 def _gap(first: int, last: int | None, before: Line) -> Line:
-    number, wall_ms = last or first - 1, before.get("wall_ms", 0)
+    number = last or first - 1
+    wall_ms = before.get("wall_ms", 0)
     return {"event": GAP_EVENT, "number": number, "from": first, "to": last, "wall_ms": wall_ms}
 
 

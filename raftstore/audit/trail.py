@@ -205,7 +205,8 @@ class AuditTrail:
         self._advance(index, last, head)
 
     def _advance(self, index: int, last: int, head: bytes) -> None:
-        self.last_number, self._last_head = last, head
+        self.last_number = last
+        self._last_head = head
         self._last_index = max(self._last_index, index)
         if self.backlog >= self._group_events:
             self._wake()
@@ -299,7 +300,8 @@ class AuditTrail:
             time.sleep(self._pace.slice_s)
 
     def _stored(self, count: int) -> None:
-        done, self._rendered = self._rendered[:count], self._rendered[count:]
+        done = self._rendered[:count]
+        self._rendered = self._rendered[count:]
         newest = done[-1]
         self._durable_head = newest.head
         with self._changed:

@@ -103,13 +103,19 @@ class _Walk(VerifyReport):
         if fields is None or prev_head is None or layout is None:
             self.problem("the header is damaged")
             return
-        first, node, cluster = fields.get("first"), str(fields.get("node")), str(fields.get("cluster"))
+        first = fields.get("first")
+        node = str(fields.get("node"))
+        cluster = str(fields.get("cluster"))
         if type(first) is not int or first != first_of(path):
             self.problem(f"the header says the file begins at event {first}, its name {first_of(path)}")
             return
         if not self.next_number:
-            self.node, self.cluster, self.first, self.head = node, cluster, first, prev_head
-            self.last, self.next_number = first - 1, first
+            self.node = node
+            self.cluster = cluster
+            self.first = first
+            self.head = prev_head
+            self.last = first - 1
+            self.next_number = first
             return
         if (node, cluster) != (self.node, self.cluster):
             self.problem(f"a file of node {node} in cluster {cluster} among those of {self.node} in {self.cluster}")
@@ -117,7 +123,9 @@ class _Walk(VerifyReport):
             self.missing(self.next_number, first - 1)
         elif prev_head != self.head:
             self.problem("the chain head in the header is not the one that the previous file ends with")
-        self.head, self.last, self.next_number = prev_head, first - 1, first
+        self.head = prev_head
+        self.last = first - 1
+        self.next_number = first
 
     def line(self, line: bytes) -> None:
         fields = parse_line(line, self.layout)
@@ -129,8 +137,10 @@ class _Walk(VerifyReport):
             self.event(line, fields)
 
     def event(self, line: bytes, fields: Line) -> None:
-        position, stated_head = position_of(fields), head_of(fields, "head")
-        number, index = fields.get("number"), fields.get("index")
+        position = position_of(fields)
+        stated_head = head_of(fields, "head")
+        number = fields.get("number")
+        index = fields.get("index")
         if type(number) is not int or type(index) is not int or ("head" in fields and stated_head is None):
             self.damaged("number, index or head is not one")
             return
@@ -148,7 +158,8 @@ class _Walk(VerifyReport):
             self.end_of_batch(position.number, position.log_index, position.head)
 
     def gap(self, line: bytes, fields: Line) -> None:
-        position, start = position_of(fields), fields.get("from")
+        position = position_of(fields)
+        start = fields.get("from")
         if position is None or type(start) is not int or start > position.number or not is_sealed(line, fields):
             self.damaged("the gap line is not what was written")
             return
@@ -158,7 +169,8 @@ class _Walk(VerifyReport):
         self.missing(start, position.number)
         self.last, self.last_index, self.head = position
         self.next_number = position.number + 1
-        self.batch, self.batch_is_whole = [], True
+        self.batch = []
+        self.batch_is_whole = True
 
     def missing(self, first: int, last: int) -> None:
         if first == self.first:  # The trail begins behind this gap, as if older files had been removed.
@@ -176,15 +188,18 @@ class _Walk(VerifyReport):
             self.problem(f"log index {index} after {self.last_index}")
         if self.batch and index != self.last_index:
             self.problem(f"the batch of log index {self.last_index} ends without a chain head")
-            self.batch, self.batch_is_whole = [], True
+            self.batch = []
+            self.batch_is_whole = True
             self.head = b""  # The chain can be checked again from the next chain head on.
 
     def end_of_batch(self, number: int, index: int, head: bytes) -> None:
         """Check the chain head of a batch. The next batch is checked against this head, so each damage is told once."""
         if self.batch_is_whole and self.head and chain_next(self.head, index, pack_events(self.batch)) != head:
             self.problem("the chain head does not follow from the previous one and the events")
-        self.last, self.head = number, head
-        self.batch, self.batch_is_whole = [], True
+        self.last = number
+        self.head = head
+        self.batch = []
+        self.batch_is_whole = True
 
     def end_of_file(self, *, is_newest: bool) -> None:
         if self.batch or not self.batch_is_whole:
@@ -193,7 +208,8 @@ class _Walk(VerifyReport):
                 self.problem("the last batch of the file has no chain head")
             elif not self.unfinished:
                 self.unfinished = text
-        self.batch, self.batch_is_whole = [], True
+        self.batch = []
+        self.batch_is_whole = True
 
     def damaged(self, what: str) -> None:
         self.problem(what)
@@ -249,8 +265,10 @@ def compare(reports: Sequence[VerifyReport]) -> list[str]:
 
 
 def _first_difference(one: VerifyReport, other: VerifyReport) -> str:
-    left, right = stops(one.paths), stops(other.paths)
-    a, b = next(left, None), next(right, None)
+    left = stops(one.paths)
+    right = stops(other.paths)
+    a = next(left, None)
+    b = next(right, None)
     shared = 0
     while a is not None and b is not None:
         if a.number == b.number:
@@ -258,7 +276,8 @@ def _first_difference(one: VerifyReport, other: VerifyReport) -> str:
                 where = f"event {a.number} (log index {a.log_index} and {b.log_index})"
                 return f"{one.node} and {other.node} differ after {where}"
             shared += 1
-            a, b = next(left, None), next(right, None)
+            a = next(left, None)
+            b = next(right, None)
         elif a.number < b.number:
             if b.first <= a.number and not b.is_gap:
                 return f"{one.node} ends a batch at event {a.number}, {other.node} does not"

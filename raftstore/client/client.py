@@ -238,13 +238,16 @@ class Client(SessionOps):
     async def read_table(self, *, consistency: str = "linearizable") -> Table:
         """Read the table that all nodes share. `consistency` means the same as for `get`."""
         entries: dict[str, bytes] = {}
-        version, after = None, ""
+        version = None
+        after = ""
         for _ in range(TABLE_PAGES_MAX):
             body = await self._json("GET", "/v1/table", query={"consistency": consistency, "after": after})
             if after and body["version"] != version:  # Somebody has changed the table since the last page.
-                entries, after = {}, ""
+                entries = {}
+                after = ""
                 continue
-            version, after = body["version"], body["next"]
+            version = body["version"]
+            after = body["next"]
             entries |= {name: b64decode(value) for name, value in body["entries"].items()}
             if after is None:
                 return Table(version, MappingProxyType(entries))

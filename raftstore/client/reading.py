@@ -161,7 +161,8 @@ def raise_outcome(endpoint: str, status: int, body: Any) -> NoReturn:
             case "unknown" if body["op_id"] is None:
                 raise ChangeUnknown(_text(body.get("detail", "")))
             case "unknown":
-                reason, session_id = Reason(body.get("reason", "DEADLINE_PASSED")), body.get("session_id")
+                reason = Reason(body.get("reason", "DEADLINE_PASSED"))
+                session_id = body.get("session_id")
                 op_id = OpId.parse(body["op_id"])
                 raise OutcomeUnknown(op_id, reason, None if session_id is None else _text(session_id))
             case "forbidden":

@@ -129,19 +129,22 @@ class ClusterConfig(Tables):
 
     def differences(self, cluster_map: ClusterMap) -> list[str]:
         """Say where this file differs from the cluster map. The map counts, so the difference does no harm."""
-        mine, found = self.settings(), dict(cluster_map.settings)
+        mine = self.settings()
+        found = dict(cluster_map.settings)
         differing = [
             f"{key} is {found[key]}, and not {mine[key]}" for key in mine if found.get(key, mine[key]) != mine[key]
         ]
         if not self.is_sticky:
-            here, there = set(self.node_ids), set(cluster_map.node_ids)
+            here = set(self.node_ids)
+            there = set(cluster_map.node_ids)
             differing += [f"{node_id} is a member, but has no [[node]] table" for node_id in sorted(there - here)]
             differing += [f"{node_id} has a [[node]] table, but is no member" for node_id in sorted(here - there)]
         return differing
 
     def check_settings(self, settings: Mapping[str, int | str]) -> None:
         """Raise ConfigError unless these are shared settings, with values that are allowed and fit together."""
-        reader, shared = ConfigReader("settings", self.base_dir), self.settings()
+        reader = ConfigReader("settings", self.base_dir)
+        shared = self.settings()
         for name in settings:
             table, _, key = name.partition(".")
             if name not in shared and table in TABLES and key in (f.name for f in fields(TABLES[table])):

@@ -167,7 +167,8 @@ class ConfigReader:
         specs = {f.name: f for f in fields(kind)}  # type: ignore[arg-type]  # every kind is a dataclass
         self.known(name, data, tuple(specs))
         for key, value in data.items():
-            meta, default = specs[key].metadata, specs[key].default
+            meta = specs[key].metadata
+            default = specs[key].default
             if default == ():
                 if not isinstance(value, list):
                     raise self.fail(f"{name}.{key}", _problem_with(value), 'Write a list, such as ["10.0.0.128/25"].')
@@ -191,7 +192,8 @@ class ConfigReader:
         Together with the range of `max_clock_drift_ppm`, these rules make every lease longer than four heartbeats, even
         after the allowance for clock drift. So a healthy node always has the time to renew its lease.
         """
-        lowest, highest = t.election_timeout_min_ms, t.election_timeout_max_ms
+        lowest = t.election_timeout_min_ms
+        highest = t.election_timeout_max_ms
         if 3 * t.heartbeat_interval_ms > lowest:
             problem = f"{t.heartbeat_interval_ms} is more than a third of election_timeout_min_ms ({lowest})"
             why = "so one lost heartbeat could start an election"
@@ -296,7 +298,8 @@ class ConfigReader:
         peer = self.parsed(f"{where}.peer", table.get("peer", ""), Address.parse, form)
         data_dir = self.base_dir / (table.get("data_dir") or Path(values["storage"].data_dir) / node_id)
         role = self.role(where, table, values["strategy"])
-        audit, tls_dir = values["audit"].dir, self.base_dir / values["tls"].dir
+        audit = values["audit"].dir
+        tls_dir = self.base_dir / values["tls"].dir
         return NodeConfig(
             id=node_id,
             peer=peer,

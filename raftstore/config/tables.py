@@ -98,7 +98,8 @@ class TlsTable:
     dir: str = "."
 
 
-IPV4_MTU_MIN, IPV6_MTU_MIN = 576, 1_280
+IPV4_MTU_MIN = 576
+IPV6_MTU_MIN = 1_280
 
 
 @dataclass(frozen=True, slots=True)

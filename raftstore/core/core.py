@@ -220,7 +220,8 @@ class Core:
         in its log may never come true, so that one refuses nobody. But it may have taken back somebody whom the applied
         one lacks. If those were refused after a restart, a majority might never find together again.
         """
-        newest, applied = self.journal.map, self.replica.machine.cluster_map
+        newest = self.journal.map
+        applied = self.replica.machine.cluster_map
         if newest is None or self.journal.durable_index == 0:
             return KnownMap()
         version, members = (0, ()) if applied is None else (applied.version, applied.node_ids)
@@ -334,7 +335,8 @@ class Core:
     def _check_next_entries(self) -> None:
         """Raise ReleaseTooOld if the machine would skip something that the replicas of another release apply."""
         raft = self.raft
-        level, speaks = self.journal.level_at(raft.commit_index), self.levels[self.node_id][1]
+        level = self.journal.level_at(raft.commit_index)
+        speaks = self.levels[self.node_id][1]
         if level > speaks:
             raise ReleaseTooOld(
                 f"the cluster uses protocol level {level}, but this release knows only level {speaks}; "
@@ -433,7 +435,7 @@ class Core:
         return ticket.seq
 
     def may_read_now(self) -> bool:
-        """Return whether a read of this replica is linearizable now, without asking anybody. Any thread may call this."""
+        """Return whether a local read is linearizable now, without asking others. Any thread may call this."""
         return self.stopped is None and self.agreement.is_reached and self.raft.holds_read_lease()
 
     def read(self, waiter: Waiter) -> Unavailable | None:

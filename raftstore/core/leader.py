@@ -107,7 +107,8 @@ class LeaderDuties:
     def _gather(self) -> tuple[list[bytes], int, list[str]]:
         """Return groups for one batch, how many operations they have, and which other nodes sent them."""
         limits = self._core.config.limits
-        room, ops_max = limits.entry_bytes_max - GROUP_HEADER_BYTES, limits.batch_ops_max
+        room = limits.entry_bytes_max - GROUP_HEADER_BYTES
+        ops_max = limits.batch_ops_max
         own, total = self._core.exchange.take_group(ops_max, room)
         groups = [own] if own else []
         senders: list[str] = []
@@ -135,7 +136,8 @@ class LeaderDuties:
         If a voter of this leader has lived through the time without a leader, it knows the cluster time and has told it
         with its vote. Otherwise the whole cluster had stopped, and the wall clock says how far cluster time jumps.
         """
-        raft, machine = self._raft, self._replica.machine
+        raft = self._raft
+        machine = self._replica.machine
         if self._resume_term == raft.term:
             return False
         jump_ms = 0
@@ -169,14 +171,16 @@ class LeaderDuties:
 
     def tick(self) -> None:
         """Propose a sweep if sessions are due, if a lease has ended, or if a removed node can be forgotten."""
-        raft, replica = self._raft, self._replica
+        raft = self._raft
+        replica = self._replica
         if not raft.is_leader_ready or not replica.is_joined or not self._cluster_clock.is_live:
             # The index of a follower must forget, too, or it would keep the id of every session that there ever was.
             replica.due.due(replica.machine.clock_ms - FORGET_AFTER_MS, ops.SWEEP_MAX)
             return
         if self._sweep is None or self._sweep.answer is not None:
             sweep_max = min(ops.SWEEP_MAX, self._core.config.limits.entry_bytes_max // SWEEP_CANDIDATE_BYTES)
-            now_ms, machine = self.stamp_ms(), replica.machine
+            now_ms = self.stamp_ms()
+            machine = replica.machine
             candidates = replica.due.due(now_ms, sweep_max)
             nodes = machine.nodes.values()
             has_lost = any(is_lost(node, now_ms) and not is_lost(node, machine.clock_ms) for node in nodes)

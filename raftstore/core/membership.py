@@ -160,7 +160,8 @@ class Membership:
 
         It decides alone, so nobody but its own cluster.conf can change its settings.
         """
-        config, now = self._core.file_config, self._core.raft.journal.map
+        config = self._core.file_config
+        now = self._core.raft.journal.map
         if not config.is_sticky or now is None:
             return None
         wanted = now.with_settings(config.settings())
@@ -168,7 +169,8 @@ class Membership:
 
     def _change(self, wanted: ClusterMap, asked_by: str) -> str | None:
         """Propose a new map. Returns why that is refused, or None."""
-        core, raft = self._core, self._core.raft
+        core = self._core
+        raft = self._core.raft
         now = raft.journal.map
         is_settled = raft.journal.map_index <= raft.commit_index
         if now is None or not raft.takes_proposals or not core.cluster_clock.is_live or not is_settled:
@@ -213,12 +215,14 @@ class Membership:
             self._core.config.check_settings(settings)
         except ConfigError as problem:
             return str(problem)
-        config, answer_ns = self._core.config, self._core.raft.answer_times_ns()
+        config = self._core.config
+        answer_ns = self._core.raft.answer_times_ns()
         too_short = why_too_short(config.timing, config.with_settings(settings).timing, answer_ns)
         if too_short is not None:
             return too_short
         machine = self._core.replica.machine
-        most, living = int(settings[SESSIONS_MAX]), sum(machine.tally.owned.values())
+        most = int(settings[SESSIONS_MAX])
+        living = sum(machine.tally.owned.values())
         if most < int(machine.params["sessions_max"]) and most <= living:
             return (
                 f"{living} sessions live, so with {SESSIONS_MAX} {most} no new one could begin; choose a larger number"

@@ -271,7 +271,8 @@ class PeerExchange:
 
     def _log_leader(self) -> None:
         """Log who leads now. A node without peers is always its own leader, so there that is no news."""
-        leader, term = self._raft.leader_id, self._raft.term
+        leader = self._raft.leader_id
+        term = self._raft.term
         if not self._raft.peer_ids:
             return
         if leader is None:
@@ -356,11 +357,13 @@ class PeerExchange:
 
         def answer(refusal: HandOverAnswer) -> None:
             if link == self._peers.get(peer_id):  # Otherwise another process may run there, with questions of its own.
-                reason, detail = refusal.reason.encode(), refusal.detail.encode()[:DETAIL_BYTES_MAX]
+                reason = refusal.reason.encode()
+                detail = refusal.detail.encode()[:DETAIL_BYTES_MAX]
                 told = {"reason": reason, "detail": detail, "retry_after_ms": refusal.retry_after_ms}
                 self.send(peer_id, {"type": "hand_over_response", "number": message["number"], **told})
 
-        session_id, nonce = bytes(message["session_id"]).decode("ascii", "replace"), message["nonce"]
+        session_id = bytes(message["session_id"]).decode("ascii", "replace")
+        nonce = message["nonce"]
         request = HandOverRequest(session_id, nonce - 1 if nonce else None, message.get("deadline_ms") or None)
         self.on_hand_over(peer_id, request, answer)
 

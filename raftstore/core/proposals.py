@@ -300,7 +300,8 @@ class Proposals:
         request = ticket.request
         ticket.seq = seq = self.next_seq
         self.next_seq += 1
-        ticket.deadline_ms, ticket.begun_ns = deadline_ms, begun_ns
+        ticket.deadline_ms = deadline_ms
+        ticket.begun_ns = begun_ns
         ticket.op = pack_op(request.op, seq, deadline_ms, request.fields, request.asked_by)
         self._pending[seq] = ticket
         if _has_time(ticket):
@@ -434,7 +435,8 @@ class Proposals:
 
     def abandon(self) -> list[Ticket]:
         """Forget all operations because the node stops, and return those with a caller. Somebody must answer them."""
-        waiting, self._pending = list(self._pending.values()), {}
+        waiting = list(self._pending.values())
+        self._pending = {}
         self._unsent.clear()
         self._patience.clear()
         return waiting
@@ -529,7 +531,8 @@ def _disagreement(core: Core) -> Unavailable | None:
 
 def _out_of_service(core: Core) -> Unavailable:
     """Return the refusal of a node that has stopped, or that knows no leader. It names the nodes out of reach."""
-    node_id, raft = core.node_id, core.raft
+    node_id = core.node_id
+    raft = core.raft
     if core.stopped is not None:
         return Unavailable(Reason.NODE_STOPPING, f"{node_id} has stopped: {core.stopped}")
     missing = [peer for peer in raft.peer_ids if not raft.is_connected(peer)]

@@ -126,7 +126,8 @@ class Replica:
         if not payload:
             return
         machine = self.machine
-        first_event, before_ms = machine.event_seq + 1, machine.clock_ms
+        first_event = machine.event_seq + 1
+        before_ms = machine.clock_ms
         applied = machine.apply(index, term, payload)
         # This must be the same entries on all nodes. A node that is wrong stops here, before it answers its callers.
         if applied.node_changed or applied.now_ms // COMPARE_EVERY_MS != before_ms // COMPARE_EVERY_MS:
@@ -355,10 +356,12 @@ class Replica:
         So a node that lags behind or is cut off never takes the others for gone. All nodes must learn soon that this
         entry is committed, because one of them takes over, and until then nobody serves the clients.
         """
-        nodes, now_ms = self.machine.nodes, self.machine.clock_ms
+        nodes = self.machine.nodes
+        now_ms = self.machine.clock_ms
         gone = frozenset([n.node_id for n in nodes.values() if is_lost(n, now_ms) and n.node_id != self.node_id])
         if self.is_joined and gone != self.gone:
-            changed, self.gone = sorted(gone ^ self.gone), gone
+            changed = sorted(gone ^ self.gone)
+            self.gone = gone
             for node_id in nodes:
                 self._core.raft.want_commit(node_id, index)
             for node_id in changed:

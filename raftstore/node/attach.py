@@ -141,13 +141,17 @@ class Attachment:
 
     async def _next_step(self, record: SessionRecord | None, left_ms: int) -> Session:
         """Do what leads further from this state of the session. Returns the session as that has left it."""
-        node, session_id, binding = self._node, self._session_id, self._first
+        node = self._node
+        session_id = self._session_id
+        binding = self._first
         if self._runtime.lacks_gate and not self._has_reported_no_gate():
             detail = f"the others do not know yet that {node.node_id} has no gate"
             raise Rejected(Reason.OWNER_STILL_LIVE, detail=detail)
         if record is None:
             return await node.create(session_id, binding=binding, timeout_ms=left_ms)
-        session, version, nonce = to_session(record), record.state_version, self._nonce
+        session = to_session(record)
+        version = record.state_version
+        nonce = self._nonce
         if record.owner == node.node_id and session.binding == self._binding and nonce in (None, record.nonce):
             if node.owns(session_id, session.epoch):
                 return session
@@ -174,7 +178,9 @@ class Attachment:
 
     def _why_too_early(self, record: SessionRecord) -> Rejected | None:
         """Return the refusal that the next operation would get now. To ask anyway would only fill the audit trail."""
-        machine, me, session = self._runtime.machine, self._node.node_id, to_session(record)
+        machine = self._runtime.machine
+        me = self._node.node_id
+        session = to_session(record)
         now_ms = max(machine.clock_ms, self._runtime.core.cluster_clock.now_ms())
         hold = hold_of(machine, me, record, now_ms)
         if hold is not None and (record.state == TERMINATED or hold.reason is not Reason.OWNER_STILL_LIVE):

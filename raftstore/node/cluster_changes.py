@@ -31,7 +31,8 @@ async def bootstrap(core: Core, asked_by: str) -> ClusterMap:
     The other nodes may just be starting, so this waits for them for a while. It also waits if another node knows the
     cluster already, because this one may be about to hear of it.
     """
-    membership, deadline_ns = core.membership, core.clock.now_ns() + CHANGE_MAX_MS * 1_000_000
+    membership = core.membership
+    deadline_ns = core.clock.now_ns() + CHANGE_MAX_MS * 1_000_000
     is_ordered = False
     while core.replica.machine.cluster_map is None:
         is_late = core.clock.now_ns() >= deadline_ns or core.stopped is not None
@@ -64,7 +65,8 @@ async def change_map(core: Core, wanted: ClusterMap, asked_by: str) -> ClusterMa
     Raises Unavailable if the map will certainly not come into force, or ChangeUnknown if time is up before that is
     known.
     """
-    deadline_ns, ask_again_ns = core.clock.now_ns() + CHANGE_MAX_MS * 1_000_000, 0
+    deadline_ns = core.clock.now_ns() + CHANGE_MAX_MS * 1_000_000
+    ask_again_ns = 0
     asked = 0  # how often the leader was asked. Any request that was not refused may have put the map into the log.
     refusals: list[str] = []
 
@@ -98,7 +100,8 @@ async def change_map(core: Core, wanted: ClusterMap, asked_by: str) -> ClusterMa
 
 async def transfer_leadership(core: Core, to: str | None) -> str:
     """Hand leadership to node `to`, or to the best candidate. Returns who leads then, or raises Unavailable."""
-    raft, node_id = core.raft, core.node_id
+    raft = core.raft
+    node_id = core.node_id
     if raft.role != LEADER:
         advice = f"ask {raft.leader_id}" if raft.leader_id else "try again when there is one"
         raise Unavailable(Reason.NO_QUORUM, f"{node_id} is not the leader, so {advice}")

@@ -217,7 +217,8 @@ class Releases:
 
     def limit(self, at_once: int) -> None:
         """Give up only so many sessions at once, because the application cannot release more. Call this before use."""
-        self._turns, self._upkeep_turns = asyncio.Semaphore(at_once), asyncio.Semaphore(at_once)
+        self._turns = asyncio.Semaphore(at_once)
+        self._upkeep_turns = asyncio.Semaphore(at_once)
 
     @asynccontextmanager
     async def _turn(self, request: Request) -> AsyncIterator[None]:
@@ -240,7 +241,8 @@ class Releases:
 
         Raises Unavailable (NOT_RELEASED) if the application could not do that. Nothing has happened then.
         """
-        node, session_id = self._node, request.session_id
+        node = self._node
+        session_id = request.session_id
         assert session_id is not None
         async with self._turn(request), self._lock(session_id):  # A second proposal must wait for the release, too.
             if refusal := why_not_taken(node.core, request):

@@ -1,4 +1,4 @@
-"""Bootstraps a cluster that `raftstore init` has made for one machine, so that nobody has to type `raftstore bootstrap`.
+"""Bootstraps a cluster that `raftstore init` has made for one machine, so that nobody has to ask for it.
 
 `init` leaves a mark in the data directory of each node (raftstore/storage/start_mark.py). The founder begins the
 cluster when `bootstrap` would be allowed, and when **every** node of cluster.conf runs on a directory with its mark.
@@ -69,7 +69,8 @@ def _why_unmarked(disk: Disk, config: ClusterConfig, running: dict[str, int]) ->
     for node in config.nodes:
         directory = str(node.data_dir)
         try:
-            mark, identity = read_mark(disk, directory), read_identity(disk, directory)
+            mark = read_mark(disk, directory)
+            identity = read_identity(disk, directory)
         except (OSError, StorageError) as problem:
             return f"it cannot read the data directory of {node.id} ({problem})"
         if mark != StartMark(node.id, tuple(sorted(config.node_ids))):

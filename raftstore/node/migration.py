@@ -38,7 +38,8 @@ async def migrate(
 async def move(node: Runtime, requests: Requests, freeze: Request) -> Session:
     """Do what `migrate` does, beginning with this freeze."""
     frozen = await node.give_up(freeze)
-    step, timeout_ms = (freeze.session_id, frozen.record.state_version), freeze.timeout_ms
+    step = (freeze.session_id, frozen.record.state_version)
+    timeout_ms = freeze.timeout_ms
     try:
         moved = await node.execute(requests.make(ops.transfer, step, timeout_ms), begun=True)
     except Rejected as refusal:

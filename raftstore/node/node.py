@@ -127,7 +127,8 @@ class Node(SessionOps):
         If that takes longer than `wait_ms` milliseconds, the node stops again, and Unavailable says why. With None this
         method does not wait. It raises StorageError, TransportError or ConfigError if the node cannot start at all.
         """
-        runtime, caller_loop = self._runtime, asyncio.get_running_loop()
+        runtime = self._runtime
+        caller_loop = asyncio.get_running_loop()
         if runtime.dispatcher.loop is not None:
             raise Unavailable(Reason.NODE_STOPPING, f"{self.node_id} was started before, so make a new Node")
         loop, thread = (new_event_loop(), f"raftstore-{self.node_id}") if self._own_thread else (caller_loop, None)
@@ -216,7 +217,8 @@ class Node(SessionOps):
     @property
     def certificates(self) -> TlsContexts:
         """The certificates with which this node proves who it is. They are read again when they have changed."""
-        links, me = self._opened().links, self.config.node(self.node_id)
+        links = self._opened().links
+        me = self.config.node(self.node_id)
         if links.certificates is None:
             files = TlsFiles(self.config.ca_path, me.cert, me.key)
             links.certificates = TlsContexts(files, self.config.cluster, me.id)

@@ -230,7 +230,8 @@ class Persistence:
 
     # --- snapshots -------------------------------------------------------------------------------------------------
     def _is_snapshot_due(self) -> bool:
-        raft, storage = self._node.core.raft, self._config.storage
+        raft = self._node.core.raft
+        storage = self._config.storage
         if self._writing_snapshot or raft.is_installing or self._node.clock.now_ns() < self._snapshot_again_ns:
             return False
         entries = raft.last_applied - self._last_snapshot_index

@@ -118,7 +118,8 @@ class Runtime(Admission):
             on_trouble=lambda kind, detail: self.post(lambda: self.report(kind, detail)),
             disk=self.environment.disk(),
         )
-        conversion, cluster_map = self.persistence.conversion, machine.cluster_map
+        conversion = self.persistence.conversion
+        cluster_map = machine.cluster_map
         if conversion is not None and conversion.weights:
             self.former_mapping = FormerMapping(conversion.weights)
         knows_format_1 = conversion is not None or (cluster_map is not None and is_converted(cluster_map.cluster_id))

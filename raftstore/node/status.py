@@ -64,10 +64,13 @@ def role(runtime: Runtime) -> Role:
 
 def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
     """Return everything that an operator asks first. `why_not_serving` is what a gateway in this process says."""
-    core, raft, machine = runtime.core, runtime.core.raft, runtime.machine
+    core = runtime.core
+    raft = runtime.core.raft
+    machine = runtime.machine
     refusal = runtime.core.why_refused()
     not_ready = why_not_serving if refusal is None else str(refusal)
-    cluster_map, certificates = machine.cluster_map, runtime.links.certificates
+    cluster_map = machine.cluster_map
+    certificates = runtime.links.certificates
     return {
         "cluster": runtime.config.cluster,
         "members": [] if cluster_map is None else list(cluster_map.node_ids),
@@ -132,7 +135,8 @@ def _peers(runtime: Runtime) -> list[PeerStatus]:
 
 
 def _nodes(runtime: Runtime) -> list[LeaseStatus]:
-    now_ms, tally = runtime.core.cluster_clock.now_ms(), runtime.machine.tally
+    now_ms = runtime.core.cluster_clock.now_ms()
+    tally = runtime.machine.tally
     return [
         {
             "node": node_id,
@@ -173,7 +177,8 @@ def explain(runtime: Runtime, session_id: str) -> Explanation:
     This replica answers, without asking the other nodes.
     """
     SESSION_ID.validate(session_id)
-    core, machine = runtime.core, runtime.machine
+    core = runtime.core
+    machine = runtime.machine
     record = machine.sessions.get(session_id)
     elsewhere = runtime.why_elsewhere(session_id)
     refusal = core.why_refused() or elsewhere
@@ -218,9 +223,11 @@ def outcome(runtime: Runtime, op_id: OpId) -> Outcome | None:
 
 def ready(runtime: Runtime, why_not_serving: str | None = None) -> list[tuple[str, bool, str]]:
     """Return whether this node can take operations now. Each check has a name, a result and a detail."""
-    core, raft = runtime.core, runtime.core.raft
+    core = runtime.core
+    raft = runtime.core.raft
     refusal = runtime.core.why_refused()
-    lag, certificates = raft.commit_index - raft.last_applied, runtime.links.certificates
+    lag = raft.commit_index - raft.last_applied
+    certificates = runtime.links.certificates
     return [
         ("serving", core.stopped is None and not core.is_stopping, core.stopped or "ok"),
         ("quorum", raft.has_quorum, f"leader {raft.leader_id}" if raft.has_quorum else "no leader with a majority"),

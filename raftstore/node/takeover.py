@@ -66,7 +66,8 @@ class Takeovers:
 
     def tick(self) -> None:
         """Begin what is to be done automatically. Call this when a node is gone, and now and then."""
-        core, machine = self._node.core, self._node.machine
+        core = self._node.core
+        machine = self._node.machine
         if core.config.takeover != "auto" or core.stopped is not None:
             return
         self.note_lease()
@@ -104,7 +105,8 @@ class Takeovers:
 
     async def order(self, gone: str, asked_by: str | None) -> FailoverResult:
         """Let all nodes take over from this one, because an operator wants that. See `Node.failover_all`."""
-        core, machine = self._node.core, self._node.machine
+        core = self._node.core
+        machine = self._node.machine
         if gone not in machine.nodes and GATEWAYS + gone not in machine.table.entries:
             raise InvalidArgument("owner", f"there is no node {gone!r}. Use one of: {', '.join(sorted(machine.nodes))}")
         if refusal := why_not_taken(core):
@@ -153,7 +155,8 @@ class Takeovers:
                 return
 
     async def _take(self, gone: str, automatic: bool, only_own_share: bool) -> None:
-        me, placement = self._node.node_id, successors(self._node)
+        me = self._node.node_id
+        placement = successors(self._node)
         if me not in placement.weights:
             return
         found = [

@@ -102,17 +102,21 @@ def rows_of(events: Sequence[Event]) -> list[tuple[Any, ...]]:
     Names take the place of codes, and 16 hexadecimal digits that of the incarnation.
     """
     rows: list[tuple[Any, ...]] = []
-    text_of_ms, time_text = None, ""
-    text_of_incarnation, incarnation_text = -1, ""
+    text_of_ms = None
+    time_text = ""
+    text_of_incarnation = -1
+    incarnation_text = ""
     for event in events:
         (
             number, index, at_ms, wall_ms, kind, session_id, node, op, incarnation, seq, from_state, to_state, owner,
             epoch, version, reason, detail, asked_by,
         ) = event  # fmt: skip
         if wall_ms != text_of_ms:  # All events of a batch have the same time.
-            text_of_ms, time_text = wall_ms, time_of(wall_ms)
+            text_of_ms = wall_ms
+            time_text = time_of(wall_ms)
         if incarnation != text_of_incarnation:  # Many events in a row come from the same process.
-            text_of_incarnation, incarnation_text = incarnation, f"{incarnation:016x}"
+            text_of_incarnation = incarnation
+            incarnation_text = f"{incarnation:016x}"
         rows.append(
             (
                 number, index, at_ms, wall_ms, EVENT_NAMES[kind], session_id, node, OP_NAMES.get(op), incarnation_text,

@@ -138,7 +138,9 @@ class Step:
             new = new._replace(owned_since=self.index)
         machine = self.machine
         row: Row = new
-        sid, state, owner = new.session_id, new.state, new.owner
+        sid = new.session_id
+        state = new.state
+        owner = new.owner
         self.sessions[sid] = new
         self.changed.append(new)
         # After most changes a session is due later than before, and `DueIndex` does not have to hear of those. But it
@@ -189,7 +191,10 @@ class Step:
     ) -> None:
         """Write an audit event that changes no session."""
         self.machine.event_seq = number = self.machine.event_seq + 1
-        state, owner, epoch, version = 0, None, 0, 0
+        state = 0
+        owner = None
+        epoch = 0
+        version = 0
         if record is not None:
             sid, state, owner, epoch, version = record[:5]
         self.events.append(
@@ -312,7 +317,8 @@ class Machine:
         step.note("ClockResumed", detail=str(jump_ms))
 
     def _apply_group(self, step: Step, node_id: str, incarnation: int, low_seq: int, ops: list[Any]) -> GroupResults:
-        step.node_id, step.incarnation = node_id, incarnation
+        step.node_id = node_id
+        step.incarnation = incarnation
         node = self.nodes.get(node_id)
         if node is not None and node.incarnation == incarnation:
             memory = self.remembered[node_id]
@@ -333,7 +339,9 @@ class Machine:
                 results.append((op[SEQ_AT], self._newcomer(step, node, low_seq, op)))
             else:
                 results.append((op[SEQ_AT], self._apply_op(step, node, op)))
-        step.node_id, step.incarnation, step.asked_by = None, 0, None
+        step.node_id = None
+        step.incarnation = 0
+        step.asked_by = None
         return (node_id, incarnation, results)
 
     def _apply_op(self, step: Step, node: NodeRecord, op: Op) -> Result:
@@ -392,7 +400,8 @@ class Machine:
 
         Assumes that the process names the current version. This explains to people why a session cannot go on.
         """
-        record, node = self.sessions.get(session_id), self.nodes.get(actor)
+        record = self.sessions.get(session_id)
+        node = self.nodes.get(actor)
         if node is None or node.incarnation != incarnation:
             return nodes.why_stranger(node, incarnation)
         if node.left or node.lease_until_ms <= now_ms:

@@ -62,7 +62,8 @@ def lease_length_ms(params: Params) -> int:
     The holder of the lease counts from an earlier moment and subtracts the drift. So it stops acting before the machine
     regards the lease as ended. `docs/never-two.md` has the whole argument.
     """
-    ttl_ms, drift_ppm = int(params["lease_ttl_ms"]), int(params["max_clock_drift_ppm"])
+    ttl_ms = int(params["lease_ttl_ms"])
+    drift_ppm = int(params["max_clock_drift_ppm"])
     return ttl_ms + -(-ttl_ms * drift_ppm // 1_000_000)
 
 

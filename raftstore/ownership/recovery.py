@@ -41,8 +41,11 @@ def begin_again(
     """
     assert former.cluster_map is not None
     machine = Machine()
-    machine.cluster_map, machine.params = cluster_map, params_of(cluster_map)
-    machine.index, machine.head, machine.event_seq = former.index, former.head, former.event_seq
+    machine.cluster_map = cluster_map
+    machine.params = params_of(cluster_map)
+    machine.index = former.index
+    machine.head = former.head
+    machine.event_seq = former.event_seq
     # Times to live went on while the cluster stood still. The wall clock counts no further than after any other stop.
     stopped_ms = max(0, wall_ms - former.last_wall_ms) if former.last_wall_ms else 0
     machine.clock_ms = former.clock_ms + min(stopped_ms, int(former.params["clock_resume_max_ms"]))

@@ -163,7 +163,8 @@ class Sessions:
 
         Returns False if the id of one is there already, and then adds no more.
         """
-        packed, pack = self._packed, _pack
+        packed = self._packed
+        pack = _pack
         for row in rows:
             if row[0] in packed or row[0] in self._unpacked:
                 return False
@@ -207,7 +208,8 @@ class Sessions:
             self._merge(MERGE_MIN + MERGE_PER_PACKED * moved)
 
     def _pack_oldest(self) -> int:
-        unpacked, unmerged = self._unpacked, self._unmerged
+        unpacked = self._unpacked
+        unmerged = self._unmerged
         excess = len(unpacked) - UNPACKED_KEPT
         if excess < PACK_MIN:
             return 0
@@ -367,6 +369,7 @@ class IdOrder:
 
     def beyond(self, after: str) -> Iterator[str]:
         """Yield the ids after `after`, in order. Read them before the next call of `put_in_place`."""
-        pages, at = self._pages, bisect_right(self._firsts, after) - 1
+        pages = self._pages
+        at = bisect_right(self._firsts, after) - 1
         rest = map(pages.__getitem__, range(at + 1, len(pages)))
         return chain(pages[at][bisect_right(pages[at], after) :], chain.from_iterable(rest))

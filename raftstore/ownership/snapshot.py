@@ -33,7 +33,11 @@ FORMAT_VERSION = DATA_FORMAT
 # merged until its end would take more memory.
 SLICE_RECORDS = 2_000
 
-HEADER, SESSIONS, RESULTS, TRAILER, TABLE = 0, 1, 2, 3, 4
+HEADER = 0
+SESSIONS = 1
+RESULTS = 2
+TRAILER = 3
+TABLE = 4
 
 # The reasons with which the machine refuses. None stands for success. Snapshots hold the place of a reason in this
 # list, so never change the place of one.
@@ -70,7 +74,8 @@ class FrozenState:
     def chunks(self) -> Iterator[bytes]:
         """Yield the state in pieces, with the sessions in the order of their creation. `restore` takes these pieces."""
         packer = msgpack.Packer()
-        pack, pack_array_header = packer.pack, packer.pack_array_header
+        pack = packer.pack
+        pack_array_header = packer.pack_array_header
         yield pack((HEADER, FORMAT_NAME, FORMAT_VERSION, *_header(self)))
         rows = self.sessions.packed_rows()
         while piece := list(islice(rows, SLICE_RECORDS)):
@@ -128,7 +133,10 @@ def restore(chunks: Iterable[bytes]) -> Machine:
     return machine
 
 
-_FLAG, _NONE, _NUMBER, _TEXT = frozenset({bool}), frozenset({type(None)}), frozenset({int}), frozenset({str})
+_FLAG = frozenset({bool})
+_NONE = frozenset({type(None)})
+_NUMBER = frozenset({int})
+_TEXT = frozenset({str})
 FIELD_TYPES = dict.fromkeys(SessionRecord._fields, _NUMBER) | {  # in the order of a record
     **dict.fromkeys(("session_id", "owner", "policy"), _TEXT),
     **dict.fromkeys(("binding", "target", "reason"), _TEXT | _NONE),

@@ -89,7 +89,8 @@ def is_held(machine: Machine, record: SessionRecord) -> bool:
 
 
 def _is_released(machine: Machine, ended: SessionRecord) -> bool:
-    report, owner = GatewayReport.read(machine.table, ended.owner), machine.nodes.get(ended.owner)
+    report = GatewayReport.read(machine.table, ended.owner)
+    owner = machine.nodes.get(ended.owner)
     if 0 < ended.fence_until_ms < report.released_ms:
         return True
     if owner is None or owner.incarnation == FORMER_CLUSTER:

@@ -99,7 +99,8 @@ class Elections(Seams, ABC):
             self._failures = 0
 
     def _reset_election_deadline(self, now: int) -> None:
-        low, high = self.patience_ns, self.timing.election_timeout_max_ns
+        low = self.patience_ns
+        high = self.timing.election_timeout_max_ns
         if self._failures > ORDINARY_FAILURES:
             high = max(high, 2 * low)  # The two timeouts may be so close that the votes are split each time.
         self._election_deadline_ns = now + self.rng.randint(low, high)

@@ -60,8 +60,11 @@ class HardenedSyncObj(Snapshots):
         before_applying: Callable[[], None] = lambda: None,
         cluster_ms: Callable[[], int | None] = lambda: 0,
     ) -> None:
-        self.self_id, self.store_id = self_id, store_id
-        self.clock, self.rng, self.journal = clock, rng, journal
+        self.self_id = self_id
+        self.store_id = store_id
+        self.clock = clock
+        self.rng = rng
+        self.journal = journal
         self._apply = apply
         self._before_applying = before_applying
         self._transfer_target: str | None = None  # the member that is to take over the leadership
@@ -113,7 +116,8 @@ class HardenedSyncObj(Snapshots):
         former process could count for the new one.
         """
         peer = self.peers.setdefault(peer_id, Peer(peer_id))
-        peer.store_id, peer.cluster_id = store_id, cluster_id
+        peer.store_id = store_id
+        peer.cluster_id = cluster_id
         self._SyncObj__onNodeConnected(peer)
         self._restart_probes(peer_id)
         self._go_on_founding(peer_id)

@@ -30,7 +30,9 @@ from raftstore.members import LEVEL_MIN, ClusterMap, read_map_entry
 from raftstore.storage.values import Entry, HardState, SnapshotInfo
 
 # The first byte of each log entry says what it holds: operations, nothing, or a new cluster map.
-REGULAR, NO_OP, NEW_MAP = b"\x00", b"\x01", b"\x02"
+REGULAR = b"\x00"
+NO_OP = b"\x01"
+NEW_MAP = b"\x02"
 
 ENTRY_OVERHEAD_BYTES = 32  # the most that an entry takes in a message or in the log, besides its own bytes
 
@@ -146,7 +148,8 @@ class HardenedJournal(Journal):  # type: ignore[misc]  # the library ships no ty
         position = index - self._log[0][1]
         if position < 1:
             raise IndexError(f"the log no longer holds entry {index}, because it begins after entry {self.base_index}")
-        total, end = 0, position
+        total = 0
+        end = position
         log = self._log
         while end < len(log):
             total += entry_bytes(log[end])
@@ -166,7 +169,8 @@ class HardenedJournal(Journal):  # type: ignore[misc]  # the library ships no ty
         in the meantime, `last` lies before the base, and the answer is the present base.
         """
         position = max(0, last - self._log[0][1])
-        lowest, total = max(0, position - entries_max), 0
+        lowest = max(0, position - entries_max)
+        total = 0
         while position > lowest:
             total += len(self._log[position][0])
             if total > bytes_max:
@@ -271,7 +275,8 @@ class HardenedJournal(Journal):  # type: ignore[misc]  # the library ships no ty
         """Change the term and the vote, and have them stored."""
         if (term, votedForNodeId) == (self.term, self.voted_for):
             return
-        self.term, self.voted_for = term, votedForNodeId
+        self.term = term
+        self.voted_for = votedForNodeId
         self.submit()  # Jobs keep the order in which things happened.
         self.submitted = self.hard_state_job = self._storage.set_hard_state(term, votedForNodeId)
 

@@ -29,7 +29,9 @@ from raftstore.raft.journal import NO_OP, DiskState, entry_bytes
 from raftstore.raft.seams import FOLLOWER, LEADER, InvariantViolation
 
 NEVER_NS = 1 << 62
-PROBE, REPLICATE, SNAPSHOT = "probe", "replicate", "snapshot"
+PROBE = "probe"
+REPLICATE = "replicate"
+SNAPSHOT = "snapshot"
 LOST_ENTRIES = (
     "%s lacks entry %d, which it had acknowledged, and gets it again. Either its data directory is an old copy, or its "
     "disk has lost synced writes. If that happens to a majority, acknowledged changes are lost"
@@ -106,8 +108,10 @@ class Progress:
         known = self.match
         if store_id != self.store_id:
             # The answers of one directory say nothing about another one.
-            self.store_id, known = store_id, 0
-            self.acked_probe, self.confirmed_ns = 0, LONG_AGO_NS
+            self.store_id = store_id
+            known = 0
+            self.acked_probe = 0
+            self.confirmed_ns = LONG_AGO_NS
             self.former_match = 0
         self.former_match = max(self.former_match, known)
         self.disk_is_fine = False

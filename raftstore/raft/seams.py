@@ -32,7 +32,9 @@ if VERSION != PINNED_VERSION:
         "again in an environment of its own"
     )
 
-FOLLOWER, CANDIDATE, LEADER = 0, 1, 2
+FOLLOWER = 0
+CANDIDATE = 1
+LEADER = 2
 
 
 class InvariantViolation(Exception):  # noqa: N818 - names what happened

@@ -151,7 +151,8 @@ def _verify_snapshots(disk: Disk, directory: str) -> Generator[Finding, None, in
     newest = 0
     folder = f"{directory}/snapshots"
     for name in disk.listdir(folder) if disk.exists(folder) else []:
-        path, covers = f"{folder}/{name}", parse_name(name)
+        path = f"{folder}/{name}"
+        covers = parse_name(name)
         if covers is None:
             if is_temporary(name):
                 with suppress(CorruptionError, FileNotFoundError), closing(disk.open(path, read_only=True)) as file:
@@ -204,7 +205,8 @@ def _verify_log(
 
 
 def _verify_tail(contents: LogContents) -> Iterator[Finding]:
-    segment, tail = contents.segments[-1], contents.tail
+    segment = contents.segments[-1]
+    tail = contents.tail
     for path in contents.unfinished:
         yield Finding(NOTE, path, 0, "this segment was being created, and nothing was written to it")
     excess = tail.dirty_end - tail.offset - (GROUP_HEADER_BYTES if tail.marked else 0)

@@ -151,7 +151,8 @@ class _Unfinished:
 
     def _leave_room(self) -> None:
         """Raise OSError before the log has no room for its next file, because that would stop the node."""
-        limits, folder = self._directory.limits, self._directory.directory
+        limits = self._directory.limits
+        folder = self._directory.directory
         if self._directory.disk.free_bytes(folder) < limits.segment_bytes + limits.snapshot_unsynced_bytes_max:
             raise OSError(errno.ENOSPC, "no space left on device but for the log")
 
@@ -171,7 +172,8 @@ class SnapshotWriter(_Unfinished):
 
     def __init__(self, directory: SnapshotDirectory, index: int, term: int) -> None:
         super().__init__(directory, index, term, OWN_SUFFIX)
-        self._index, self._term = index, term
+        self._index = index
+        self._term = term
         self._offset = self._unsynced_bytes = 0
         self._encoder = Encoder(SnapshotHeader(index, term, directory.cluster))
         with self._aborting():

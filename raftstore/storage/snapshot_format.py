@@ -30,7 +30,8 @@ FORMAT_VERSION = 1
 MAGIC = b"RSTSNAP\x01"
 TRAILER_MAGIC = b"RSTSEND\x01"
 SUFFIX = ".snap"
-OWN_SUFFIX, PEER_SUFFIX = ".own.tmp", ".peer.tmp"  # behind the name, while the file is written or received
+OWN_SUFFIX = ".own.tmp"  # behind the name, while the file is written
+PEER_SUFFIX = ".peer.tmp"  # behind the name, while the file is received
 _HEADER = struct.Struct("<8sIIQQ16s")
 _CHUNK = struct.Struct("<II")
 _TRAILER = struct.Struct("<I8sIQQ32s")
@@ -130,7 +131,8 @@ def check_format(file: File, path: str) -> None:
 
 def read_chunks(file: File, path: str, chunk_bytes_max: int) -> Iterator[tuple[int, bytes]]:
     """Yield offset and bytes of each chunk. Raises CorruptionError at a damaged one. Does not look at the trailer."""
-    offset, size = HEADER_BYTES, file.size()
+    offset = HEADER_BYTES
+    size = file.size()
     while offset < size - TRAILER_BYTES:
         head = file.pread(CHUNK_HEADER_BYTES, offset)
         length, crc = _CHUNK.unpack(head) if len(head) == CHUNK_HEADER_BYTES else (0, 0)

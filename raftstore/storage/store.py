@@ -120,7 +120,8 @@ class Store:
 
     # --- opening -------------------------------------------------------------------------------------
     def _open(self, wanted: identities.Identity) -> Recovered:
-        disk, directory = self._disk, self.directory
+        disk = self._disk
+        directory = self.directory
         identities.check_format(disk, directory)  # before the lock, because taking it writes to the directory
         disk.makedirs(directory)
         try:
@@ -242,7 +243,9 @@ class Store:
         before the term that came with it. Then the node takes over the snapshot's term without a vote. That is right
         because a node votes only in a term that it has stored.
         """
-        path, state, log_term = f"{self.directory}/hard_state", self._hard_state.current, self._log.runs.last_term
+        path = f"{self.directory}/hard_state"
+        state = self._hard_state.current
+        log_term = self._log.runs.last_term
         if state is None:
             if snapshot is not None or self._log.runs.last_index > 0:
                 raise corrupt(path, 0, "the file is missing, but there is a log or a snapshot")

@@ -23,7 +23,8 @@ def check_formats(disk: Disk, directory: str) -> None:
     if disk.exists(f"{directory}/{hard_state.FILE_NAME}"):
         with suppress(CorruptionError):
             hard_state.read_copies(disk, directory)
-    wal, snapshots = f"{directory}/wal", f"{directory}/snapshots"
+    wal = f"{directory}/wal"
+    snapshots = f"{directory}/snapshots"
     if disk.exists(wal):
         for path in (*list_segments(disk, wal), *list_unfinished(disk, wal)):
             with closing(disk.open(path, read_only=True)) as file:

@@ -91,7 +91,8 @@ class Wal:
             events.append(SecurityEvent(PARTIAL_WRITE, path, 0, detail))
             self._disk.unlink(path)
         self._disk.sync_dir(self._directory)
-        segment, tail = self._segments[-1], self._tail
+        segment = self._segments[-1]
+        tail = self._tail
         mark_end = tail.offset + (GROUP_HEADER_BYTES if tail.marked else 0)
         if tail.dirty_end > mark_end:
             detail = f"{tail.dirty_end - mark_end} bytes were removed; their write had never been acknowledged"
@@ -115,14 +116,16 @@ class Wal:
 
         If one of them does not follow the one before it or is too large, this raises ValueError and adds none of them.
         """
-        index, term = self.runs.last_index, self.runs.last_term
+        index = self.runs.last_index
+        term = self.runs.last_term
         for payload, entry_index, entry_term in entries:
             if entry_index != index + 1 or entry_term < term:
                 found = f"entry {entry_index} of term {entry_term}"
                 raise ValueError(f"{found} does not follow entry {index} of term {term}")
             if len(payload) > self._limits.record_bytes_max:
                 raise ValueError(f"entry {entry_index} has {len(payload)} bytes, which is above record_bytes_max")
-            index, term = entry_index, entry_term
+            index = entry_index
+            term = entry_term
         for payload, entry_index, entry_term in entries:
             self._add(Record(RecordType.ENTRY, entry_index, entry_term, payload))
             self.runs.append(entry_index, entry_term)

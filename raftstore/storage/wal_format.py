@@ -288,6 +288,7 @@ class TermRuns:
         index = min(index, self.last_index)
         if index <= self.base_index:
             return
-        self.base_index, self.base_term = index, self.at(index)
+        self.base_term = self.at(index)  # This needs the former base.
+        self.base_index = index
         keep = bisect_right(self._firsts, index + 1) - 1 if index < self.last_index else len(self._firsts)
         del self._firsts[:keep], self._terms[:keep]

@@ -200,14 +200,16 @@ def _check_before_unfinished(contents: LogContents) -> None:
 
     The next segment was being created, so every group in this one was durable.
     """
-    segment, tail = contents.segments[-1], contents.tail
+    segment = contents.segments[-1]
+    tail = contents.tail
     if tail.dirty_end > tail.offset + GROUP_HEADER_BYTES:
         raise corrupt(segment.path, tail.offset, "the log is damaged here, because the next segment was begun already")
 
 
 def _read_segment(contents: LogContents, data: bytes, keep_after: int) -> None:
     """Read the groups of the last segment in `contents` up to the first that is not intact, and judge what follows."""
-    segment, tail = contents.segments[-1], contents.tail
+    segment = contents.segments[-1]
+    tail = contents.tail
     segment_id = segment.header.segment_id
     while True:
         group = decode_group(data, tail.offset, segment_id)
@@ -223,7 +225,9 @@ def _read_segment(contents: LogContents, data: bytes, keep_after: int) -> None:
             break
         for record in records:
             _apply(contents, segment, group, record, keep_after)
-        tail.last_group, tail.offset, tail.next_seq = group.offset, group.end, group.seq + 1
+        tail.last_group = group.offset
+        tail.offset = group.end
+        tail.next_seq = group.seq + 1
     behind = tail.offset + (GROUP_HEADER_BYTES if tail.marked else 1)
     tail.dirty_end = max(tail.offset, content_end(data))
     later = find_group(data, behind, segment_id, tail.dirty_end)
@@ -234,7 +238,8 @@ def _read_segment(contents: LogContents, data: bytes, keep_after: int) -> None:
 
 def _apply(contents: LogContents, segment: Segment, group: Group, record: Record, keep_after: int) -> None:
     """Change the contents read so far as one record says."""
-    runs, entries = contents.runs, contents.entries
+    runs = contents.runs
+    entries = contents.entries
     index = record.at
     if record.type == RecordType.ENTRY:
         problem = runs.problem_with(index, record.term)

@@ -295,7 +295,9 @@ class StorageWorker(Worker):
             work()
 
     def _do_jobs(self) -> None:
-        jobs, is_open, is_marked = self._jobs, True, True
+        jobs = self._jobs
+        is_open = True
+        is_marked = True
         while is_open:
             group = []
             try:  # take the first job when it comes, and then all that wait already

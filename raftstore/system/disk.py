@@ -114,7 +114,8 @@ class OsFile:
             written = os.pwrite(self._descriptor, rest, offset)
             if not written:
                 raise OSError("the disk accepted no more bytes")
-            rest, offset = rest[written:], offset + written
+            rest = rest[written:]
+            offset = offset + written
 
     def pread(self, size: int, offset: int) -> bytes:
         data = os.pread(self._descriptor, size, offset)

@@ -165,7 +165,8 @@ def _leaf(
     before = ca.revoked.get(common_name, 0)
     if before == inf:
         raise TransportError(f"{common_name}: all certificates of this name are revoked (delete its line in the list)")
-    purpose, holder = x509.ExtendedKeyUsage(usage), x509.SubjectAlternativeName(names)
+    purpose = x509.ExtendedKeyUsage(usage)
+    holder = x509.SubjectAlternativeName(names)
     return _issue(_load_ca(ca), common_name, LEAF_LIFE, now, purpose, holder, not_before=before)
 
 

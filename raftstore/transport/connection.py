@@ -222,7 +222,8 @@ class Connection(Accepted):
         """Pass messages to the handler, and stop as soon as the connection has ended."""
         if not frames or self.peer is None:
             return
-        handler, peer_id = self._owner.handler, self.peer.node_id
+        handler = self._owner.handler
+        peer_id = self.peer.node_id
         delivered = False
         for frame_type, payload in frames:
             if self.doomed is not None:

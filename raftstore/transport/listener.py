@@ -200,7 +200,8 @@ class Listener:
 
     def _tell_reach(self, bind: Endpoint) -> None:
         bound = [own_address.bound_to(sock) for sock in self._sockets]
-        hosts, named = own_address.hosts_in_words(bound), f"which {self._key} in cluster.conf names"
+        hosts = own_address.hosts_in_words(bound)
+        named = f"which {self._key} in cluster.conf names"
         if not self._has_address():
             self._out_of_reach(
                 f"{self._who} cannot be reached at {bind}, {named}, because this machine has lost the address {hosts} "

@@ -122,7 +122,8 @@ class TlsContexts:
 
     def __init__(self, files: TlsFiles, cluster: str, node_id: str) -> None:
         self._files = files
-        self._cluster, self._node_id = cluster, node_id
+        self._cluster = cluster
+        self._node_id = node_id
         self._seen = self._stamps()
         self._check_at_s = 0.0  # when to read the files even if none has changed
         self._readings = 0
@@ -160,7 +161,8 @@ class TlsContexts:
 
         A node may do what a gateway program beside it may do. Somebody who is no user of this cluster may only read.
         """
-        node, client = _named(ssl_object, NODE_URI), _named(ssl_object, CLIENT_URI)
+        node = _named(ssl_object, NODE_URI)
+        client = _named(ssl_object, CLIENT_URI)
         if node is not None and node[1] == self._cluster:
             return ApiUser(f"node:{node[2]}", GATEWAY, node[2])
         if client is None or client[1] != self._cluster:
@@ -171,7 +173,8 @@ class TlsContexts:
         stamps = self._stamps()
         if stamps == self._seen and time.time() < self._check_at_s:
             return
-        has_changed, self._seen = stamps != self._seen, stamps  # first, so that a bad file is not logged each time
+        has_changed = stamps != self._seen
+        self._seen = stamps  # first, so that a bad file is not logged each time
         self._check_at_s = time.time() + AGAIN_S
         try:
             self._read()
@@ -210,7 +213,8 @@ def check_contents(files: TlsFiles, cluster: str, node_id: str, now: datetime) -
     with suppress(OSError):
         if os.stat(files.key).st_mode & 0o077:
             log.warning("%s: other users may read this private key (run chmod 600 on it)", files.key)
-    cert, authorities = certificates_in(files.cert)[0], certificates_in(files.ca)
+    cert = certificates_in(files.cert)[0]
+    authorities = certificates_in(files.ca)
     ca = next((ca for ca in authorities if has_signed(ca, cert)), None)
     if ca is None:
         raise TransportError(

@@ -155,7 +155,8 @@ def _check_shared(disk: Disk, config: ClusterConfig, directories: list[_Director
     founder = choose_founder(ends, config.node_ids)
     assert founder.last is not None
     for directory in directories:
-        node, former = directory.node, directory.former
+        node = directory.node
+        former = directory.former
         if directory.conversion is not None and directory.conversion.founder != founder.node_id:
             raise StorageError(
                 f"{node.data_dir} was converted for the log of {directory.conversion.founder}, but by these log ends "
@@ -208,7 +209,8 @@ def _check_sticky(disk: Disk, directory: _Directory) -> None:
     if directory.former is None:
         return
     directory.replayed = _replay_founder(disk, directory.former)
-    node, state = directory.node, directory.replayed.state
+    node = directory.node
+    state = directory.replayed.state
     mapping = FormerMapping(state.weights)
     if not state.is_settled or _holds_sessions_of_others(node.id, state, mapping):
         raise InexactError(
@@ -234,9 +236,12 @@ def _holds_sessions_of_others(node_id: str, state: FormerState, mapping: FormerM
 
 
 def _make_new_files(disk: Disk, config: ClusterConfig, directory: _Directory, founder: str) -> None:
-    node, former, replayed = directory.node, directory.former, directory.replayed
+    node = directory.node
+    former = directory.former
+    replayed = directory.replayed
     complete_audit(disk, config, node, [] if replayed is None else replayed.unaudited)
-    stage, wall_ms = exchange.empty_stage(node.data_dir), time.time_ns() // 1_000_000
+    stage = exchange.empty_stage(node.data_dir)
+    wall_ms = time.time_ns() // 1_000_000
     if node.id == founder:
         assert former is not None and replayed is not None
         who = f"{getpass.getuser()} on {socket.gethostname()}"

@@ -52,7 +52,8 @@ def empty_stage(directory: Path) -> str:
 
 def exchange(disk: Disk, directory: Path) -> None:
     """Make the complete and durable files of the stage those of the node. After an interruption, call this again."""
-    stage, kept = f"{directory}/{STAGE}", f"{directory}/{KEPT}"
+    stage = f"{directory}/{STAGE}"
+    kept = f"{directory}/{KEPT}"
     disk.makedirs(kept)
     replace_file(disk, f"{kept}/identity", read_file(disk, f"{directory}/identity"))
     give_to_owner(directory, Path(kept), Path(kept, "identity"), *Path(stage).rglob("*"))

@@ -52,7 +52,9 @@ class FormerDirectory(NamedTuple):
 def check_identity(disk: Disk, config: ClusterConfig, node: NodeConfig) -> None:
     """Raise StorageError unless the directory is that of this node. The caller has checked its format."""
     fields = json.loads(read_file(disk, f"{node.data_dir}/identity").partition(b"\n")[2])
-    cluster, node_id, strategy = fields["cluster"], fields["node_id"], fields.get("strategy", "shared")
+    cluster = fields["cluster"]
+    node_id = fields["node_id"]
+    strategy = fields.get("strategy", "shared")
     if (cluster, node_id, strategy) != (config.cluster, node.id, config.strategy):
         raise StorageError(
             f"{node.data_dir}: this directory belongs to node {node_id!r} of cluster {cluster!r} with strategy "

@@ -33,8 +33,15 @@ from raftstore.system.disk import Disk
 from raftstore.upgrade.former_directory import FormerDirectory
 from raftstore.upgrade.former_state import FormerState, load_state
 
-CONFIGURE, ADOPT, CONFIRM, SETTLE, CLOSE = 1, 30, 31, 32, 33
-CREATE_MAPPED, ADMIT, FORGET, RECLAIM = 40, 41, 42, 43
+CONFIGURE = 1
+ADOPT = 30
+CONFIRM = 31
+SETTLE = 32
+CLOSE = 33
+CREATE_MAPPED = 40
+ADMIT = 41
+FORGET = 42
+RECLAIM = 43
 WITHOUT_SESSION = (CONFIGURE, ADOPT, CONFIRM, SETTLE, CLOSE)
 STICKY_MOVES = (ops.freeze.number, ops.transfer.number, ADMIT, FORGET, RECLAIM)
 
@@ -60,13 +67,16 @@ class Replayed(NamedTuple):
 def replay(disk: Disk, former: FormerDirectory) -> Replayed:
     """Return what the former release would have after it had applied its whole log. Raises InexactError."""
     state = load_state(former.snapshot, former.snapshot_chunks(disk))
-    machine, audit_dir = state.machine, former.node.audit_dir
+    machine = state.machine
+    audit_dir = former.node.audit_dir
     lines = read_events(audit_dir, machine.event_seq, ops.NUMBER_MAX, disk) if disk.exists(str(audit_dir)) else iter(())
-    audited, unaudited = _Audited(lines), []
+    audited = _Audited(lines)
+    unaudited = []
     for payload, index, term in former.entries:
         if not payload.startswith(REGULAR):
             continue
-        first, head = machine.event_seq + 1, machine.head
+        first = machine.event_seq + 1
+        head = machine.head
         told = audited.lines_of(index, first)
         try:
             events = _Entry(state, index, term, told).apply(payload[len(REGULAR) :])

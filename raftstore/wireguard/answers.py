@@ -20,7 +20,9 @@ from raftstore.wireguard.kernel import Address, Network
 UNANSWERED_LOOKS = 3  # At so many looks, a second apart, clients must have sent something before the gateway warns.
 PACKETS_PER_LOOK_MAX = 1_000
 
-_ALL_PROTOCOLS, _SOL_PACKET, _PACKET_STATISTICS = 3, 263, 6
+_ALL_PROTOCOLS = 3
+_SOL_PACKET = 263
+_PACKET_STATISTICS = 6
 _ADDRESSES = {0x0800: struct.Struct("12x4s4s"), 0x86DD: struct.Struct("8x16s16s")}  # source and destination
 _HEADER_BYTES = 40
 
@@ -30,7 +32,8 @@ class AnswerWatch:
 
     def __init__(self, settings: WireguardTable) -> None:
         self._unanswered = dict.fromkeys(inspection.ranges_outside(settings), 0)  # looks for each unproven range
-        self._inner, self._inner_networks = settings.inner, inspection.inner_networks(settings)
+        self._inner = settings.inner
+        self._inner_networks = inspection.inner_networks(settings)
         own = [ip_network(address.ip) for link in kernel.links().values() for address in link.addresses]
         self._no_hosts = [*own, *map(ip_network, settings.clients)]  # Their answers need no route.
         self._socket: socket.socket | None = None

@@ -24,7 +24,8 @@ class ClientAddresses:
     """Routes through the device `tunnel` and proxy entries on the device `inner`. Those of others stay as they are."""
 
     def __init__(self, inner: str, tunnel: str) -> None:
-        self._inner, self._tunnel = inner, tunnel
+        self._inner = inner
+        self._tunnel = tunnel
         self._ours: set[str] = set()  # Only these are ever released.
         self.socket = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM)  # The caller must close it, which takes long.
 

@@ -104,7 +104,8 @@ def free_addresses(ranges: Iterable[str], taken: Iterable[str]) -> tuple[str, ..
 
     The first and the last address of an IPv4 range are left out, because they may be those of the whole network.
     """
-    used, networks = {ip_address(address) for address in taken}, [ip_network(text) for text in ranges]
+    used = {ip_address(address) for address in taken}
+    networks = [ip_network(text) for text in ranges]
     chosen = []
     for version in dict.fromkeys(network.version for network in networks):
         hosts = chain.from_iterable(network.hosts() for network in networks if network.version == version)
@@ -118,7 +119,8 @@ def free_addresses(ranges: Iterable[str], taken: Iterable[str]) -> tuple[str, ..
 
 def check_addresses(wanted: Iterable[str], ranges: Collection[str], taken: Iterable[str]) -> tuple[str, ...]:
     """Return these addresses in their usual form if a client may have them. Otherwise raise InvalidArgument."""
-    used, networks = {ip_address(address) for address in taken}, [ip_network(text) for text in ranges]
+    used = {ip_address(address) for address in taken}
+    networks = [ip_network(text) for text in ranges]
     chosen = []
     for text in wanted:
         address = _one_address(text)

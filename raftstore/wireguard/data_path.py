@@ -31,7 +31,8 @@ class DataPath:
     """The device, the addresses on the inside and the outside, and the forwarding between them."""
 
     def __init__(self, settings: WireguardTable, node_id: str) -> None:
-        self._settings, self._node_id = settings, node_id
+        self._settings = settings
+        self._node_id = node_id
         self.device: Device
         self.addresses: ClientAddresses
         self.virtual_ip: VirtualIp
@@ -173,10 +174,12 @@ class DataPath:
         return (self._restore_device, self._restore_forwarding, self.virtual_ip.restore, self._restore_source_routes)
 
     def _restore_device(self) -> list[str]:
-        settings, links = self._settings, kernel.links()
+        settings = self._settings
+        links = kernel.links()
         if not links.keys() >= {settings.device, settings.outer}:
             raise NotReadyYet(f"{settings.device} or {settings.outer} has gone")
-        link, mtu = links[settings.device], tunnel_mtu(settings, links[settings.outer].mtu)
+        link = links[settings.device]
+        mtu = tunnel_mtu(settings, links[settings.outer].mtu)
         changed = self.device.restore_link(link, alias=inspection.ALIAS + self._node_id, mtu=mtu)
         interruptions = self.device.restore_service(link)
         self._have_sessions_ended |= bool(interruptions)
@@ -215,7 +218,8 @@ class DataPath:
         if self._have_sessions_ended:
             to_call = list(wanted)
         if wanted or not there:  # At its first look, a new process does not know yet whom it serves.
-            self._have_sessions_ended, self._miscalled = False, set()
+            self._have_sessions_ended = False
+            self._miscalled = set()
         count = len(lost.union(*(peer.addresses for peer in altered)))
         return [f"{count} of the clients' addresses"] if count else [], to_call
 

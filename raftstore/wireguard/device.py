@@ -43,7 +43,9 @@ class Device:
     """
 
     def __init__(self, name: str, *, key: str, port: int) -> None:
-        self.name, self._key, self._port = name, key, port
+        self.name = name
+        self._key = key
+        self._port = port
         self.public_key = public_key(key)
         if name not in (known for _, known in socket.if_nameindex()):
             try:

@@ -21,7 +21,8 @@ from raftstore.wireguard import kernel
 from raftstore.wireguard.inspection import ALIAS, exits
 from raftstore.wireguard.kernel import KEPT, LOCAL_TABLE, MAIN_TABLE, MARK, Link, Network, Rule
 
-ALLOW_PRIORITY, DENY_PRIORITY = MARK, MARK + 1
+ALLOW_PRIORITY = MARK
+DENY_PRIORITY = MARK + 1
 
 _IPV6_SWITCH = "ipv6/conf/all/forwarding"
 _BLACKHOLE = ("6", "blackhole")  # as releases of `ip` print it

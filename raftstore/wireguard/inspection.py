@@ -89,7 +89,8 @@ def _why_foreign(link: Link, settings: WireguardTable) -> str:
 
 def check_links(settings: WireguardTable) -> list[Finding]:
     """Look whether `outer` and `inner` exist and are connected, and whether the virtual IP is free."""
-    links, found = kernel.links(), []
+    links = kernel.links()
+    found = []
     for key, name in (("outer", settings.outer), ("inner", settings.inner)):
         if name not in links:
             remedy = f"if it does not appear, set wireguard.{key} to one of {', '.join(sorted(links))}"

@@ -27,7 +27,8 @@ Address = IPv4Address | IPv6Address
 Network = IPv4Network | IPv6Network
 
 MARK = 82  # the number by which a gateway knows its own proxy entries, forwarding switches and rules
-MAIN_TABLE, LOCAL_TABLE = 254, 255
+MAIN_TABLE = 254
+LOCAL_TABLE = 255
 EVERYWHERE: dict[int, Network] = {4: ip_network("0.0.0.0/0"), 6: ip_network("::/0")}
 # systemd-networkd removes all routes and rules that it does not know, except those with this protocol.
 KEPT = "protocol kernel"
@@ -36,7 +37,8 @@ SETTINGS = Path("/proc/sys/net")
 TABLES = Path("/proc/thread-self/net")
 
 _KERNEL_PROTOCOL = "2"
-_IFF_UP, _IFF_RUNNING = 0x1, 0x40
+_IFF_UP = 0x1
+_IFF_RUNNING = 0x40
 _RULE_DETAILS = {"priority", "protocol", "iif_detached", "sport_mask"}  # They do not tell one rule from another.
 
 

@@ -8,12 +8,17 @@ from ipaddress import ip_address
 
 from raftstore.wireguard.kernel import Address
 
-ARP, ARP_LAYOUT = 0x0806, "!HHBBH6s4s6s4s"
-ASKS, ANSWERS = 1, 2
+ARP = 0x0806
+ARP_LAYOUT = "!HHBBH6s4s6s4s"
+ASKS = 1
+ANSWERS = 2
 BROADCAST = b"\xff" * 6
-SOLICITED, OVERRIDE = 0x40000000, 0x20000000
+SOLICITED = 0x40000000
+OVERRIDE = 0x20000000
 
-_ICMP6_FILTER, _SOLICITATION, _ADVERTISEMENT = 1, 135, 136
+_ICMP6_FILTER = 1
+_SOLICITATION = 135
+_ADVERTISEMENT = 136
 
 
 def arp(operation: int, mac: bytes, address: bytes, target_mac: bytes, target: bytes) -> bytes:

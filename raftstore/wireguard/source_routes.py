@@ -31,12 +31,16 @@ class SourceRoutes:
     """The routing table and the rule for what leaves from `port`. Only `restore` changes something."""
 
     def __init__(self, outer: str, tunnel: str, address: str, port: int) -> None:
-        self._outer, self._tunnel, self._port = outer, tunnel, port
-        self._source, self._version = str(ip_address(address)), ip_address(address).version
+        self._outer = outer
+        self._tunnel = tunnel
+        self._port = port
+        self._source = str(ip_address(address))
+        self._version = ip_address(address).version
 
     def restore(self) -> list[str]:
         """Make the table and the rule what they should be, and return what had to be changed."""
-        routes, rules = kernel.routes(self._version, without=self._tunnel), kernel.rules(self._version)
+        routes = kernel.routes(self._version, without=self._tunnel)
+        rules = kernel.rules(self._version)
         table = self._free_table(routes, rules)
         if table is None:
             return []  # `findings` tells.
@@ -50,7 +54,8 @@ class SourceRoutes:
 
     def findings(self) -> list[Finding]:
         """Return why some clients would hear no handshake initiation. Before the first `restore`, less is known."""
-        routes, rules = kernel.routes(self._version, without=self._tunnel), kernel.rules(self._version)
+        routes = kernel.routes(self._version, without=self._tunnel)
+        rules = kernel.rules(self._version)
         table = self._free_table(routes, rules)
         if table is None:
             problem = f"others use all routing tables from {SOURCE_TABLES[0]} to {SOURCE_TABLES[-1]}"
@@ -118,7 +123,8 @@ class SourceRoutes:
     # --- the rule -----------------------------------------------------------------------------------------------------
     def _is_our_rule(self, rule: Rule) -> bool:
         fields = dict(rule.fields)
-        table, protocol = int(fields.pop("table", 0)), str(fields.pop("ipproto", ""))
+        table = int(fields.pop("table", 0))
+        protocol = str(fields.pop("ipproto", ""))
         is_udp = protocol.removeprefix("ipproto-") in ("udp", str(socket.IPPROTO_UDP))
         return table in SOURCE_TABLES and is_udp and fields == {"src": "all", "iif": "lo", "sport": self._port}
 

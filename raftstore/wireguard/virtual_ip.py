@@ -34,7 +34,8 @@ class VirtualIp:
     """
 
     def __init__(self, outer: str, address: str) -> None:
-        self._outer, self._address = outer, ip_address(address)
+        self._outer = outer
+        self._address = ip_address(address)
         # Microsoft's load balancing uses 03:bf as well. Switches flood it, while they may filter the multicast of IP.
         self._mac = b"\x03\xbf" + self._address.packed[-4:]
         if self._address.version == 6:

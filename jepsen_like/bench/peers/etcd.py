@@ -50,7 +50,8 @@ class Etcd:
 
     async def start(self, directory: Path) -> BenchCluster:
         ports = free_ports(2 * len(NODES))
-        clients, peers = dict(zip(NODES, ports, strict=False)), dict(zip(NODES, ports[len(NODES) :], strict=True))
+        clients = dict(zip(NODES, ports, strict=False))
+        peers = dict(zip(NODES, ports[len(NODES) :], strict=True))
         given = {node: {"target": self.target, "node": node, "port": clients[node]} for node in NODES}
         cluster = EtcdCluster(directory, given, list(peers.values()))
         cluster.clients = clients
@@ -63,7 +64,8 @@ class Etcd:
 
 def command(node: str, port: int, peers: Mapping[str, int], directory: Path) -> list[str]:
     """Return the command line that starts a node."""
-    mine, client = f"http://127.0.0.1:{peers[node]}", f"http://127.0.0.1:{port}"
+    mine = f"http://127.0.0.1:{peers[node]}"
+    client = f"http://127.0.0.1:{port}"
     everybody = ",".join(f"{other}=http://127.0.0.1:{at}" for other, at in peers.items())
     options = {
         "name": node,

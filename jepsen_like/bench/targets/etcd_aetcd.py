@@ -26,7 +26,8 @@ class Aetcd:
         return await self.change(session_id, 0)
 
     async def change(self, session_id: str, version: int) -> int:
-        key, transactions = session_id.encode(), self._client.transactions
+        key = session_id.encode()
+        transactions = self._client.transactions
         succeeded, _ = await self._client.transaction(
             compare=[transactions.version(key) == version],
             success=[transactions.put(key, state_of(version + 1))],

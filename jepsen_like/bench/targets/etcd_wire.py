@@ -78,7 +78,8 @@ class Wire:
     """One connection to one node."""
 
     def __init__(self, given: Mapping[str, Any]) -> None:
-        self._node, self._port = given["node"], given["port"]
+        self._node = given["node"]
+        self._port = given["port"]
         authority = f"127.0.0.1:{self._port}"
         self._txn = request_headers("/etcdserverpb.KV/Txn", authority)
         self._range = request_headers("/etcdserverpb.KV/Range", authority)

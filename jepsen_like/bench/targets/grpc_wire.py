@@ -14,8 +14,18 @@ import asyncio
 import struct
 from collections import deque
 
-DATA, HEADERS, RST_STREAM, SETTINGS, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = 0, 1, 3, 4, 6, 7, 8, 9
-END_STREAM, ACK, END_HEADERS, PADDED = 1, 1, 4, 8
+DATA = 0
+HEADERS = 1
+RST_STREAM = 3
+SETTINGS = 4
+PING = 6
+GOAWAY = 7
+WINDOW_UPDATE = 8
+CONTINUATION = 9
+END_STREAM = 1
+ACK = 1
+END_HEADERS = 4
+PADDED = 8
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 WINDOW_BYTES = 1 << 30
 FIRST_WINDOW_BYTES = 65_535  # A server takes so many bytes before it allows more.
@@ -114,12 +124,15 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._input += data
-        buffer, at, end = self._input, 0, len(self._input)
+        buffer = self._input
+        at = 0
+        end = len(self._input)
         while end - at >= 9:
             size = int.from_bytes(buffer[at : at + 3], "big")
             if end - at - 9 < size:
                 break
-            kind, flags = buffer[at + 3], buffer[at + 4]
+            kind = buffer[at + 3]
+            flags = buffer[at + 4]
             stream = int.from_bytes(buffer[at + 5 : at + 9], "big") & 0x7FFF_FFFF
             self._on_frame(kind, flags, stream, bytes(buffer[at + 9 : at + 9 + size]))
             at += 9 + size
@@ -156,7 +169,8 @@ class Connection(asyncio.Protocol):
 
     def _finish(self, stream: int) -> None:
         """Settle a call. It has failed if the answer holds no whole message. Only the headers would say why."""
-        future, body = self._calls.pop(stream, None), self._bodies.pop(stream, b"")
+        future = self._calls.pop(stream, None)
+        body = self._bodies.pop(stream, b"")
         if future is None or future.done():
             return
         if len(body) < _PREFIX.size or _PREFIX.unpack_from(body) != (0, len(body) - _PREFIX.size):

@@ -217,7 +217,8 @@ class Scale(Embedded):
         """
         self._told = Counter()
         latencies: dict[str, list[int]] = {"quiet": [], "snapshot": []}
-        clock, pulse = time.perf_counter_ns, self._pulse
+        clock = time.perf_counter_ns
+        pulse = self._pulse
         begun_ns = clock()
         end_ns = begun_ns + int(seconds * 1e9)
 
@@ -244,7 +245,8 @@ class Scale(Embedded):
         }
 
     async def _again(self, number: int) -> bool:
-        session_id, version = self.id_of(number), self._versions[number]
+        session_id = self.id_of(number)
+        version = self._versions[number]
         try:
             found = await self._node.reattach(session_id, expected_version=version, binding=BINDING)
         except Rejected as refusal:

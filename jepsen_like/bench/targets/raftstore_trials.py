@@ -45,7 +45,8 @@ class TirelessCallers:
 
     def _clear(self) -> None:
         self._since_ns = self._now_ns()
-        self._committed, self._refused = HdrHistogram(), HdrHistogram()
+        self._committed = HdrHistogram()
+        self._refused = HdrHistogram()
         self._outcomes: Counter[str] = Counter()
 
     async def prepare(self, count: int) -> None:
@@ -54,7 +55,8 @@ class TirelessCallers:
 
     def begin(self) -> None:
         """Let the callers begin."""
-        sessions, count = self._sessions, len(self._sessions)
+        sessions = self._sessions
+        count = len(self._sessions)
         # The callers begin one after the other. Otherwise all of them would call at the same moments.
         delays_s = (self._pace_s * number / count for number in range(count))
         self._tasks = [
@@ -99,7 +101,8 @@ class TirelessCallers:
             await asyncio.sleep(ANEW_S)
 
     async def _caller(self, session: Session, delay_s: float) -> None:
-        clock, node = self._now_ns, self._node
+        clock = self._now_ns
+        node = self._node
         await asyncio.sleep(delay_s)
         while True:
             begun = clock()
@@ -247,7 +250,8 @@ class Trials(Embedded):
 
         An older process of that node cannot matter, because its lease ends earlier.
         """
-        now_ns, status = self._now_ns(), self._node.status()
+        now_ns = self._now_ns()
+        status = self._node.status()
         lease_until_ms = next(row["lease_until_ms"] for row in status["nodes"] if row["node"] == owner)
         return int(now_ns + (lease_until_ms - status["cluster_time_ms"]) * 1_000_000)
 

@@ -37,7 +37,8 @@ def take_reply(data: bytes | bytearray, at: int) -> tuple[Reply | RedisFailed, i
     end = data.find(b"\r\n", at)
     if end < 0:
         return None
-    kind, text = data[at : at + 1], bytes(data[at + 1 : end])
+    kind = data[at : at + 1]
+    text = bytes(data[at + 1 : end])
     if kind == b":":
         return int(text), end + 2
     if kind == b"+":
@@ -133,7 +134,9 @@ class Redis:
     """Changes and reads at the master; local reads at the server beside these callers."""
 
     def __init__(self, given: Mapping[str, Any]) -> None:
-        self._master_port, self._own_port, self._leader = given["master_port"], given["port"], given["leader"]
+        self._master_port = given["master_port"]
+        self._own_port = given["port"]
+        self._leader = given["leader"]
 
     async def open(self) -> None:
         loop = asyncio.get_running_loop()

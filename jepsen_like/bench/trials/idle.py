@@ -45,9 +45,11 @@ class Idle:
             await nap(self.settle_seconds)
             leader = await cluster.leader()
             say(f"idle: {self.seconds:g} s ...")
-            begun_ns, before = cluster.now_ns(), _used(cluster)
+            begun_ns = cluster.now_ns()
+            before = _used(cluster)
             await nap(self.seconds)
-            took_s, after = (cluster.now_ns() - begun_ns) / 1e9, _used(cluster)
+            took_s = (cluster.now_ns() - begun_ns) / 1e9
+            after = _used(cluster)
         cpu, wakes = ({node: _rate(before[node][n], after[node][n], took_s) for node in before} for n in (0, 1))
         percent = {node: None if rate is None else 100 * rate for node, rate in cpu.items()}
         figures = {"leader": leader, "seconds": took_s, "core_percent": percent, "wakes_per_second": wakes}

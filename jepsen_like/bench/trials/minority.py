@@ -101,7 +101,8 @@ def refusals(taken: Mapping[str, Any]) -> dict[str, Any]:
     """Return figures about what callers were told. Raises BenchFailed if that was anything but a refusal."""
     others = {told: count for told, count in taken["outcomes"].items() if told not in REFUSALS}
     latency = HdrHistogram.from_json(taken["refused"])
-    p50, p99 = latency.quantile_ns(0.5), latency.quantile_ns(0.99)
+    p50 = latency.quantile_ns(0.5)
+    p99 = latency.quantile_ns(0.99)
     if others or p50 is None or p99 is None:
         raise BenchFailed(f"a node in the minority told its callers: {dict(taken['outcomes'])}")
     return {

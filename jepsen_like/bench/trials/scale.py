@@ -123,7 +123,8 @@ class Run:
     # ---- filling, memory, throughput
     async def filled(self) -> dict[str, Any]:
         """Create a thousand sessions, put some load on the cluster, and then create all others."""
-        scale, total = self._scale, self._scale.sessions
+        scale = self._scale
+        total = self._scale.sessions
         few = min(FEW, total // 2)
         drained = min(scale.moved, total // 3)
         last = {**dict.fromkeys(NODES[:-1], (total - drained) // (len(NODES) - 1)), NODES[-1]: drained}
@@ -143,7 +144,8 @@ class Run:
 
         Returns how many were created, and how many seconds that took.
         """
-        begun_ns, before = self._cluster.now_ns(), sum(self.shares.values())
+        begun_ns = self._cluster.now_ns()
+        before = sum(self.shares.values())
 
         async def one(node: str) -> None:
             while (first := self.shares[node]) < last[node]:
@@ -238,7 +240,8 @@ class Run:
 
     async def expiry(self) -> dict[str, Any]:
         """Let many sessions of one node be due at once, under a light load."""
-        scale, node = self._scale, NODES[0]
+        scale = self._scale
+        node = NODES[0]
         first = self.shares[node]
         self._say(f"scale: {scale.moved:,} sessions that are due at once ...")
         begun_ns = self._cluster.now_ns()
@@ -263,7 +266,8 @@ class Run:
 
     async def drain(self) -> dict[str, Any]:
         """Let one node give all its sessions to the others, where callers go on."""
-        giver, others = NODES[-1], NODES[:-1]
+        giver = NODES[-1]
+        others = NODES[:-1]
         self._say(f"scale: {giver} gives {self.shares[giver]:,} sessions to the others ...")
         before = await self.walk(self._scale.callers, self._scale.seconds, others)
         await self._watch()

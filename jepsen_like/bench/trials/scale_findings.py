@@ -79,7 +79,8 @@ def _expiry(figures: Figures) -> Finding:
 
 def _drain(figures: Figures) -> Finding:
     found = figures["drain"]
-    before, load = found["before"], found["meanwhile"]
+    before = found["before"]
+    load = found["meanwhile"]
     note = (
         f"{found['moved']:,} moved, {found['failed']:,} failed; callers of the others {load['per_second']:,.0f}/s, "
         f"p99 {all_ms(load, 0.99)} ms; before {before['per_second']:,.0f}/s, {all_ms(before, 0.99)} ms"

@@ -119,7 +119,8 @@ def findings(series: Mapping[str, Mapping[str, Sequence[float]]], soak_seconds: 
     """Return one finding each for memory, descriptors, threads and all queues. The node that grew most counts."""
     memory: float | None = max(percent_grown(found["resident_bytes"]) for found in series.values())
     if soak_seconds < JUDGED_FROM_S:
-        memory, note = None, f"needs {JUDGED_FROM_S:g} s; {note}"
+        memory = None
+        note = f"needs {JUDGED_FROM_S:g} s; {note}"
     rows = [Finding("7", "full load, growth of resident memory", memory, "%", MEMORY_PERCENT_MAX, note=note)]
     for name, what in COUNTED.items():
         most = max(growth(found[name]) for found in series.values())
@@ -135,7 +136,8 @@ def findings(series: Mapping[str, Mapping[str, Sequence[float]]], soak_seconds: 
 
 def lease_finding(leases: Sequence[Mapping[str, float]]) -> Finding:
     """Return how many sessions were lost because a node could not renew its lease in time. There was no fault."""
-    least_ms, lost = min(found["least_ms"] for found in leases), sum(found["lost"] for found in leases)
+    least_ms = min(found["least_ms"] for found in leases)
+    lost = sum(found["lost"] for found in leases)
     note = f"at worst, a lease had {least_ms:.0f} ms left"
     return Finding("7", "full load, sessions lost by the end of a lease", lost, "sessions", 0.0, note=note)
 

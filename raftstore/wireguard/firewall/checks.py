@@ -75,7 +75,8 @@ def _port_findings(tables: Sequence[Table], settings: WireguardTable) -> Iterato
 def _forward_findings(
     tables: Sequence[Table], settings: WireguardTable, exits: Collection[str], clients: Network
 ) -> Iterator[Finding]:
-    tunnel, anybody = settings.device, EVERYWHERE[clients.version]
+    tunnel = settings.device
+    anybody = EVERYWHERE[clients.version]
 
     def from_clients(devices: Collection[str], state: str) -> Drop | None:
         ways = [Packet("forward", tunnel, device, clients, anybody, "tcp", state) for device in devices]
@@ -90,7 +91,8 @@ def _forward_findings(
     inwards = to_clients(exits, "new") or from_clients(exits, "established")
     severity = Severity.WARNS
     if drop := inwards and outwards:
-        severity, problem = Severity.UNHEALTHY, f"drops the packets that are forwarded for {clients}"
+        severity = Severity.UNHEALTHY
+        problem = f"drops the packets that are forwarded for {clients}"
     elif drop := from_clients([settings.inner], "new") or to_clients([settings.inner], "established"):
         problem = f"lets no client of {clients} connect to a host behind {settings.inner}"
         if str(anybody) in settings.networks:  # The clients may be meant to reach only the Internet.
@@ -126,7 +128,8 @@ def _port_rule(drop: Drop, settings: WireguardTable) -> str:
 
 def _forward_rules(drop: Drop, settings: WireguardTable) -> str:
     table, chain = drop
-    tunnel, inner = settings.device, settings.inner
+    tunnel = settings.device
+    inner = settings.inner
     if _is_ufw(table):
         commands = [f"ufw route allow in on {tunnel}", f"ufw route allow in on {inner} out on {tunnel}"]
     elif table.program == "nft":
