@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
-import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from inspect import getmembers, ismodule
@@ -148,7 +147,6 @@ class SimGate(gate.Gate):
     def __init__(self, kernel: Kernel) -> None:
         self._deadline: Any = kernel
         self._version = kernel.version
-        self._lock = threading.Lock()
 
     def _attach(self, device: str, use: str, programs: dict[str, str], **values: int) -> None:
         """There are no devices."""

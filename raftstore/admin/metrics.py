@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import accumulate
+from typing import cast
 
 from prometheus_client import CollectorRegistry, Counter, Histogram, generate_latest
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
@@ -174,4 +175,4 @@ def describe_metrics() -> list[Metric]:
         "counters": dict.fromkeys((*_LEVELS, *_COUNTERS), 0),
         "histograms": {name: {"le": [], "counts": [0], "sum": 0} for name in _HISTOGRAMS},
     }
-    return list(ApiMetrics(lambda: status)._registry.collect())
+    return list(ApiMetrics(lambda: cast(Status, status))._registry.collect())
