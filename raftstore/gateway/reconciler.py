@@ -174,7 +174,7 @@ class Reconciler:
         )
 
     def facts(self, session_id: str, session: Session | None) -> Facts:
-        """Gather what `next_step` needs. What may wait for the node's thread is asked only where it can matter."""
+        """Gather what `next_step` needs. What is slow to find out is asked only where it can matter."""
         entry = self._table.entries.get(session_id)
         installed = self._installed.clients.get(session_id)
         must_leave = self.must_leave(session_id, session)
