@@ -105,7 +105,7 @@ class DataPath:
                 raise NotReadyYet(f"{name} has gone or was made anew, and is not ready yet")
 
     # --- clients ------------------------------------------------------------------------------------------------------
-    def let_in(self, peers: list[Peer]) -> None:
+    def add_peers(self, peers: list[Peer]) -> None:
         """Set the peers, which calls them, and then announce their addresses."""
         self.check_devices()
         addresses = [address for peer in peers for address in peer.addresses]
@@ -126,8 +126,8 @@ class DataPath:
         self._called.update(peer.key for peer in peers if peer.endpoint)
         self.device.set(peers)
 
-    def insist(self, peers: list[Peer]) -> None:
-        """Call those that have not answered, and announce them again, because each packet can get lost.
+    def retry_handshakes(self, peers: list[Peer]) -> None:
+        """Repeat the handshake initiation and the gratuitous ARP, because either may get lost.
 
         Those that were removed or set anew meanwhile stay as they are, and so do those that have answered. All others
         stay in the list for the next call. Each call breaks off the handshake before it. So the pauses between them
@@ -139,7 +139,7 @@ class DataPath:
             peers[:] = (peer for peer in peers if peer.endpoint and there.get(peer.key) == peer)
             self.call(peers)
 
-    def let_out(self, peers: Mapping[str, frozenset[str]]) -> None:
+    def remove_peers(self, peers: Mapping[str, frozenset[str]]) -> None:
         """Remove these peers and their addresses. A device that has gone has taken its peers along."""
         has_tunnel = self.device.exists()
         self.addresses.release((a for addresses in peers.values() for a in addresses), has_tunnel=has_tunnel)

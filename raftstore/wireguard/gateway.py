@@ -111,12 +111,12 @@ class WireguardGateway(Gateway):
         await self._adding.add(Peer(client.key, addresses, _endpoint((session.binding or NOWHERE).remote)))
 
     async def _add_peers(self, peers: list[Peer]) -> None:
-        await self._do(self._path.let_in, peers)
+        await self._do(self._path.add_peers, peers)
         self._retry_handshakes_later(peers)
 
     def _retry_handshakes_later(self, peers: list[Peer]) -> None:
         for after_s in AGAIN_AFTER_S:
-            asyncio.get_running_loop().call_later(after_s, self._thread.submit, self._path.insist, peers)
+            asyncio.get_running_loop().call_later(after_s, self._thread.submit, self._path.retry_handshakes, peers)
 
     async def release(self, session_id: str) -> None:
         """Remove the client's peers and addresses."""
@@ -124,7 +124,7 @@ class WireguardGateway(Gateway):
 
     async def _remove_peers(self, session_ids: list[str]) -> None:
         peers = {key: found for session_id in session_ids for key, found in self._peers.get(session_id, {}).items()}
-        await self._do(self._path.let_out, peers)
+        await self._do(self._path.remove_peers, peers)
         for session_id in session_ids:
             self._peers.pop(session_id, None)
 

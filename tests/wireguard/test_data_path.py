@@ -94,10 +94,10 @@ def test_a_client_that_was_removed_or_set_anew_is_not_called_again(site: Site) -
     before = Peer(key, frozenset({"10.20.128.1"}), first)
     for address, endpoint in (("10.20.128.1", second), ("10.20.128.2", first)):
         gateway.run(gateway.carry(key, (address,), endpoint))
-        gateway.host.inside(lambda: gateway.path._path.insist([before]))
+        gateway.host.inside(lambda: gateway.path._path.retry_handshakes([before]))
         assert gateway.peers() == {key: Peer(key, frozenset({address}), endpoint)}
     gateway.run(gateway.path.release(key))
-    gateway.host.inside(lambda: gateway.path._path.insist([before]))
+    gateway.host.inside(lambda: gateway.path._path.retry_handshakes([before]))
     assert gateway.peers() == {}
 
 
