@@ -40,7 +40,7 @@ SMALL_DISK = {"disk_free_min_bytes": 16 << 20, "wal_segment_bytes": 8 << 20}  # 
 SOCKET_ROOM = 60  # how many bytes the path of a socket has behind the temporary directory
 EXIT_WAIT_S = 10.0
 READY_WAIT_S = 30.0
-CALL_TIMEOUT_S = 12.0  # longer than a node takes to begin a cluster, or to say why it cannot
+CALL_TIMEOUT_S = 12.0  # longer than a node takes to bootstrap a cluster, or to say why it cannot
 POLL_S = 0.05
 LOG_SHOWN_CHARS = 3_000
 
@@ -96,12 +96,12 @@ def blocking_local_cluster(size: int = 3, **settings: Any) -> Iterator[dict[str,
 class LocalNode(Node):
     """A node of a cluster that exists on this machine only, to try and to test.
 
-    There, no operator is at hand to type `raftstore bootstrap`. So one of the nodes begins the cluster at its start,
+    There, no operator is at hand to type `raftstore bootstrap`. So one of the nodes bootstraps it at its start,
     unless there is one already.
     """
 
     async def wait_ready(self, wait_ms: int) -> None:
-        """Begin the cluster if that is left to this node, and then do what `Node.wait_ready` does."""
+        """Bootstrap the cluster if that is left to this node, and then do what `Node.wait_ready` does."""
         if self.node_id == self.config.founder and self.status()["role"] == "new":
             with contextlib.suppress(Unavailable, ChangeUnknown):  # `Node.wait_ready` says what is missing.
                 await self.bootstrap()
@@ -180,7 +180,7 @@ class LocalProcesses:
         return raftstore.client.Client(self.endpoint(node_id), timeout_s=CALL_TIMEOUT_S, node_id=node_id)
 
     async def bootstrap(self) -> None:
-        """Begin the cluster, when all nodes have been started. Sticky nodes need no such order."""
+        """Bootstrap the cluster, when all nodes have been started. Sticky nodes need no such order."""
         if self.config.is_sticky:
             return
         for node_id in self.node_ids:
@@ -189,7 +189,7 @@ class LocalProcesses:
             try:
                 await client.bootstrap()
             except RaftstoreError as problem:
-                raise self._failed(f"the cluster did not begin: {problem}", *self.node_ids) from None
+                raise self._failed(f"the bootstrap has failed: {problem}", *self.node_ids) from None
 
     # --- starting nodes, and faults ------------------------------------------------------------------------------
     def start(self, *node_ids: str, config: Path | None = None, env: Mapping[str, str] | None = None) -> None:

@@ -123,9 +123,9 @@ def revoke(target: Target, names: tuple[str, ...]) -> None:
 @cert.command("rotate-ca")
 @common_options()
 def rotate_ca(target: Target) -> None:
-    """Replace the authority that signs all certificates, while the cluster serves.
+    """Replace the certificate authority (CA) that signs all certificates, while the cluster serves.
 
-    Type this where ca.key is, do what it says, and type it again, until it says that the old authority is gone. It goes
+    Type this where ca.key is, do what it says, and type it again, until it says that the old CA is gone. It goes
     on only if all nodes answer and have what they need for the next step.
 
     \b
@@ -145,7 +145,7 @@ def rotate_ca(target: Target) -> None:
     if new is not None and new.cert_pem not in known:
         Issued(known + new.cert_pem, old_key).write(ca_path, ca_key, overwrite=True)
         click.echo(
-            f"Step 1 of 3: {ca_path} has a new authority beside the old one. Copy it to all nodes, and to everybody "
+            f"Step 1 of 3: {ca_path} has a new CA beside the old one. Copy it to all nodes, and to everybody "
             "who uses the API. Then type this command again."
         )
     elif new is not None:
@@ -163,7 +163,7 @@ def rotate_ca(target: Target) -> None:
         _check_nodes(target, ca_path, "authority", "Copy its new certificate and key there first")
         first = certificates_in(ca_path)[0].public_bytes(Encoding.PEM)
         Issued(first, old_key).write(ca_path, ca_key, overwrite=True)
-        click.echo(f"Step 3 of 3: the old authority is gone from {ca_path}. Copy it to all nodes. Then you are done.")
+        click.echo(f"Step 3 of 3: the old CA is gone from {ca_path}. Copy it to all nodes. Then you are done.")
 
 
 def _check_nodes(target: Target, ca_path: Path, key: Literal["authority", "authorities"], remedy: str) -> None:
@@ -177,4 +177,4 @@ def _check_nodes(target: Target, ca_path: Path, key: Literal["authority", "autho
         if isinstance(status, Unanswered):
             raise Failure(f"{node_id} does not answer. Start it, and type this command again.")
         if short(certificates_in(ca_path)[0]) not in (status.get(key) or ()):
-            raise Failure(f"{node_id} does not use the new authority yet. {remedy}, and type this command again.")
+            raise Failure(f"{node_id} does not use the new CA yet. {remedy}, and type this command again.")

@@ -40,7 +40,7 @@ def check(target: Target, file: Path | None) -> None:
 
     If the file cannot be used, the command exits with 2 and one line that names the file and the key.
 
-    The members and the shared settings in the file count only until the cluster begins. If a node answers, the command
+    The members and the shared settings in the file count only until the bootstrap. If a node answers, the command
     says where the file differs from what is in force. Certificates that are not on this machine are not checked.
 
     \b

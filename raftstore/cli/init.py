@@ -73,11 +73,11 @@ def init(
 ) -> None:
     """Write the configuration and certificates of a new cluster into DIR.
 
-    These are cluster.conf, a private certificate authority, a certificate for each node and one for operators. The
+    These are cluster.conf, a private certificate authority (CA), a certificate for each node and one for operators. The
     command never overwrites a file.
 
-    If all nodes are on one machine, it also leaves a mark in each data directory. Then the cluster begins by itself
-    when all nodes run. On several machines you begin it with `raftstore bootstrap`.
+    If all nodes are on one machine, it also leaves a mark in each data directory. Then the cluster bootstraps itself
+    when all nodes run. On several machines you type `raftstore bootstrap`.
 
     If you give a host for each node, each serves its API on a TCP port, so that commands work from every machine that
     has the certificate for operators. Otherwise each has a Unix socket.
@@ -151,7 +151,7 @@ def _is_on_loopback(config: ClusterConfig) -> bool:
 
 
 def _leave_marks(config: ClusterConfig) -> bool:
-    """Mark all data directories, so that the cluster begins by itself. Returns False if that is not possible."""
+    """Mark all data directories, so that the cluster bootstraps itself. Returns False if that is not possible."""
     disk, nodes = OsDisk(), tuple(sorted(config.node_ids))
     try:
         used = [node.data_dir for node in config.nodes if not is_unused(disk, str(node.data_dir))]
@@ -161,14 +161,14 @@ def _leave_marks(config: ClusterConfig) -> bool:
         for node in config.nodes:
             write_mark(disk, str(node.data_dir), StartMark(node.id, nodes))
     except OSError as problem:
-        click.echo(f"The cluster will not begin by itself, because a data directory is unusable: {problem}", err=True)
+        click.echo(f"The cluster will not bootstrap itself, because a data directory is unusable: {problem}", err=True)
         return False
     return True
 
 
 def _text_of(config: ClusterConfig) -> str:
     lines = [
-        "# This file says how the cluster begins. Later `raftstore member` and `raftstore config set` change it.",
+        "# This file says how to bootstrap the cluster. Later `raftstore member` and `raftstore config set` change it.",
         "# All other keys have defaults. docs/configuration.md explains every key.",
         "# After each change, run: raftstore config check",
         "",
@@ -218,14 +218,14 @@ def _say_what_next(directory: Path, config: ClusterConfig, is_marked: bool) -> N
     for node in config.nodes:
         click.echo(f"  raftstore run{option} --node {node.id}")
     if is_marked and _is_on_loopback(config):
-        click.echo("The cluster begins by itself when all of them run.")
+        click.echo("The cluster bootstraps itself when all of them run.")
     elif is_marked:
         click.echo(
-            f"If they run in {directory} on this machine, the cluster begins by itself. Otherwise begin it, once in "
-            "its life:\n  raftstore bootstrap"
+            f"If they run in {directory} on this machine, the cluster bootstraps itself. Otherwise type this, "
+            "once in its life:\n  raftstore bootstrap"
         )
     elif not config.is_sticky:
-        click.echo(f"When all of them run, begin the cluster, once in its life:\n  raftstore bootstrap{option}")
+        click.echo(f"When all of them run, bootstrap the cluster, once in its life:\n  raftstore bootstrap{option}")
     click.echo(f"Then see whether they work together:\n  raftstore status{option}")
     if config.wireguard is not None:
         click.echo(f"And add a client:\n  raftstore wireguard add alice{option} > alice.conf")

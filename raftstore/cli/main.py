@@ -40,7 +40,7 @@ class LazyCommand(click.Command):
 
 COMMANDS = (
     LazyCommand("audit", "raftstore.cli.audit", "Read or verify the trail of ownership changes and refusals."),
-    LazyCommand("bootstrap", "raftstore.cli.member", "Begin a new cluster, once in its life."),
+    LazyCommand("bootstrap", "raftstore.cli.member", "Bootstrap a new cluster, once in its life."),
     LazyCommand("cert", "raftstore.cli.cert", "Issue and revoke certificates of the cluster."),
     LazyCommand("config", "raftstore.cli.config", "Check the configuration, and change the shared settings."),
     LazyCommand("demo", "raftstore.cli.demo", "Break a cluster of three real nodes and see what it promises."),

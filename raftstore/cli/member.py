@@ -31,17 +31,17 @@ address_of_member = click.argument("address", metavar="ADDRESS", type=_address)
 @click.command()
 @slow_command
 def bootstrap(target: Target) -> None:
-    """Begin a new cluster, once in its life.
+    """Bootstrap a new cluster, once in its life.
 
     Start all nodes of cluster.conf first. Their data directories must be empty. The nodes then agree on who belongs to
     the cluster. Later changes need `raftstore member` and `raftstore config set`.
 
-    If the cluster has begun already, this says so and changes nothing. Sticky nodes begin by themselves, and so does a
-    cluster that `raftstore init` has made for one machine.
+    If the cluster is bootstrapped already, this says so and changes nothing. Sticky nodes bootstrap themselves, and so
+    does a cluster that `raftstore init` has made for one machine.
     """
     now, is_new = asyncio.run(membership.bootstrap(target, progress=print_progress))
-    begun = f"Cluster {target.config.cluster} has begun"
-    news = f"{begun} with {', '.join(now.node_ids)}." if is_new else f"{begun} already, so nothing was changed."
+    done = f"Cluster {target.config.cluster} is bootstrapped"
+    news = f"{done} with {', '.join(now.node_ids)}." if is_new else f"{done} already, so nothing was changed."
     _show(target, now, news)
 
 

@@ -27,7 +27,7 @@ def drain(target: Target, end_in: int | None) -> None:
     exit status is 1. To move very many sessions, allow more time with --timeout.
 
     With strategy "sticky" sessions cannot move. The node renews none of them, so it is empty when the last time to live
-    has ended, or after --end-in. The command says when that will be and returns at once. `raftstore status` shows how
+    has expired, or after --end-in. The command says when that will be and returns at once. `raftstore status` shows how
     many are left.
 
     \b
@@ -56,9 +56,9 @@ def drain(target: Target, end_in: int | None) -> None:
 def failover(target: Target, owner: str) -> None:
     """Take over all sessions of a node that is gone.
 
-    The living nodes share them by their weights. The command waits until the lease of the lost node has ended, because
-    that node may act for its sessions until then. If some sessions were refused, the exit status is 1. With takeover =
-    "auto" the nodes do all this by themselves.
+    The living nodes share them by their weights. The command waits until the lease of the lost node has expired,
+    because that node may act for its sessions until then. If some sessions were refused, the exit status is 1. With
+    takeover = "auto" the nodes do all this by themselves.
 
     \b
       raftstore failover --from vpn-3

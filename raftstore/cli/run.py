@@ -65,10 +65,10 @@ def run(
 ) -> None:
     """Run one node in the foreground.
 
-    SIGTERM or SIGINT (Ctrl-C) stops the node in good order: it gives up its sessions, hands over the leadership and
+    SIGTERM or SIGINT (Ctrl-C) starts a graceful shutdown: the node gives up its sessions, hands over the leadership and
     closes its files. Another signal, more than a second later, ends it at once. If the node fails for good, the exit
     status is 1 and the last line says why. If its gateway gives up for a reason that may pass, the exit status is 75,
-    and a restart may help. The node waits for an address, a network device, a name server or a clock that is late.
+    and a restart may help. The node waits for an address, a network device, a DNS server or a clock that is late.
 
     With a table [wireguard] in cluster.conf the node is a gateway, unless it is a witness. That needs root rights.
 
@@ -78,8 +78,8 @@ def run(
     \b
       raftstore run --node vpn-1 --hook ./openvpn-hook --gate tun0 --gate eth0:1194/udp
 
-    If a service manager has set NOTIFY_SOCKET, the node tells it when it is ready and when it stops. If WATCHDOG_USEC
-    is set too, the node tells it all the time that it does not hang.
+    If systemd has set NOTIFY_SOCKET, the node tells it with sd_notify when it is ready and when it stops. If
+    WATCHDOG_USEC is set too, the node feeds the watchdog.
 
     \b
       raftstore run --config cluster.conf --node vpn-1

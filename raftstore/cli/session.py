@@ -213,7 +213,7 @@ def resume() -> None:
 def failover() -> None:
     """Take over a session whose owner is lost. The node that is asked becomes the owner.
 
-    The cluster rejects this with OWNER_STILL_LIVE until the lease of the old owner has ended, because the old owner may
+    The cluster rejects this with OWNER_STILL_LIVE until the lease of the old owner has expired, because that node may
     act for the session until then.
     """
 

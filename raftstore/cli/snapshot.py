@@ -22,7 +22,7 @@ from raftstore.storage.wal_format import digest16
 
 @click.group()
 def snapshot() -> None:
-    """Save the state of a cluster to a file, look at the file, and begin a new cluster with it."""
+    """Save the state of a cluster to a file, look at the file, and restore a cluster from it."""
 
 
 _file = click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
@@ -55,7 +55,7 @@ def inspect(target: Target, file: Path) -> None:
     _show(target, saved)
 
 
-_restoring = common_options(node_option("The node that begins the cluster.", required=True))
+_restoring = common_options(node_option("The node that bootstraps the new cluster.", required=True))
 _above = click.option(
     "--above",
     type=click.IntRange(0, NUMBER_MAX // 2),
@@ -72,7 +72,7 @@ _end_sessions = click.option("--end-sessions", is_flag=True, help="End all sessi
 @_end_sessions
 @_restoring
 def restore_file(target: Target, file: Path, above: int, end_sessions: bool) -> None:
-    """Begin a new cluster with the state in FILE, after the former cluster has stopped for good.
+    """Bootstrap a new cluster with the state in FILE, after the former cluster has stopped for good.
 
     Run this for one node only. The new cluster serves when all other nodes of cluster.conf have started with empty
     data directories.

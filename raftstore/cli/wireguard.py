@@ -109,7 +109,7 @@ def move(target: Target, name: str, to: str) -> None:
 def remove(target: Target, name: str) -> None:
     """Remove a client. The gateways serve it no more.
 
-    A gateway that is cut off serves it until its lease ends.
+    A gateway that is cut off serves it until its lease expires.
     """
     asyncio.run(remove_wireguard_client(target, name))
     show(target.output, {"removed": name}, f"{name} is removed.")

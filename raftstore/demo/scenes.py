@@ -258,7 +258,7 @@ class SharedDemo(Stage):
         evidence = f"NO_QUORUM in {first_ms:.1f} and {late_ms:.1f} ms"
         self.note("A node without a majority refuses changes at once.", is_right, evidence)
         self.note(
-            "A node stops acting for its sessions when its lease ends, even if nobody can tell it.",
+            "A node stops acting for its sessions when its lease expires, even if nobody can tell it.",
             lease_ms > 0 and fenced_ms <= lease_ms + NOTICE_SLACK_MS,
             f"{fenced_ms:.0f} ms after the cut, with {lease_ms} ms of lease left at the cut",
         )
@@ -303,7 +303,7 @@ class SharedDemo(Stage):
         self.say(f"It is refused {refused} times with OWNER_STILL_LIVE, and accepted after {took_ms:.0f} ms.")
         self.say(f"Now {taken.owner} is the owner, and the epoch has changed from {session.epoch} to {taken.epoch}.")
         self.note(
-            "Nobody takes a session over before the lease of its dead owner has ended.",
+            "Nobody takes a session over before the lease of its dead owner has expired.",
             refused > 0 and taken.epoch == session.epoch + 1,
             f"{refused} attempts were refused, and one was accepted {took_ms:.0f} ms after the kill",
         )

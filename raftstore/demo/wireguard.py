@@ -18,7 +18,8 @@ from raftstore.demo.network import INSIDE, SHARED, Site
 from raftstore.demo.scenes import WAIT_S, Scene, Stage
 
 CLIENT = "alice"
-BLOCK_BYTES, SEND_EVERY_S = 16_384, 0.01  # This is slow enough to leave the processor to the gateways.
+BLOCK_BYTES = 16_384
+SEND_EVERY_S = 0.01  # This is slow enough to leave the CPU to the gateways.
 FLOWING_BYTES = 500_000  # When so much more has arrived, the download goes on.
 
 
@@ -103,11 +104,12 @@ class WireguardDemo(Stage):
     async def kill(self) -> None:
         """Kill the gateway, and wait for another one. Then start it again."""
         self.title("The gateway is killed, and comes back")
-        lost, begun_s = await self._gateway(), time.monotonic()
+        lost = await self._gateway()
+        begun_s = time.monotonic()
         self.cluster.kill(lost)
-        self.say(f"{lost} is killed with kill -9. Its kernel serves {CLIENT} until the lease has ended.")
+        self.say(f"{lost} is killed with kill -9. Its kernel serves {CLIENT} until the lease has expired.")
         owner = await self.until("another gateway serves the client", self._gateway, lambda found: found != lost)
-        self.say(f"{owner} takes over {time.monotonic() - begun_s:.1f} s after the kill, and calls the client.")
+        self.say(f"{owner} takes over {time.monotonic() - begun_s:.1f} s after the kill, and initiates a handshake.")
         await self._flow()
         is_connected = not self._download.task.done()
         self._judge("The tunnel survives the death of its gateway.", is_connected, begun_s)

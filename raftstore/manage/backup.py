@@ -83,7 +83,7 @@ def load_backup(file: Path, disk: Disk = DISK) -> SavedState:
 
 def _checked_state(source: str, end: tuple[int, int], cluster: bytes, machine: Machine) -> SavedState:
     if machine.cluster_map is None:
-        raise ProcedureError(f"{source} holds no cluster, because the cluster had not begun.")
+        raise ProcedureError(f"{source} holds no cluster, because the cluster was not bootstrapped.")
     check_level(source, machine.cluster_map.level, LEVEL_MAX)
     return SavedState(end, cluster, machine, machine.cluster_map)
 

@@ -17,7 +17,7 @@ def read_ca(config: ClusterConfig, key: Path | None = None, *, progress: Progres
     """Return the CA with its key, which lies beside its certificate unless `key` names another file."""
     end = certificates_in(config.ca_path)[0].not_valid_after_utc
     if end - datetime.now(UTC) < RENEW_BEFORE:
-        progress(f"The authority ends on {end:%Y-%m-%d}. Replace it soon: raftstore cert rotate-ca")
+        progress(f"The CA expires on {end:%Y-%m-%d}. Replace it soon: raftstore cert rotate-ca")
     return Issued.read(config.ca_path, key or config.ca_path.with_suffix(".key"))
 
 

@@ -49,7 +49,7 @@ async def fail_over(cluster: Cluster, owner: str, *, progress: Progress = silent
             lease = lease_of(await client.status(), owner)
             return f"{lease['sessions'] if lease else 0} sessions still wait for a new owner"
 
-        async with reporting(progress, f"{owner} may still act for its sessions, until its lease has ended"):
+        async with reporting(progress, f"{owner} may still act for its sessions, until its lease has expired"):
             await _wait_for_lease_expiry(client, owner)
         async with reporting(progress, remaining):
             return await client.failover_all(owner)

@@ -180,7 +180,7 @@ async def update_member(
 def _connect(cluster: Cluster, avoid: str | None = None) -> AbstractAsyncContextManager[Client]:
     """Connect to a cluster whose members can change."""
     if cluster.config.is_sticky:
-        alone = "each sticky node is a cluster of its own, which has begun when the node runs"
+        alone = "each sticky node is a cluster of its own, which bootstraps itself when the node runs"
         raise RefusedError(f"{alone}. To add or remove one, edit cluster.conf on all nodes.")
     return cluster.connect(avoid)
 

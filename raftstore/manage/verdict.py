@@ -61,7 +61,7 @@ def verdict(views: Views) -> Verdict:
     if expired:
         without_quorum = Condition.NO_QUORUM if answered else Condition.ERROR
         condition = Condition.DEGRADED if has_quorum else without_quorum
-        sentence = "Certificates have ended. Type this where ca.key is, and copy the new files to their nodes"
+        sentence = "Certificates have expired. Type this where ca.key is, and copy the new files to their nodes"
         return Verdict(condition, sentence, f"raftstore cert renew {' '.join(expired)}")
     if not answered:
         sentence = "No node answers. Start them. Embedded nodes answer if they were made with api=True"

@@ -61,7 +61,7 @@ def marks(events: Iterable[Event]) -> list[list[int]]:
 def losses(events: Iterable[Event]) -> list[Span]:
     """Return when nodes were gone, as far as the audit trail tells.
 
-    It tells when a node left in good order, and when another one took over the sessions of a node that was lost.
+    It tells when a node shut down gracefully, and when another one took over the sessions of a node that was lost.
     """
     gone: dict[str, int] = {}
     owners: dict[str, str] = {}

@@ -149,7 +149,7 @@ def _stop_on_signals(stop: asyncio.Event) -> None:
         nonlocal first_s
         if not stop.is_set():
             first_s = loop.time()
-            log.info("%s came, so the node stops in good order", number.name)
+            log.info("%s came, so the node shuts down gracefully", number.name)
             stop.set()
         elif loop.time() - first_s > SAME_SIGNAL_S:
             log.warning("%s came again, so the process ends at once", number.name)

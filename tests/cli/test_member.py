@@ -65,9 +65,9 @@ def test_a_cluster_begins_once(cluster: FakeCluster) -> None:
     for command in (("member", "list"), ("member", "add", "vpn-4", NEW), ("config", "show")):
         assert said(cluster, *command) == "raftstore: vpn-1 waits for 'raftstore bootstrap'"
     result = cluster.run("bootstrap")
-    assert result.stdout == "Cluster test has begun with vpn-1, vpn-2, vpn-3.\n"
+    assert result.stdout == "Cluster test is bootstrapped with vpn-1, vpn-2, vpn-3.\n"
     again = cluster.run("bootstrap")
-    assert (again.exit_code, again.stdout) == (0, "Cluster test has begun already, so nothing was changed.\n")
+    assert (again.exit_code, again.stdout) == (0, "Cluster test is bootstrapped already, so nothing was changed.\n")
 
 
 def test_status_says_that_the_nodes_wait(cluster: FakeCluster) -> None:

@@ -90,13 +90,13 @@ def test_the_nodes_never_lose_each_other(machines: Machines) -> None:
     nodes, old = machines.cluster.nodes, short(certificates_in(machines.here / "ca.pem")[0])
     assert machines.type() == (0, "Step 1 of 3")
     code, said = machines.type()
-    assert code == 1 and "vpn-1 does not use the new authority yet. Copy" in said
+    assert code == 1 and "vpn-1 does not use the new CA yet. Copy" in said
     for name in nodes:
         machines.copy(name, "ca.pem")
     assert machines.type() == (0, "Step 2 of 3")
     for name in nodes:
         code, said = machines.type()
-        assert code == 1 and f"{name} does not use the new authority yet. Copy its new certificate" in said
+        assert code == 1 and f"{name} does not use the new CA yet. Copy its new certificate" in said
         machines.copy(name, f"{name}.pem", f"{name}.key")
     assert machines.type() == (0, "Step 3 of 3")
     for name in nodes:

@@ -172,8 +172,8 @@ def test_a_second_init_marks_only_unused_directories(tmp_path):
         assert result.exit_code == 0, result.output
         return result.output
 
-    assert "begins by itself" in again()
-    assert "bootstrap" not in again("--nodes", "5")
+    assert "bootstraps itself" in again()
+    assert "raftstore bootstrap" not in again("--nodes", "5")
     assert len(read_mark(OsDisk(), str(tmp_path / "data" / "vpn-1")).nodes) == 5
     shutil.rmtree(tmp_path / "data" / "vpn-1")
     (tmp_path / "data" / "vpn-2" / "identity").touch()
