@@ -95,13 +95,18 @@ def _knowledge(found: OwnerFound) -> tuple[int, bool, bool]:
 
 def _answer(session_id: str, at: str, found: OwnerFound) -> str:
     """One sentence with the answer, and a further one for each thing that the reader must know beside it."""
-    last, event, later = found.last, found.since or found.last, found.later
+    last = found.last
+    event = found.since or found.last
+    later = found.later
     if last is None or event is None:
         notes = [f"These files do not say who owned {session_id} at {at}, because they have no event of it by then"]
     else:
-        whom, why = last["owner"], _WHY.get(event["reason"] or event["event"], "of an event that is missing here")
+        whom = last["owner"]
+        why = _WHY.get(event["reason"] or event["event"], "of an event that is missing here")
         if last["to_state"] == "TERMINATED":
-            whom, event, why = "Nobody", last, "it had ended ({reason})"
+            whom = "Nobody"
+            event = last
+            why = "it had ended ({reason})"
         text = f"{whom} owned {session_id} at {at}, since {_local(event['wall_ms'])}, because {why.format_map(event)}"
         asked = f", asked by {_who(event)}" if _who(event) else ""
         notes = [f"{text}{asked} (event {event['number']}, chain head {event['head']})"]
@@ -151,7 +156,8 @@ def tail(
 
     async def run() -> None:
         async with target.connect() as client:
-            status, start = await client.status(), after
+            status = await client.status()
+            start = after
             if start is None:
                 start = max(0, status["event_seq"] - lines)
                 if session_id is not None or since_ms is not None:
@@ -181,7 +187,8 @@ def tail(
 
 def line_of(event: dict[str, Any]) -> str:
     """One event as a line of text for people."""
-    number, name = event.get("number"), event.get("event")
+    number = event.get("number")
+    name = event.get("event")
     if name == "AuditGap":
         lost = f"events {event.get('from')} to {event.get('to')} are not in the files of this node"
         return f"{number:>8} {'':24} AuditGap: {lost}"
@@ -307,7 +314,8 @@ def _of_nodes(target: Target) -> tuple[list[list[Path]], list[str]]:
 
 def _files_of(config: ClusterConfig, node_id: str) -> list[Path]:
     """The audit files of a node on this machine, with those in the archive that are older."""
-    directory, archive = config.node(node_id).audit_dir, config.base_dir / config.audit.archive / node_id
+    directory = config.node(node_id).audit_dir
+    archive = config.base_dir / config.audit.archive / node_id
     files = list_files(directory) if directory.is_dir() else []
     archived = list_files(archive, ending=".gz") if archive.is_dir() else []
     return [path for path in archived if not files or first_of(path) < first_of(files[0])] + files
@@ -337,6 +345,6 @@ def _show(
     show(target.output, told, table_of(headings, rows), *lines)
 
 
-def _as_dict(report: VerifyReport) -> dict[str, Any]:
+def _as_dict(report: VerifyReport) -> dict[str, object]:
     values = {key.name: getattr(report, key.name) for key in fields(VerifyReport)}
     return values | {"files": [str(path) for path in values.pop("paths")], "head": report.head.hex()}

@@ -83,7 +83,8 @@ def client(target: Target, name: str, directory: Path, role: str, ca_key: Path |
     ca = read_ca(target.config, ca_key, progress=print_progress)
     issued = issue_client(ca, target.config.cluster, name, role, target.node_id)
     directory.mkdir(parents=True, exist_ok=True)
-    pem, key = directory / f"{name}.pem", directory / f"{name}.key"
+    pem = directory / f"{name}.pem"
+    key = directory / f"{name}.key"
     issued.write(pem, key)
     if click.get_current_context().get_parameter_source("role") is ParameterSource.DEFAULT:
         click.echo(f"{name} has the role {role}, and can change nothing. Choose another one with --role.")

@@ -87,7 +87,8 @@ async def _run(console: Console, strategy: str, policy: str, wireguard: bool) ->
     cluster: LocalProcesses
     if wireguard:
         console.print("Starting three gateways, a client and a server in network namespaces of this machine ...")
-        demo, cluster = WireguardDemo, Site()
+        demo = WireguardDemo
+        cluster = Site()
     else:
         console.print("Starting three nodes as processes, with certificates and directories of their own ...")
         demo = StickyDemo if strategy == "sticky" else TerminateDemo if policy == "terminate" else SharedDemo

@@ -60,5 +60,6 @@ def _line(check: Check, name_width: int) -> str:
 
 
 def _summary(report: Report) -> str:
-    problems, warnings = report.count(Verdict.PROBLEM), report.count(Verdict.WARNING)
+    problems = report.count(Verdict.PROBLEM)
+    warnings = report.count(Verdict.WARNING)
     return f"Problems: {problems}. Warnings: {warnings}. Unchecked: {report.count(Verdict.UNCHECKED)}."

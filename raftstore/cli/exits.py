@@ -9,6 +9,7 @@ that a script does not have to read sentences.
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from typing import IO, Any
 
 import click
@@ -59,7 +60,7 @@ _ADVICE = {
 class Failure(click.ClickException):
     """Ends a command with one line on stderr and an exit status. `body` is printed on stdout, for `-o json`."""
 
-    def __init__(self, message: str, exit_code: int = ERROR, body: dict[str, Any] | None = None) -> None:
+    def __init__(self, message: str, exit_code: int = ERROR, body: Mapping[str, object] | None = None) -> None:
         super().__init__(" ".join(message.split()))
         self.exit_code = exit_code  # type: ignore[misc]  # click declares it for the class and reads it here
         self.body = body

@@ -152,7 +152,8 @@ def _is_on_loopback(config: ClusterConfig) -> bool:
 
 def _leave_marks(config: ClusterConfig) -> bool:
     """Mark all data directories, so that the cluster bootstraps itself. Returns False if that is not possible."""
-    disk, nodes = OsDisk(), tuple(sorted(config.node_ids))
+    disk = OsDisk()
+    nodes = tuple(sorted(config.node_ids))
     try:
         used = [node.data_dir for node in config.nodes if not is_unused(disk, str(node.data_dir))]
         if used:

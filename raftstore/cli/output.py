@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Iterable, Sequence
-from typing import Any
 
 import click
 from rich.console import Console, Group
@@ -25,7 +24,7 @@ def console() -> Console:
     return Console(highlight=False, width=PIPED_WIDTH, color_system=None)
 
 
-def show(output: str, data: Any, *parts: str | Table | Group) -> None:
+def show(output: str, data: object, *parts: str | Table | Group) -> None:
     """Print the data for programs, or all the other parts for people."""
     if output == "json":
         click.echo(json.dumps(data, indent=2))
@@ -42,7 +41,7 @@ def print_progress(message: str) -> None:
     click.echo(message, err=True)
 
 
-def table_of(headings: Sequence[str], rows: Iterable[Sequence[Any]]) -> Table:
+def table_of(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> Table:
     """A plain table. Text is shown as it is and never read as markup, because users choose session ids."""
     table = Table(box=None, pad_edge=False, header_style="bold")
     for heading in headings:
@@ -52,7 +51,7 @@ def table_of(headings: Sequence[str], rows: Iterable[Sequence[Any]]) -> Table:
     return table
 
 
-def table_of_one(pairs: Iterable[tuple[str, Any]]) -> Table:
+def table_of_one(pairs: Iterable[tuple[str, object]]) -> Table:
     """A table about one thing, with a line for each of its properties."""
     table = Table(box=None, pad_edge=False, show_header=False)
     table.add_column(style="bold", no_wrap=True)
@@ -62,7 +61,7 @@ def table_of_one(pairs: Iterable[tuple[str, Any]]) -> Table:
     return table
 
 
-def shown(value: Any) -> str:
+def shown(value: object) -> str:
     """A value as text for a cell: "-" stands for nothing, and "yes" and "no" for true and false."""
     if value is None or value == "":
         return "-"
@@ -74,7 +73,7 @@ def shown(value: Any) -> str:
 SESSION_HEADINGS = ("SESSION", "STATE", "OWNER", "EPOCH", "VERSION", "BINDING", "TARGET", "REASON")
 
 
-def session_row(session: Session) -> tuple[Any, ...]:
+def session_row(session: Session) -> tuple[object, ...]:
     binding = session.binding
     return (
         session.session_id,
@@ -88,7 +87,7 @@ def session_row(session: Session) -> tuple[Any, ...]:
     )
 
 
-def session_pairs(session: Session, now_ms: int) -> list[tuple[str, Any]]:
+def session_pairs(session: Session, now_ms: int) -> list[tuple[str, object]]:
     """The properties of a session for `table_of_one`. Its times are shown relative to the cluster time `now_ms`."""
 
     def when(moment_ms: int | None) -> str | None:

@@ -134,7 +134,7 @@ class Watch:
         self._seen: list[history.Span] = []  # losses that this command has noticed itself; "" means the majority
         self._sure_ms: int | None = None  # when a node with a majority has answered last
 
-    async def state(self, find: str) -> dict[str, Any]:
+    async def state(self, find: str) -> dict[str, object]:
         """All that the page shows, except for the details of one session. `find` is a gateway or a part of an id."""
         async with self._turn:
             if time.monotonic() > self._fresh_until_s:
@@ -156,7 +156,7 @@ class Watch:
             "past": await self._past(find, best),
         }
 
-    async def session(self, session_id: str) -> dict[str, Any]:
+    async def session(self, session_id: str) -> dict[str, object]:
         """Where the client of a session can reattach, and what has happened to the session."""
 
         async def ask(node: NodeConfig) -> dict[str, Any]:
@@ -215,7 +215,7 @@ class Watch:
                     if "to_state" in event:  # A gap in the trail has no such field.
                         self._events.append(event)
 
-    async def _past(self, find: str, best: Status | None) -> dict[str, Any]:
+    async def _past(self, find: str, best: Status | None) -> dict[str, object]:
         """The lanes: sessions that moved last come first."""
         now_ms = _now_ms()
         nodes = list(self._views)

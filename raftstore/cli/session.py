@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import functools
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import click
 from rich.table import Table
 
 from raftstore.cli.output import SESSION_HEADINGS, session_pairs, session_row, show, table_of, table_of_one
-from raftstore.cli.target import Target, api_command
+from raftstore.cli.target import Option, Target, api_command
 from raftstore.client import Placed
-from raftstore.types import POLICIES, Binding, SessionState
+from raftstore.errors import Rejected
+from raftstore.status import Explanation, SessionJson
+from raftstore.types import POLICIES, Binding, Reason, SessionState
 
 if TYPE_CHECKING:
     from raftstore.client import Client
@@ -48,7 +50,7 @@ _id = click.argument("session_id", metavar="ID")
 _maybe_id = click.argument("session_id", metavar="[ID]", required=False)
 
 
-def _version_option(required: bool, text: str) -> Callable[..., Any]:
+def _version_option(required: bool, text: str) -> Option:
     return click.option("--expected-version", "-e", required=required, type=click.IntRange(1, 2**53 - 1), help=text)
 
 
@@ -63,12 +65,12 @@ _ttl = click.option(
 )
 
 
-def _reason_option(default: str) -> Callable[..., Any]:
+def _reason_option(default: str) -> Option:
     help_text = "One word for the audit trail that says why."
     return click.option("--reason", default=default, help=help_text)
 
 
-def _binding_option(required: bool = False) -> Callable[..., Any]:
+def _binding_option(required: bool = False) -> Option:
     return click.option(
         "--binding",
         "-b",
@@ -80,7 +82,7 @@ def _binding_option(required: bool = False) -> Callable[..., Any]:
     )
 
 
-def _operation(*options: Callable[..., Any]) -> Callable[[Callable[[], None]], click.Command]:
+def _operation(*options: Option) -> Callable[[Callable[[], None]], click.Command]:
     """Make a command for an operation on sessions, from a function with the name of the operation and the help text.
 
     The options are the arguments of the operation. The command sends them to the node, and shows the session as the
@@ -234,7 +236,7 @@ def terminate() -> None:
 def explain(target: Target, session_id: str) -> None:
     """Show who owns the session, and why the asked node would refuse a reattach."""
 
-    async def look(client: Client) -> Mapping[str, Any]:
+    async def look(client: Client) -> Explanation:
         found = await client.explain(session_id)
         if found["session"] is None:
             await client.get(session_id)  # This says why there is none, unless the node had not heard of it before.
@@ -242,11 +244,12 @@ def explain(target: Target, session_id: str) -> None:
         return found
 
     found = target.ask(look)
-    show(target.output, found, _explanation(found))
+    if found["session"] is None:  # The cluster has forgotten it between the two questions.
+        raise Rejected(Reason.SESSION_NOT_FOUND)
+    show(target.output, found, _explanation(found, found["session"]))
 
 
-def _explanation(found: Mapping[str, Any]) -> Table:
-    state = found["session"]
+def _explanation(found: Explanation, state: SessionJson) -> Table:
     why = f" ({state['reason']})" if state.get("reason") else ""
     verdict = found.get("reattach_here")
     if found.get("reason"):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
 
 import click
 
@@ -52,7 +51,7 @@ def upgrade(target: Target, log_ends: tuple[str, ...]) -> None:
     show(target.output, {"nodes": [_as_dict(outcome) for outcome in outcomes]}, *lines)
 
 
-def _as_dict(outcome: Outcome) -> dict[str, Any]:
+def _as_dict(outcome: Outcome) -> dict[str, object]:
     conversion = outcome.conversion
     return {
         "node": outcome.node_id,
@@ -63,7 +62,8 @@ def _as_dict(outcome: Outcome) -> dict[str, Any]:
 
 
 def _about(config: ClusterConfig, outcome: Outcome) -> Iterator[str]:
-    node, conversion = config.node(outcome.node_id), outcome.conversion
+    node = config.node(outcome.node_id)
+    conversion = outcome.conversion
     if conversion is None:
         yield f"{node.id} has the present data format, and needs no conversion."
     elif outcome.has_changed:

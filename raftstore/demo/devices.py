@@ -59,7 +59,8 @@ class WireguardDevice:
     """A device of either kind."""
 
     def __init__(self, host: Namespace, name: str) -> None:
-        self.host, self.name = host, name
+        self.host = host
+        self.name = name
         self.is_removed = False
 
     def remove(self) -> None:

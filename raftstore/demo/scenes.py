@@ -89,8 +89,10 @@ class Stage(ABC):
     """Plays the scenes of one demo, one after the other. A subclass has the scenes."""
 
     def __init__(self, cluster: LocalProcesses, say: Voice, title: Voice) -> None:
-        self.cluster, self.clients = cluster, cluster.clients
-        self.say, self.title = say, title
+        self.cluster = cluster
+        self.clients = cluster.clients
+        self.say = say
+        self.title = title
         self.promises: list[Promise] = []
         self.watcher = Watcher(cluster)
         self._ports = 40_000
@@ -114,7 +116,8 @@ class Stage(ABC):
             watching.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await watching
-        checks, overlaps = self.watcher.checks, self.watcher.overlaps
+        checks = self.watcher.checks
+        overlaps = self.watcher.overlaps
         evidence = "; ".join([f"all nodes were asked {checks} times", *overlaps])
         self.note("No session ever has two owners.", checks > 0 and not overlaps, evidence)
         return self.promises
@@ -155,7 +158,8 @@ class Stage(ABC):
 
     async def reattach(self, node_id: str, session: Session, timeout_ms: int | None = None) -> Session:
         """Ask a node to bind a session to a new transport."""
-        name, version = session.session_id, session.state_version
+        name = session.session_id
+        version = session.state_version
         return await self.clients[node_id].reattach(
             name, expected_version=version, binding=self.binding(), timeout_ms=timeout_ms
         )
@@ -207,7 +211,8 @@ class SharedDemo(Stage):
             won, lost = await asyncio.gather(*both, return_exceptions=True)
             if not isinstance(won, Session) or not isinstance(lost, Rejected) or lost.owner != "vpn-1":
                 break
-            session, refusals = won, refusals + (lost.reason is Reason.OWNERSHIP_CONFLICT)
+            session = won
+            refusals += lost.reason is Reason.OWNERSHIP_CONFLICT
         self.say(f"vpn-1, its owner, is accepted: version {session.state_version}, epoch {session.epoch}.")
         self.say("vpn-2 is rejected with OWNERSHIP_CONFLICT and learns that vpn-1 is the owner.")
         self.say(f"They try it {RACES} times, and vpn-2 is rejected {refusals} times.")
@@ -217,7 +222,8 @@ class SharedDemo(Stage):
     async def migrate(self) -> None:
         """Move a session from one node to another, and show its version after each step."""
         self.title("A session moves from vpn-1 to vpn-2 in four steps")
-        old, new = self.clients["vpn-1"], self.clients["vpn-2"]
+        old = self.clients["vpn-1"]
+        new = self.clients["vpn-2"]
         session = await self.attached("vpn-1", "traveller")
         first = session.state_version
         moved = await old.migrate("traveller", expected_version=first, to="vpn-2")
@@ -240,7 +246,8 @@ class SharedDemo(Stage):
     async def partition(self) -> None:
         """Separate a node from the others, and show when it stops acting for its sessions."""
         self.title("vpn-3 is separated from the other nodes")
-        session, cut_off = await self.attached("vpn-3", "islander"), self.clients["vpn-3"]
+        session = await self.attached("vpn-3", "islander")
+        cut_off = self.clients["vpn-3"]
         await cut_off.isolate(["vpn-1", "vpn-2"])
         cut_s = time.perf_counter()
         lease_ms = int((await cut_off.status())["lease_remaining_ms"])
@@ -274,7 +281,8 @@ class SharedDemo(Stage):
         """Connect vpn-3 again, and show that the refused reattach has changed nothing."""
         await self.clients["vpn-3"].isolate([])
         await self.cluster.wait_ready("vpn-3")
-        seen, version = [await client.get("islander") for client in self.clients.values()], session.state_version
+        seen = [await client.get("islander") for client in self.clients.values()]
+        version = session.state_version
         events = await self.events_of("vpn-1", "islander")
         self.say(f"vpn-3 is connected again. All nodes have version {seen[0].state_version} of the session.")
         again = await self.reattach("vpn-3", session)
@@ -288,7 +296,9 @@ class SharedDemo(Stage):
         self.title("An owner is killed, and another node takes its session over")
         session = await self.attached("vpn-2", "orphan")
         self.cluster.kill("vpn-2")
-        killed_s, answers, version = time.perf_counter(), [], session.state_version
+        killed_s = time.perf_counter()
+        answers = []
+        version = session.state_version
         self.say(f"vpn-2, the owner of {session.session_id}, is killed. vpn-1 tries a failover at once.")
         heir = self.clients["vpn-1"]
 
@@ -299,7 +309,8 @@ class SharedDemo(Stage):
 
         await self.until("a failover is accepted", take_over)
         took_ms = (time.perf_counter() - killed_s) * 1000
-        taken, refused = await heir.get("orphan"), answers.count(Reason.OWNER_STILL_LIVE)
+        taken = await heir.get("orphan")
+        refused = answers.count(Reason.OWNER_STILL_LIVE)
         self.say(f"It is refused {refused} times with OWNER_STILL_LIVE, and accepted after {took_ms:.0f} ms.")
         self.say(f"Now {taken.owner} is the owner, and the epoch has changed from {session.epoch} to {taken.epoch}.")
         self.note(
@@ -371,7 +382,8 @@ class TerminateDemo(SharedDemo):
         await self.attached("vpn-2", "orphan", policy="deny")
         self.cluster.kill("vpn-2")
         self.say("vpn-2 is killed. It owns doomed, and orphan, which was created with the policy deny.")
-        ended, waits = await self._ended("doomed"), await self.clients["vpn-1"].get("orphan")
+        ended = await self._ended("doomed")
+        waits = await self.clients["vpn-1"].get("orphan")
         self.say(f"When its lease is over, the other nodes end doomed ({ended.reason}). orphan is {waits.state.name}.")
         evidence = f"orphan (deny) is {waits.state.name}, and doomed ended with {ended.reason}"
         is_right = waits.state is not SessionState.TERMINATED and ended.reason == "OWNER_LOST"
@@ -397,10 +409,12 @@ class StickyDemo(Stage):
     async def stay(self) -> None:
         """Ask the wrong nodes for sessions, kill a node, and start it again."""
         self.title("The id of a session says which node owns it")
-        nodes, clients = self.cluster.node_ids, self.clients
+        nodes = self.cluster.node_ids
+        clients = self.clients
         sessions = [await client.create(binding=self.binding()) for client in clients.values() for _ in range(GUESTS)]
         self.watcher.sessions += [session.session_id for session in sessions]
-        lost, others = sessions[:GUESTS], sessions[GUESTS:]
+        lost = sessions[:GUESTS]
+        others = sessions[GUESTS:]
         self.say(f"{nodes[0]} makes the session {lost[0].session_id} without asking another node.")
         wrong = dict(zip(nodes, [*nodes[1:], nodes[0]], strict=True))
         asked = (clients[wrong[session.owner]].get(session.session_id) for session in sessions)

@@ -30,7 +30,8 @@ class Download:
         self.size = 0
         self.heard, self.blocks = [0.0], [0.0]  # when each small packet and each part of the download has arrived
         self.is_over = False
-        self.sent, self.arrived = hashlib.sha256(), hashlib.sha256()
+        self.sent = hashlib.sha256()
+        self.arrived = hashlib.sha256()
         self.task = asyncio.create_task(self._run((site.net.inside, INSIDE[0]), (site.net.near, address)))
 
     async def _run(self, *ends: tuple[Namespace, str]) -> None:
@@ -95,7 +96,8 @@ class WireguardDemo(Stage):
     async def move(self) -> None:
         """Move the client as an operator does."""
         self.title("An operator moves the client while the download runs")
-        former, begun_s = await self._gateway(), time.monotonic()
+        former = await self._gateway()
+        begun_s = time.monotonic()
         other = next(node_id for node_id in self.clients if node_id != former)
         await self.operate("wireguard", "move", CLIENT, "--to", other)
         await self._flow()
@@ -138,7 +140,9 @@ class WireguardDemo(Stage):
 
     async def _flow(self) -> float:
         """Wait until the download goes on, and return its rate in MB per second."""
-        download, size, begun_s = self._download, self._download.size, time.monotonic()
+        download = self._download
+        size = self._download.size
+        begun_s = time.monotonic()
 
         async def has_more() -> bool:
             return download.size >= size + FLOWING_BYTES and download.heard[-1] > begun_s

@@ -34,7 +34,8 @@ def _check_directory(config: ClusterConfig, directory: Path, key: str) -> Check:
     if about.f_flag & os.ST_RDONLY:
         remedy = f"Look for disk errors with `dmesg` and mount it again, or change {key}."
         return Check("disk", Verdict.PROBLEM, f"{directory} is on a read-only file system", remedy)
-    free_bytes, needed_bytes = about.f_bavail * about.f_frsize, config.storage.disk_free_min_bytes
+    free_bytes = about.f_bavail * about.f_frsize
+    needed_bytes = config.storage.disk_free_min_bytes
     free = f"{directory} has {free_bytes >> 20:,} MiB free"
     if free_bytes < SHORT_SOON * needed_bytes:
         detail = f"{free}, and the node needs {needed_bytes >> 20:,} MiB (storage.disk_free_min_bytes)"
@@ -53,12 +54,15 @@ def _check_directory(config: ClusterConfig, directory: Path, key: str) -> Check:
 
 def _file_system(path: Path) -> str:
     """Return the type of the file system that holds this path. Of two mounts at one place, the later one counts."""
-    real, found, depth = path.resolve(), "", 0
+    real = path.resolve()
+    found = ""
+    depth = 0
     for line in MOUNTS.read_text(errors="replace").splitlines():
         _, escaped, kind, *_ = line.split(" ")
         place = Path(re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), escaped))
         if real.is_relative_to(place) and len(place.parts) >= depth:
-            found, depth = kind, len(place.parts)
+            found = kind
+            depth = len(place.parts)
     return found
 
 

@@ -78,7 +78,8 @@ def _connect(resolved: Sequence[Resolved], timeout_s: float) -> socket.socket:
 
 
 def _unanswered(port: Port, problem: OSError) -> Check:
-    node_id, is_refused = port.node.id, isinstance(problem, ConnectionRefusedError)
+    node_id = port.node.id
+    is_refused = isinstance(problem, ConnectionRefusedError)
     if port.is_own and is_refused:
         return Check(NAME, Verdict.OK, f"{port} is free, so {node_id} does not run yet")
     if is_refused:

@@ -28,11 +28,13 @@ def own_rows(events: Iterable[Event], nodes: Sequence[str], sure_ms: int, now_ms
     for event in events:
         if event["event"] == "Refused" or event["to_state"] not in STATES:
             continue
-        at, state = event["wall_ms"], STATES.index(event["to_state"])
+        at = event["wall_ms"]
+        state = STATES.index(event["to_state"])
         node = nodes.index(event["owner"]) if event["owner"] in nodes else -1
         if not rows and event["event"] not in ("SessionCreated", "Revived"):
             # The session is older than the trail. A takeover does not name the former owner.
-            is_move, old_state = event["event"] == "OwnerChanged", STATES.index(event["from_state"])
+            is_move = event["event"] == "OwnerChanged"
+            old_state = STATES.index(event["from_state"])
             former = nodes.index(event["detail"]) if event["reason"] == "TRANSFER" and event["detail"] in nodes else -1
             rows.append([0, at, at, former if is_move else node, event["epoch"] - is_move, old_state, 0, 0])
         if rows and rows[-1][3:6] == [node, event["epoch"], state]:
@@ -67,7 +69,9 @@ def losses(events: Iterable[Event]) -> list[Span]:
     owners: dict[str, str] = {}
     found: list[Span] = []
     for event in events:
-        kind, node, session = event["event"], event["node"], event["session_id"]
+        kind = event["event"]
+        node = event["node"]
+        session = event["session_id"]
         if kind == "NodeLeft":
             gone.setdefault(node, event["wall_ms"])
         elif kind == "NodeJoined" and node in gone:
@@ -93,7 +97,9 @@ def joined(spans: Iterable[Span]) -> list[Span]:
 
 def told(event: Event) -> str:
     """Say in words what has happened to a session."""
-    owner, reason, detail = event["owner"], event["reason"], event["detail"]
+    owner = event["owner"]
+    reason = event["reason"]
+    detail = event["detail"]
     match event["event"]:
         case "SessionCreated":
             text = f"begins at {owner}"
