@@ -28,7 +28,8 @@ class Download:
 
     def __init__(self, site: Site, address: str) -> None:
         self.size = 0
-        self.heard, self.blocks = [0.0], [0.0]  # when each small packet and each part of the download has arrived
+        self.heard = [0.0]  # when each small packet has arrived
+        self.blocks = [0.0]  # when each part of the download has arrived
         self.is_over = False
         self.sent = hashlib.sha256()
         self.arrived = hashlib.sha256()

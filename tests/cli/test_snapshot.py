@@ -9,7 +9,7 @@ from zlib import crc32
 import msgpack
 import pytest
 
-from raftstore import ops
+from raftstore import manage, ops
 from raftstore.audit.read import read_events
 from raftstore.audit.trail import AuditTrail
 from raftstore.audit.verify import verify_files
@@ -261,3 +261,18 @@ def test_no_command_skips_an_entry_of_an_unknown_format(conf):
         result = cli(*command)
         assert result.exit_code == 1 and "entry 2 has entry format 3, which this raftstore" in result.output, command
     assert "entry format 3, which another release has written" in cli("wal", "dump", str(directory)).stdout
+
+
+def test_a_program_restores_and_recovers_without_the_command_line(conf, saved, capsys):
+    """It gets values and errors, and the words for people only through its callback."""
+    config = ClusterConfig.load(conf)
+    assert manage.restore_cluster(config, "vpn-1", saved).waits_for == ["vpn-2", "vpn-3"]
+    with pytest.raises(manage.ProcedureError, match="is not empty"):
+        manage.restore_cluster(config, "vpn-1", saved)
+    with pytest.raises(manage.ProcedureError, match="nothing was changed"):
+        manage.recover_cluster(config, "vpn-1", confirm="yes")
+    messages = []
+    recovered = manage.recover_cluster(config, "vpn-1", confirm="the others are gone", progress=messages.append)
+    assert recovered.old_data_dir.is_dir()
+    assert "sessions get two owners" in messages[1]
+    assert capsys.readouterr() == ("", "")
