@@ -30,14 +30,14 @@ _GAUGES: tuple[tuple[str, str, str, float], ...] = (
     ("quorum", "raftstore_quorum", "1 if this node knows a leader with a majority, otherwise 0", 1),
     ("is_witness", "raftstore_witness", "1 if this node only votes and never has a lease, otherwise 0", 1),
     ("lease_remaining_ms", "raftstore_lease_remaining_seconds", "Time until this node's lease ends", 0.001),
-    ("cluster_time_ms", "raftstore_cluster_time_seconds", "Time since the cluster began, not the time of day", 0.001),
+    ("cluster_time_ms", "raftstore_cluster_time_seconds", "Time since the bootstrap, not the time of day", 0.001),
     ("sessions_owned", "raftstore_sessions_owned", "Sessions for which this node may act", 1),
     ("sessions_total", "raftstore_sessions", "Sessions of the cluster, including those that have ended", 1),
     ("sessions_ended", "raftstore_tombstones", "Ended sessions that the cluster remembers", 1),
     ("sessions_max", "raftstore_sessions_max", "How many sessions there can be, including those that have ended", 1),
     ("floor", "raftstore_floor", "The greatest version of all sessions that were forgotten", 1),
     ("certificate_end_ms", "raftstore_certificate_end_timestamp_seconds", "When this node needs a new one", 0.001),
-    ("event_seq", "raftstore_audit_events", "Audit events since the cluster began", 1),
+    ("event_seq", "raftstore_audit_events", "Audit events since the bootstrap", 1),
 )
 # The status has these among its counters, although they can fall.
 _LEVELS: Mapping[str, tuple[str, str]] = {

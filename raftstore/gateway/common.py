@@ -52,5 +52,5 @@ class CommonParts:
             if why := check():
                 return why
         if not is_known_as_healthy:
-            return f"the others do not know yet that it is well{self.report.why_unpublished}"
+            return f"the others do not know yet that it is healthy{self.report.why_unpublished}"
         return None
