@@ -12,6 +12,8 @@ from raftstore.manage.progress import Progress, reporting, silent
 from raftstore.members import ClusterMap, Member
 from raftstore.types import Reason
 
+SEAT_RETRIES_MAX = 16  # how often a change is tried again because the leader has given or taken a vote
+
 Edit = Callable[[ClusterMap], ClusterMap | None]  # returns the map that is wanted, or None if nothing is left to do
 
 
@@ -53,6 +55,7 @@ async def change_map(client: Client, edit: Edit, progress: Progress) -> ClusterM
     The leader gives and takes seats by itself. If only that has happened since the map was read, this tries again.
     """
     now = await present_map(client, progress)
+    retries_left = SEAT_RETRIES_MAX
     while True:
         wanted = edit(now)
         if wanted is None:
@@ -64,8 +67,9 @@ async def change_map(client: Client, edit: Edit, progress: Progress) -> ClusterM
             before = now
             now = await present_map(client, progress)
             only_seats_changed = now.version != before.version and now.as_asked() == before.as_asked()
-            if refusal.reason is not Reason.CHANGE_REFUSED or not only_seats_changed:
+            if refusal.reason is not Reason.CHANGE_REFUSED or not only_seats_changed or not retries_left:
                 raise
+            retries_left -= 1
 
 
 async def why_waiting(client: Client) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 
 from raftstore.client import Client
 from raftstore.errors import Rejected
@@ -17,6 +18,7 @@ from raftstore.status import Status
 from raftstore.types import Reason
 
 POLL_S = 0.2
+OTHER_DRAIN_MAX_S = 600.0  # how long a removal waits for a drain of the node that is under way already
 
 
 async def take_out(cluster: Cluster, client: Client, node_id: str, *, lost: bool, progress: Progress) -> ClusterMap:
@@ -88,12 +90,13 @@ def _check_drained(status: Status, node_id: str) -> None:
 async def _hand_over(cluster: Cluster, member: Member, progress: Progress) -> None:
     """Let a node that runs give away its sessions and the leadership."""
     if member.owns:
+        deadline = time.monotonic() + OTHER_DRAIN_MAX_S
         while True:
             try:
                 done = await drain_node(cluster, member.node_id, progress=progress)
                 break
             except Rejected as refusal:
-                if refusal.reason is not Reason.NODE_DRAINING:
+                if refusal.reason is not Reason.NODE_DRAINING or time.monotonic() >= deadline:
                     raise
                 await asyncio.sleep(POLL_S)  # An earlier try, which was interrupted, still drains it.
         if done.get("failed"):

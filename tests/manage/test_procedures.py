@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftstore import InvalidArgument, RaftstoreError, manage
+from raftstore import InvalidArgument, RaftstoreError, Reason, Rejected, Unavailable, manage
 from raftstore.wireguard.clients import new_key
 from tests.support.fake_cluster import FakeCluster
 from tests.support.fake_node import first_map
@@ -88,3 +88,25 @@ def test_a_wireguard_client_comes_and_goes(nodes):
     assert (listed.client, listed.public_key, listed.gateway) == ("carol", added.public_key, None)
     asyncio.run(manage.remove_wireguard_client(cluster, "carol"))
     assert asyncio.run(manage.list_wireguard_clients(cluster)) == []
+
+
+def test_a_removal_does_not_wait_for_ever_for_another_drain(nodes, monkeypatch):
+    async def refuse(**_):
+        raise Rejected(Reason.NODE_DRAINING)
+
+    monkeypatch.setattr(nodes.nodes["vpn-3"], "drain", refuse)
+    monkeypatch.setattr("raftstore.manage.removal.OTHER_DRAIN_MAX_S", 0.3)
+    with pytest.raises(Rejected, match="NODE_DRAINING"):
+        asyncio.run(manage.remove_member(manage.Cluster(nodes.path), "vpn-3"))
+    assert "vpn-3" in nodes.maps[-1].node_ids
+
+
+def test_a_change_gives_up_if_the_leader_changes_seats_all_the_time(nodes, monkeypatch):
+    async def be_faster(_wanted):
+        nodes.maps.append(nodes.maps[-1]._replace(version=nodes.maps[-1].version + 1))
+        raise Unavailable(Reason.CHANGE_REFUSED, "somebody else was faster")
+
+    monkeypatch.setattr(nodes.nodes["vpn-1"], "change_map", be_faster)
+    with pytest.raises(Unavailable, match="somebody else was faster"):
+        asyncio.run(manage.update_member(manage.Cluster(nodes.path), "vpn-2", weight=3))
+    assert len(nodes.maps) > 2
