@@ -44,6 +44,8 @@ HEAD_TOO_LONG = _refusal(
     f'{{"outcome":"invalid","field":"headers","problem":"longer than {HEAD_BYTES_MAX} bytes"}}\n',
 )
 
+ExtraInfo = Callable[[str], Any]  # the `get_extra_info` of a transport, whose result depends on the name
+
 
 class ConnectionSlots:
     """The callers that are served now, and the health checks beyond them.
@@ -57,7 +59,7 @@ class ConnectionSlots:
         self,
         slots_max: int,
         slots_of_one_max: int,
-        identify: Callable[[Any], ApiUser | None],
+        identify: Callable[[ExtraInfo], ApiUser | None],
         serve: Callable[[], asyncio.Protocol],
         refused: Callable[[], None],
     ) -> None:

@@ -11,11 +11,11 @@ import os
 import pwd
 import socket
 import struct
-from typing import Any, Final, cast
+from typing import Final, cast
 
 from aiohttp import web
 
-from raftstore.admin.callers import ApiConnection
+from raftstore.admin.callers import ApiConnection, ExtraInfo
 from raftstore.node.node import Node
 from raftstore.ops import is_id
 from raftstore.transport.certs import GATEWAY, OPERATOR, ROLES
@@ -40,11 +40,8 @@ class Forbidden(Exception):  # noqa: N818 - an outcome, not a failure
     """The caller's role does not allow the request. Its text says which role is needed."""
 
 
-def identify(info: Any, tls: TlsContexts | None, node: Node) -> ApiUser | None:
-    """Return who has opened a connection, or None if the certificate is revoked.
-
-    `info` is the `get_extra_info` of its transport.
-    """
+def identify(info: ExtraInfo, tls: TlsContexts | None, node: Node) -> ApiUser | None:
+    """Return who has opened a connection, or None if the certificate is revoked."""
     if tls is not None:
         return tls.user(info("ssl_object"), is_converted=node.is_converted)
     credentials = info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))

@@ -308,9 +308,8 @@ class Client(SessionOps):
                 self._url(path, query), timeout=timeout, read_bufsize=LINE_BYTES_MAX
             ) as response:
                 if response.status != 200:
-                    raise_outcome(
-                        self.endpoint, response.status, _object(await response.content.read(ANSWER_BYTES_MAX))
-                    )
+                    body = _object(await response.content.read(ANSWER_BYTES_MAX))
+                    raise_outcome(self.endpoint, response.status, body)
                 yield response.content
         except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as problem:
             raise self._problem(problem) from None

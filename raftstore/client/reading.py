@@ -148,7 +148,7 @@ def node_from(value: object) -> str | None:
     return None if value is None else _text(value)
 
 
-def raise_outcome(endpoint: str, status: int, body: Any) -> NoReturn:
+def raise_outcome(endpoint: str, status: int, body: Mapping[str, Any]) -> NoReturn:
     """Raise what an answer with another status than 200 means."""
     try:
         match body.get("outcome"):

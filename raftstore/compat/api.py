@@ -49,7 +49,7 @@ def old_routes(node: Node) -> list[Route]:
         log_once("GET /v1/mapping", "Use GET /v1/map, or the weights of cluster.conf in the sticky strategy.")
         return answer(answer_of(node.config, node.node_id, node.cluster_map()))
 
-    async def change_mapping(request: web.Request, **_change: Any) -> web.Response:
+    async def change_mapping(request: web.Request, **_change: object) -> web.Response:
         raise refusal()
 
     return [
@@ -76,7 +76,7 @@ def old_metrics(status: Mapping[str, Any]) -> Iterator[Metric]:
 # -- plain TCP ---------------------------------------------------------------------------------------------------------
 
 
-def plain_user(_info: Any) -> ApiUser:
+def plain_user(_info: object) -> ApiUser:
     """Return who has opened a connection over plain TCP, which nobody can know."""
     return PLAIN_USER
 
@@ -84,7 +84,7 @@ def plain_user(_info: Any) -> ApiUser:
 def plain_routes(routes: list[Route]) -> list[Route]:
     """Return these routes for an API over plain TCP. Those that it does not serve answer 403."""
 
-    async def forbidden(request: web.Request, **_arguments: Any) -> web.Response:
+    async def forbidden(request: web.Request, **_arguments: object) -> web.Response:
         raise Forbidden('this needs an API that knows its callers, so use api = "unix:PATH" or "tcp:host:port"')
 
     return [

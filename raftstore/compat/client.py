@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from raftstore.compat.mapping import refusal
 from raftstore.compat.notices import warn
@@ -28,7 +28,7 @@ async def change_mapping(
     draining: Collection[str] = (),
     lost: Collection[str] = (),
     epoch: int | None = None,
-) -> dict[str, Any]:
+) -> NoReturn:
     """Raise InvalidArgument, which says what to do instead.
 
     :meta private:

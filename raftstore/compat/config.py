@@ -70,11 +70,11 @@ def modernize(data: Mapping[str, Any]) -> tuple[Mapping[str, Any], tuple[Depreca
     return modern, tuple(found)
 
 
-def _is_in(table: Any, key: str, allowed: range) -> bool:
+def _is_in(table: object, key: str, allowed: range) -> bool:
     return isinstance(table, Mapping) and type(table.get(key)) is int and table[key] in allowed
 
 
-def _has_plain_api(node: Any) -> bool:
+def _has_plain_api(node: object) -> bool:
     return isinstance(node, Mapping) and str(node.get("api")).startswith(f"{PLAIN_TCP}:")
 
 
@@ -92,7 +92,7 @@ def accepts_old_order(config_class: C) -> C:
     init: Callable[..., None] = config_class.__init__  # type: ignore[misc]  # of exactly this class
 
     @functools.wraps(init)
-    def in_either_order(self: Any, *positional: Any, **named: Any) -> None:
+    def in_either_order(self: object, *positional: object, **named: object) -> None:
         if positional and isinstance(positional[0], str) and len(positional) <= len(_OLD_ORDER):
             warn("ClusterConfig(cluster, ...)", "Use ClusterConfig.load() or ClusterConfig.from_dict().")
             init(self, **dict(zip(_OLD_ORDER, positional, strict=False)), **named)
@@ -111,7 +111,7 @@ def digest(self: ClusterConfig) -> str:
 
 def digest_of(config: ClusterConfig) -> str:
     """Return the SHA-256 of the shared settings and the nodes. Sticky nodes need not know of the same nodes."""
-    shared: dict[str, Any] = {"cluster": config.cluster, "strategy": config.strategy, **config.settings()}
+    shared: dict[str, object] = {"cluster": config.cluster, "strategy": config.strategy, **config.settings()}
     if not config.is_sticky:
         shared["nodes"] = sorted((node.id, str(node.peer), node.weight) for node in config.nodes)
     return hashlib.sha256(json.dumps(shared, sort_keys=True).encode()).hexdigest()

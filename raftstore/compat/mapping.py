@@ -7,7 +7,6 @@ and it is always settled.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
 
 from raftstore.compat.routing import MappingNode, digest_of
 from raftstore.config import ClusterConfig
@@ -26,7 +25,7 @@ def refusal() -> InvalidArgument:
     )
 
 
-def answer_of(config: ClusterConfig, node_id: str, cluster_map: ClusterMap | None) -> dict[str, Any]:
+def answer_of(config: ClusterConfig, node_id: str, cluster_map: ClusterMap | None) -> dict[str, object]:
     """Return what a node says when it is asked for its mapping."""
     about = {"node": node_id, "strategy": config.strategy}
     if sticky := sticky_mapping(config):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from raftstore.compat.mapping import answer_of, refusal
 from raftstore.compat.notices import log_once, warn
@@ -44,7 +44,7 @@ async def change_mapping(
     draining: Collection[str] = (),
     lost: Collection[str] = (),
     epoch: int | None = None,
-) -> Mapping[str, Any]:
+) -> NoReturn:
     """Raise InvalidArgument, which says what to do instead.
 
     :meta private:

@@ -17,7 +17,7 @@ _FILE = click.Path(path_type=Path, readable=False)  # A file is checked when it 
 
 
 def _old_option(flag: str, name: str, advice: str, **settings: Any) -> Option:
-    def tell(context: click.Context, _option: click.Parameter, value: Any) -> Any:
+    def tell(context: click.Context, _option: click.Parameter, value: object) -> object:
         if context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
             print_once(flag, advice)
         return value

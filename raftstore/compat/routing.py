@@ -11,7 +11,7 @@ import hmac
 import json
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Self
+from typing import NamedTuple, Self
 
 from raftstore.compat.notices import warn
 from raftstore.config import WEIGHT_MAX
@@ -35,7 +35,7 @@ _SUCCESSORS = {
 }
 
 
-def old_name(name: str) -> Any:
+def old_name(name: str) -> object:
     """Return what `raftstore.routing` had under this name, with a warning. Raises AttributeError for other names."""
     if name not in _SUCCESSORS:
         raise AttributeError(f"module 'raftstore.routing' has no attribute {name!r}")

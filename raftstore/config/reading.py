@@ -269,7 +269,7 @@ class ConfigReader:
 
     # ---- [[node]]
 
-    def nodes(self, tables: Any, values: dict[str, Any]) -> tuple[NodeConfig, ...]:
+    def nodes(self, tables: object, values: dict[str, Any]) -> tuple[NodeConfig, ...]:
         """Return all nodes. Check how many there are, and that no two have the same id, address or directory."""
         if not isinstance(tables, list) or not tables or not all(isinstance(t, Mapping) for t in tables):
             raise self.fail("node", "the file names no nodes", "Add a [[node]] table with id and peer for each node.")

@@ -38,13 +38,11 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Any
 
 from raftstore.members import read_map_entry
 from raftstore.raft.journal import NEW_MAP, DiskState
+from raftstore.raft.messages import Message
 from raftstore.raft.seams import CANDIDATE, FOLLOWER, LEADER, InvariantViolation, Seams
-
-Message = dict[str, Any]
 
 LONG_AGO_NS = -(1 << 62)  # before any time that a clock shows
 ORDINARY_FAILURES = 3  # So many elections may fail by chance. A node backs off after them.

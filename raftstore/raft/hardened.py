@@ -24,8 +24,8 @@ from pysyncobj.transport import Transport
 
 from raftstore.codec import MalformedMessage
 from raftstore.members import ClusterMap
-from raftstore.raft.election import Message
 from raftstore.raft.journal import NEW_MAP, NO_OP, REGULAR, HardenedJournal
+from raftstore.raft.messages import Message
 from raftstore.raft.seams import FOLLOWER, LEADER, Peer, RaftTiming
 from raftstore.raft.snapshots import Snapshots, SnapshotStore
 from raftstore.status import PeerReplication

@@ -87,6 +87,7 @@ SNAPSHOT_INDEX_MAX = 1 << 48
 
 PROTOCOL = MessageCodec(SCHEMAS, CHECKS)
 
+Message = dict[str, Any]  # as decoded: SCHEMAS has the fields of each type, and CHECKS their kinds
 SendBytes = Callable[[str, bytes], bool]
 HELD_MESSAGES_MAX = 65_536  # Beyond this the oldest ones are dropped. Raft repeats every message that matters.
 
@@ -96,7 +97,7 @@ def encode(message: Mapping[str, object], level: int = LEVEL_MIN) -> bytes:
     return PROTOCOL.encode(message, level)
 
 
-def decode(data: bytes | memoryview) -> dict[str, Any]:
+def decode(data: bytes | memoryview) -> Message:
     """Return the Raft message that a peer sent. Raises MalformedMessage if no correct node would send it."""
     message = PROTOCOL.decode(data)
     kind = message["type"]
@@ -115,7 +116,7 @@ def decode(data: bytes | memoryview) -> dict[str, Any]:
     return message
 
 
-def _check_append(message: dict[str, Any]) -> None:
+def _check_append(message: Message) -> None:
     entries = message["entries"]
     if entries and (
         entries[0][1] != message["prevLogIdx"] + 1
@@ -144,7 +145,7 @@ class Outbox(Transport):  # type: ignore[misc]  # the library ships no type info
         self._durable_job = 0  # Everything up to this job is on disk.
         self.dropped = 0  # how many messages were dropped because too many were held
 
-    def send(self, node: Any, message: dict[str, Any]) -> bool:
+    def send(self, node: Any, message: Message) -> bool:
         """Take a message from the Raft node. It leaves with the next `release`, or later."""
         data = encode(message, self._journal.level)
         if data:

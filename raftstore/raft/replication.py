@@ -24,8 +24,9 @@ import logging
 from abc import abstractmethod
 from collections import deque
 
-from raftstore.raft.election import LONG_AGO_NS, Elections, Message
+from raftstore.raft.election import LONG_AGO_NS, Elections
 from raftstore.raft.journal import NO_OP, DiskState, entry_bytes
+from raftstore.raft.messages import Message
 from raftstore.raft.seams import FOLLOWER, LEADER, InvariantViolation
 
 NEVER_NS = 1 << 62

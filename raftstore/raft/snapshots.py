@@ -17,8 +17,8 @@ from collections.abc import Callable
 from typing import Protocol
 
 from raftstore.members import ClusterMap
-from raftstore.raft.election import Message
 from raftstore.raft.journal import DiskState
+from raftstore.raft.messages import Message
 from raftstore.raft.reads import Reads
 from raftstore.raft.replication import PROBE, Progress
 from raftstore.raft.seams import InvariantViolation

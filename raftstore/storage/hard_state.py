@@ -32,7 +32,6 @@ from __future__ import annotations
 
 import struct
 from contextlib import closing
-from typing import Any
 from zlib import crc32
 
 import msgpack
@@ -180,7 +179,7 @@ def _decode(path: str, copy: bytes) -> tuple[int, HardState] | None:
             raise unknown_format(path, "the file", "a layout of format version", FORMAT_VERSION)
 
 
-def _unpack(body: bytes) -> Any:
+def _unpack(body: bytes) -> object:
     try:
         return msgpack.unpackb(body, raw=False)
     except (ValueError, msgpack.UnpackException):

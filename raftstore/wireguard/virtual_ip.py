@@ -57,16 +57,9 @@ class VirtualIp:
             changed.append(f"the virtual IP {self._address}")
         if not self._listens():
             # A driver without a multicast filter, such as Xen's, calls this invalid. It passes everything on anyway.
-            run(
-                "ip",
-                "maddress",
-                "add",
-                self._mac.hex(":"),
-                "dev",
-                self._outer,
-                ignore=error_texts.MAC_ADDRESS_NOT_ADDED,
-            )
-            changed += [f"the multicast address {self._mac.hex(':')}"] if self._listens() else []
+            mac = self._mac.hex(":")
+            run("ip", "maddress", "add", mac, "dev", self._outer, ignore=error_texts.MAC_ADDRESS_NOT_ADDED)
+            changed += [f"the multicast address {mac}"] if self._listens() else []
         return changed
 
     def _listens(self) -> bool:
