@@ -35,7 +35,7 @@ from raftstore.gateway.common import CommonParts
 from raftstore.gateway.decision import Action, Facts, Step, may_stay, next_step
 from raftstore.gateway.health import DATA_PATH, Health
 from raftstore.gateway.installed import DataPath, Installed
-from raftstore.gateway.loops import GUARD_S
+from raftstore.gateway.loops import GUARD_S, log
 from raftstore.gateway.sessions import take_up
 from raftstore.node.dispatch import RELEASE_MAX_S
 from raftstore.system.clock import SystemClock
@@ -90,9 +90,17 @@ class Reconciler:
         # The node waits for a while only. The release goes on after that, so that no new start can overlap with it.
         work = asyncio.get_running_loop().create_task(self._installed.release(session_id))
         if self._common.lifecycle.stops_behind_gate:  # A data path that hangs does no harm then.
+            work.add_done_callback(partial(self._log_last_release, session_id))
             await asyncio.wait((work,), timeout=LAST_RELEASE_S)
         else:
             await asyncio.shield(work)
+
+    def _log_last_release(self, session_id: str, work: asyncio.Task[None]) -> None:
+        error = None if work.cancelled() else work.exception()
+        if error is not None:
+            log.warning(
+                "%s leaves %s in its data path, behind the shut gate: %s", self._node.node_id, session_id, error
+            )
 
     def read_table(self, table: Table) -> None:
         """Repair the clients whose entries have changed."""

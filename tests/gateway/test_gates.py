@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from typing import cast
 from unittest.mock import AsyncMock
 
@@ -69,6 +70,22 @@ def test_an_orderly_stop_shuts_the_gate_before_the_goodbye() -> None:
             assert was_live == [True] and row["left"] and owner.wall.deadline_ns == 0
 
     asyncio.run(main())
+
+
+def test_a_release_that_fails_during_a_stop_is_one_line_in_the_log(caplog):
+    async def fail(_session_id):
+        raise OSError("the device is gone")
+
+    async def main():
+        async with gateways(1) as (path,):
+            await serve([path], "alice")
+            path.release = fail
+            await path.stop()
+
+    asyncio.run(main())
+    gc.collect()  # asyncio complains of a task's unread error when the task is freed.
+    assert "vpn-1 leaves alice in its data path, behind the shut gate: the device is gone" in caplog.text
+    assert "never retrieved" not in caplog.text
 
 
 def test_a_repair_that_is_under_way_ends_when_the_gateway_stops() -> None:
