@@ -116,7 +116,7 @@ def check_bpffs(bpffs: str) -> None:
 
 
 def create_map(value_bytes: int) -> int:
-    """Make a map with one value that a process can mmap, and return its descriptor."""
+    """Make a map with one value that a process can map, and return its descriptor."""
     key_bytes = 4
     entries = 1
     return _bpf(_BPF_MAP_CREATE, "=IIIII", _BPF_MAP_TYPE_ARRAY, key_bytes, value_bytes, entries, _BPF_F_MMAPABLE)

@@ -114,7 +114,7 @@ def test_a_table_that_changes_all_the_time_ends_the_command(
 ) -> None:
     """It has a bound like every wait."""
 
-    async def overtaken(**_: Any) -> int:
+    async def overtaken(expected_version, changes):
         raise Rejected(Reason.VERSION_MISMATCH)
 
     monkeypatch.setattr(gateways.nodes["vpn-1"], "change_table", overtaken)

@@ -166,10 +166,16 @@ def test_the_table_is_read_in_pages_and_changed(tmp_path: Path, monkeypatch: pyt
         async with connected(tmp_path) as (client, node):
             assert await client.read_table() == Table()
             assert await client.change_table(0, {name: name.encode() for name in "dcab"}) == 1
-            reading = asyncio.ensure_future(client.read_table(consistency="local"))
-            await until(lambda: node.calls[-1][0] == "read_table")
-            node.shared_table = Table(2, {"a": b"new", "b": b"", "e": b"\xff"})
-            assert await reading == node.shared_table
+            read_table = node.read_table
+
+            async def read_and_change(**options):
+                before = await read_table(**options)
+                node.shared_table = Table(2, {"a": b"new", "b": b"", "e": b"\xff"})
+                return before
+
+            monkeypatch.setattr(node, "read_table", read_and_change)
+            assert await client.read_table(consistency="local") == node.shared_table
+            monkeypatch.setattr(node, "read_table", read_table)
             assert node.calls[-1] == ("read_table", "", {"consistency": "local"})
             assert await client.change_table(2, {"a": None}) == 3 and "a" not in node.shared_table.entries
             with pytest.raises(Rejected, match="VERSION_MISMATCH: the table has version 3 now"):
