@@ -2,7 +2,8 @@
 
 `convert.py` has the steps, and the argument why nothing is lost and nobody gets a second owner. It reads a former
 directory with `former_directory.py` and its snapshot with `former_state.py`. `replay.py` applies the rest of the log.
-`log_ends.py` chooses the log that counts, and `exchange.py` puts the new files in the place of the former ones.
+`log_ends.py` chooses the log that counts. `trails.py` completes the audit files, `new_directory.py` makes the new
+files, and `exchange.py` puts them in the place of the former ones.
 `raftstore/converted.py` is what a node knows of all this afterwards.
 """
 

@@ -33,8 +33,9 @@ from raftstore.upgrade import exchange
 from raftstore.upgrade.former_directory import FormerDirectory, check_identity, read_former
 from raftstore.upgrade.former_state import FormerState
 from raftstore.upgrade.log_ends import LogEnd, LogEndsMissing, choose_founder
-from raftstore.upgrade.new_directory import complete_audit, make_follower, make_founder
+from raftstore.upgrade.new_directory import make_follower, make_founder
 from raftstore.upgrade.replay import InexactError, Replayed, replay
+from raftstore.upgrade.trails import complete_audit
 
 _DISK = OsDisk()
 
@@ -80,9 +81,13 @@ def upgrade(
                 _check_sticky(disk, directory)
         else:
             founders = dict.fromkeys(config.node_ids, _check_shared(disk, config, directories, given))
-        for directory in directories:
+        here = {directory.node.id: directory.node for directory in directories}
+        # A founder comes first, because the others complete their audit trails from its files.
+        for directory in sorted(directories, key=lambda each: founders[each.node.id] != each.node.id):
             if directory.needs_new_files:
-                _make_new_files(disk, config, directory, founders[directory.node.id])
+                founder = founders[directory.node.id]
+                _complete_trail(disk, config, directory, here.get(founder))
+                _make_new_files(disk, config, directory, founder)
             if not directory.is_present_format:
                 exchange.exchange(disk, directory.node.data_dir)
     return [Outcome(each.node.id, not each.is_present_format, each.conversion) for each in directories]
@@ -235,11 +240,17 @@ def _holds_sessions_of_others(node_id: str, state: FormerState, mapping: FormerM
 # --- writing ----------------------------------------------------------------------------------------------------------
 
 
+def _complete_trail(disk: Disk, config: ClusterConfig, directory: _Directory, founder: NodeConfig | None) -> None:
+    """`founder` is None if its directory is on another machine."""
+    unaudited = [] if directory.replayed is None else directory.replayed.unaudited
+    founder_files = None if founder is None or founder == directory.node else founder.audit_dir
+    complete_audit(disk, config, directory.node, unaudited, founder_files)
+
+
 def _make_new_files(disk: Disk, config: ClusterConfig, directory: _Directory, founder: str) -> None:
     node = directory.node
     former = directory.former
     replayed = directory.replayed
-    complete_audit(disk, config, node, [] if replayed is None else replayed.unaudited)
     stage = exchange.empty_stage(node.data_dir)
     wall_ms = time.time_ns() // 1_000_000
     if node.id == founder:

@@ -1,26 +1,19 @@
-"""Makes the files with which a converted node begins, and completes its audit trail."""
+"""Makes the files with which a converted node begins."""
 
 from __future__ import annotations
 
 import os
-from dataclasses import replace
 
-from raftstore.audit.files import AuditFiles
-from raftstore.audit.layouts import DATA_FORMAT_1
-from raftstore.audit.lines import Stretch, event_line, gap_line
-from raftstore.audit.read import list_files
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.converted import as_converted
 from raftstore.founding import open_new_store, write_founder
 from raftstore.members import LEVEL_MIN
-from raftstore.ops import NUMBER_MAX
 from raftstore.ownership import Machine
 from raftstore.ownership.nodes import rearm
 from raftstore.ownership.records import TERMINATED, Remembered, acts_until_ms, lease_length_ms, params_of
 from raftstore.ownership.sweep import MOVE_REFUSED
 from raftstore.storage.values import HardState
 from raftstore.system.disk import Disk
-from raftstore.upgrade.exchange import give_to_owner
 from raftstore.upgrade.former_directory import FormerDirectory
 
 
@@ -70,31 +63,3 @@ def _carry_sessions(state: Machine, machine: Machine) -> None:
             record = record._replace(reason=None)
         machine.sessions.add((record,))
         machine.tally.add(record, 1)
-
-
-def complete_audit(disk: Disk, config: ClusterConfig, node: NodeConfig, unaudited: list[Stretch]) -> None:
-    """Append the events that a crash has kept from the audit files, as the former release would have at its start."""
-    bounds = replace(config.audit, files_max=NUMBER_MAX)  # The conversion deletes no file.
-    names = {"cluster": config.cluster, "node_id": node.id}
-    files = AuditFiles(node.audit_dir, bounds=bounds, disk=disk, layout=DATA_FORMAT_1, **names)
-    try:
-        (number, _, head), _ = files.open(may_follow_format_1=True)
-        stretches = [_with_lines(stretch) for stretch in unaudited if stretch.first > number]
-        if stretches and stretches[0].first > number + 1:  # Then the first batch becomes the end of a gap.
-            _, last, index, head_after, _, _ = stretches[0]
-            line = gap_line(number + 1, last, index, head_after)
-            stretches[0] = Stretch(number + 1, last, index, head_after, None, line)
-        while stretches:
-            count = files.store(stretches, head)
-            head = stretches[count - 1].head
-            del stretches[:count]
-    finally:
-        files.close()
-    give_to_owner(node.data_dir, node.audit_dir, *list_files(node.audit_dir, disk))
-
-
-def _with_lines(stretch: Stretch) -> Stretch:
-    assert stretch.events is not None
-    *others, last = stretch.events
-    lines = [event_line(event, None, DATA_FORMAT_1) for event in others]
-    return stretch._replace(data=b"".join((*lines, event_line(last, stretch.head, DATA_FORMAT_1))))

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import pytest
 
 from raftstore import ClusterConfig, StorageError
-from raftstore.audit.read import list_files
+from raftstore.audit.read import list_files, read_events
 from raftstore.audit.verify import compare, verify_files
 from raftstore.errors import FormatError
 from raftstore.manage.backup import stopped_node
@@ -94,7 +94,10 @@ def check_converted(left, config, founder):
     now = contents(left.cluster.directory / "data")
     for name, content in contents(left.copy).items():
         node_id, _, rest = name.partition("/")
-        assert now[name if rest.startswith("audit/") else f"{node_id}/format-1/{rest}"] == content, name
+        if rest.startswith("audit/"):
+            assert now[name] == content or (node_id == BEHIND and now[name].startswith(content)), name
+        else:
+            assert now[f"{node_id}/format-1/{rest}"] == content, name
 
 
 def check_serves(left):
@@ -179,6 +182,15 @@ def test_it_can_be_typed_again_after_an_interruption_at_any_point(left, config):
         (founder,) = {outcome.conversion.founder for outcome in upgrade(config)}
         check_converted(left, config, founder)
     assert changes > 60
+
+
+def test_a_node_that_was_behind_gets_the_missing_events_from_the_same_machine(left, config):
+    def trail(node_id):
+        return list(read_events(config.node(node_id).audit_dir, 0, 1_000_000))
+
+    assert len(trail(BEHIND)) < len(trail("vpn-2"))
+    upgrade(config)
+    assert trail(BEHIND) == trail("vpn-2")
 
 
 def test_events_that_the_kill_kept_from_the_audit_files_are_written_as_they_would_have_been(left, config):
