@@ -65,8 +65,8 @@ BREAKS = [
         "output: raftstore wireguard add alice --config gateways.conf -o json > public_key",
     ),
     (
-        "DEGRADED = range(7)",
-        "DEGRADED = *range(6), 7",
+        "DEGRADED = 6",
+        "DEGRADED = 7",
         "output: raftstore status -o json, when one node of three is dead > exits with 6",
     ),
 ]
