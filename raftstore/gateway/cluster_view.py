@@ -6,6 +6,8 @@ from raftstore.gateway.node_view import NodeView
 from raftstore.node.node import Node
 from raftstore.routing import Placement
 
+LEASE = "timing.lease_ttl_ms"
+
 
 class ClusterView:
     """The cluster time, the length of a lease, and the gateways that could take clients."""
@@ -14,19 +16,23 @@ class ClusterView:
         self._node = node
         self._view = view
         self.time_ms = 0
-        self.lease_ns = node.config.timing.lease_ttl_ms * 1_000_000  # how long the longest lease lasts
+        self.lease_ns = 0  # how long the longest lease lasts, as far as `refresh_lease` has seen
         self.creators = Placement({})  # the gateways that create the sessions of new clients
         self.refuges = Placement({})  # the gateways that get the clients of this one while it is unhealthy
 
     def refresh(self) -> None:
         """Ask the node, which must have caught up."""
-        cluster_map = self._node.cluster_map()
-        assert cluster_map is not None
         self.time_ms = self._view.leases().cluster_time_ms
-        lease_ms = self._node.config.with_settings(dict(cluster_map.settings)).timing.lease_ttl_ms
-        self.lease_ns = max(self.lease_ns, lease_ms * 1_000_000)  # Others may still hold a longer one of before.
+        self.refresh_lease()
         self.creators = self._node.successors()
         self.refresh_refuges()
+
+    def refresh_lease(self) -> None:
+        """Ask only how long a lease lasts. The cluster map counts, whatever cluster.conf says."""
+        cluster_map = self._node.cluster_map()
+        assert cluster_map is not None
+        lease_ms = int(dict(cluster_map.settings)[LEASE])
+        self.lease_ns = max(self.lease_ns, lease_ms * 1_000_000)  # Others may still hold a longer one of before.
 
     def refresh_refuges(self) -> None:
         """Ask only which other gateways are healthy."""

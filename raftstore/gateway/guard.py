@@ -50,6 +50,7 @@ class Guard:
         for session_id in foreign:
             self._reconciler.enqueue(session_id)
         if has_lease:
+            self._cluster.refresh_lease()
             self._health.ready_by(now_ns + self._cluster.lease_ns)
         if not self._installed.is_known or self._lifecycle.is_stopping:
             return

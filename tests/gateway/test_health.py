@@ -6,10 +6,11 @@ import asyncio
 
 import pytest
 
+from raftstore import local_cluster
 from raftstore.gateway import guard, health
 from raftstore.manage.verdict import verdict
 from raftstore.manage.views import rows
-from tests.support.data_path import DataPath, gateways
+from tests.support.data_path import TIMING, DataPath, gateways
 from tests.support.waiting import until
 
 
@@ -83,5 +84,16 @@ def test_a_drained_gateway_is_not_ready_and_the_cluster_calls_it_draining() -> N
             assert [row.state for row in rows(views)] == ["draining", "serves", "serves"]
             as_if_ready = views | {"vpn-1": views["vpn-1"] | {"ready": True, "not_ready": None}}
             assert verdict(views) == verdict(as_if_ready)
+
+    asyncio.run(main())
+
+
+def test_a_new_gateway_waits_for_the_lease_of_the_cluster_map_and_not_for_that_of_its_file():
+    async def main():
+        async with local_cluster(1, timing=TIMING) as nodes:
+            (node,) = nodes.values()
+            node.config = node.config.with_settings({"timing.lease_ttl_ms": 600_000})  # Somebody has edited the file.
+            async with DataPath(node, []):
+                await until(lambda: node.status()["ready"])
 
     asyncio.run(main())
