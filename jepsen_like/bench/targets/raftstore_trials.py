@@ -8,15 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
-import threading
-import time
 import uuid
 from collections import Counter, deque
 from collections.abc import Mapping
 from typing import Any
 
 from jepsen_like.bench.histogram import HdrHistogram
+from jepsen_like.bench.targets.lease_watch import LeaseWatch
 from jepsen_like.bench.targets.raftstore_embedded import BINDING, Embedded
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
 from raftstore.node.node import Node
@@ -26,7 +24,6 @@ from raftstore.types import Session
 COMMITS_KEPT = 8_192  # For so many of the newest commits it is known when each began and ended.
 ANEW_S = 0.002  # the pause after a session could not be created
 AGAIN_S = 0.002  # the pause after a failover was refused
-LOOK_EVERY_S = 0.005  # at the lease
 QUEUES = ("pending_ops", "audit_backlog", "storage_backlog_bytes")
 
 
@@ -140,27 +137,6 @@ class TirelessCallers:
         return await self._make()
 
 
-class LeaseWatch:
-    """Looks at the lease of a node all the time, from a thread, to see how close it comes to its end."""
-
-    def __init__(self, node: Node) -> None:
-        self._node = node
-        self.least_ms = math.inf
-        self.lost = 0  # sessions for which the node had to stop acting
-        node.on_fenced(self._fenced)
-        threading.Thread(target=self._watch, daemon=True).start()
-
-    def _fenced(self, session_id: str, epoch: int, reason: str) -> None:
-        self.lost += 1
-
-    def _watch(self) -> None:
-        until_ns = self._node.lease_until_ns
-        while True:
-            until_ns = self._node.lease_until_ns or until_ns  # It is 0 after the end of a lease.
-            self.least_ms = min(self.least_ms, (until_ns - SystemClock.now_ns()) / 1e6)
-            time.sleep(LOOK_EVERY_S)
-
-
 class Trials(Embedded):
     """The requests of the trials. Each method with plain arguments and a JSON answer is one."""
 
@@ -185,12 +161,14 @@ class Trials(Embedded):
         return found
 
     async def leases(self) -> dict[str, Any]:
-        """Return how many milliseconds of the lease were left at worst, and how many sessions were lost by its end.
-
-        The first number is negative if a new lease came too late.
-        """
+        """Return how many milliseconds of the lease were left at worst, and how many sessions were lost by its end."""
         assert self._watch is not None
-        return {"least_ms": self._watch.least_ms, "lost": self._watch.lost}
+        return self._watch.summary()
+
+    async def delays(self) -> dict[str, Any]:
+        """Return the latest renewals of this node's lease, and the times in which a part of the node stood still."""
+        assert self._watch is not None
+        return self._watch.notes()
 
     # ---- callers
     async def gather(self, callers: int, pace_s: float) -> dict[str, Any]:

@@ -10,7 +10,7 @@ The first half of the run is warming up. Of the second half, the first third is 
 If the run is shorter than JUDGED_FROM_S, memory and queues are not judged.
 
 Nodes must also renew their leases in time. If one does not, others take its sessions over without a fault. `timing`
-shows with which leases that happens.
+shows with which leases that happens. The trial names the renewals that came latest, and what delayed them.
 
 The log since the last snapshot is kept in memory. With the usual settings full load fills 256 MB with it in minutes,
 and then it shrinks again. That is no leak, but it would look like one here. So this trial takes snapshots eight times
@@ -22,7 +22,7 @@ from __future__ import annotations
 import asyncio
 import statistics
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from jepsen_like.bench import processes
@@ -30,12 +30,14 @@ from jepsen_like.bench.caller_process import BenchFailed
 from jepsen_like.bench.histogram import HdrHistogram, merged
 from jepsen_like.bench.run import Say
 from jepsen_like.bench.trials.base import Finding, TrialResult
+from jepsen_like.bench.trials.close_calls import explained
 from jepsen_like.bench.trials.cluster import TrialCluster, nap, three_nodes
 from jepsen_like.bench.trials.numbers import growth, outgrows, thirds
 
 STORAGE = {"snapshot_every_bytes": 32 << 20}
 SAMPLES = 240  # in the whole run
 SAID_EVERY_S = 30.0
+CLOSE_CALLS_TOLD = 10
 MEMORY_PERCENT_MAX = 2.0
 JUDGED_FROM_S = 120.0  # In a shorter run everything still warms up.
 COUNTED = {"descriptors": "open descriptors", "threads": "threads"}
@@ -66,7 +68,11 @@ class Soak:
             series = await self._sampled(cluster, say)
             counted = await cluster.ask_all("take")
             leases = await cluster.ask_all("leases")
+            delays = await cluster.ask_all("delays")
             await cluster.ask_all("end")
+        close_calls = explained(dict(zip(series, delays, strict=True)))
+        for close_call in close_calls[:CLOSE_CALLS_TOLD]:
+            say(f"soak: {close_call}")
         rate = sum(one["outcomes"].get("committed", 0) / one["seconds"] for one in counted)
         latency = merged(HdrHistogram.from_json(one["committed"]) for one in counted)
         figures = {
@@ -75,6 +81,7 @@ class Soak:
             "latency": latency.as_json(),
             "outcomes": [one["outcomes"] for one in counted],
             "leases": leases,
+            "close_calls": [asdict(close_call) for close_call in close_calls],
             "samples": series,
         }
         rows = findings(series, self.soak_seconds, f"{self.soak_seconds:g} s at {rate:,.0f} transitions/s")
