@@ -429,6 +429,7 @@ class Core:
         if request.gives_up and request.session_id is not None:
             # This node must stop acting before anybody can learn of the operation, because another node may act as soon
             # as it is committed.
+            ticket.epoch = self.owned.epoch_held(request.session_id)
             self.owned.begin_giving_up(request.session_id)
         deadline_ms = self.cluster_clock.at_ms(now) + timeout
         self.proposals.submit(

@@ -222,7 +222,7 @@ class Ticket:
     waits. It is a little longer, so that the entry that decides has time to arrive.
     """
 
-    __slots__ = ("answer", "begun_ns", "deadline_ms", "deliver", "group", "op", "proposed", "request", "seq")
+    __slots__ = ("answer", "begun_ns", "deadline_ms", "deliver", "epoch", "group", "op", "proposed", "request", "seq")
 
     def __init__(self, request: Request, deliver: Callback | None = None) -> None:
         self.request = request
@@ -232,6 +232,7 @@ class Ticket:
         self.op = b""  # the operation as the log holds it
         self.deadline_ms = 0
         self.begun_ns = 0  # when the node took it, by its monotonic clock
+        self.epoch: int | None = None  # under which this node acted for the session, if it has stopped for this
         self.group: _Group | None = None
         self.proposed = False  # whether it was ever sent. If not, it certainly has no effect.
 

@@ -53,7 +53,7 @@ NO_LEASE = (0, 0)
 
 # Reasons that the application hears with `on_fenced`, when this process and not the machine has decided the loss.
 LATE_COMMIT = "LATE_COMMIT"  # The binding was committed after its caller had given up.
-GIVEN_UP = "GIVEN_UP"  # The binding was committed while this process was giving the session up, or was leaving.
+GIVEN_UP = "GIVEN_UP"  # A cancelled caller gave it up, or it was bound while this process gave it up or was leaving.
 SNAPSHOT_INSTALLED = "SNAPSHOT_INSTALLED"  # A snapshot shows that the session was lost, and not why.
 
 LATE_BINDINGS_MAX = 65_536  # Beyond this the oldest one is not detached any more. Nobody acts for its session either.

@@ -29,7 +29,7 @@ from raftstore.core.core import INCARNATION_BITS, Core
 from raftstore.core.lease import Owned
 from raftstore.core.peer_exchange import HAND_OVERS_MAX, HandOverAnswer, HandOverRequest
 from raftstore.core.proposals import Requests, Ticket
-from raftstore.core.replica import LATE_COMMIT
+from raftstore.core.replica import GIVEN_UP, LATE_COMMIT
 from raftstore.errors import RaftstoreError, StorageError, Unavailable
 from raftstore.node import cluster_changes, waiting
 from raftstore.node.admission import Admission
@@ -401,9 +401,14 @@ class Runtime(Admission):
     def caller_left(self, ticket: Ticket) -> None:
         """Take note that a caller was cancelled, so it will never get its answer.
 
-        A session that is bound for it must not be owned. If it is owned already, it is taken off the list again.
+        A session that is bound for it must not be owned. If it is owned already, it is taken off the list again. If the
+        caller has given a session up, the program hears that it is lost, because it may have been told the opposite
+        between the cancellation and this node's first sight of the operation.
         """
         ticket.deliver = None
+        session_id = ticket.request.session_id
+        if session_id and ticket.epoch is not None and ticket.epoch != self.core.owned.epoch_held(session_id):
+            self.fenced([(session_id, ticket.epoch)], GIVEN_UP)
         if ticket.answer is None:
             self.core.proposals.give_up(ticket.seq)
         elif ticket.request.binds and ticket.answer.decided and ticket.answer.reason is None:

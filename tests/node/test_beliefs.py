@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import threading
 from contextlib import suppress
 
 import pytest
@@ -93,5 +94,30 @@ def test_a_program_knows_what_its_node_owns(monkeypatch: pytest.MonkeyPatch, rel
             for _ in range(ROUNDS):
                 await asyncio.gather(*(caller(rng.choice(programs), rng.choice([*nodes])) for _ in range(5)))
                 await until(lambda: all(program.is_right() for program in programs))
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("name", ["detach", "terminate"])
+def test_a_program_hears_of_a_session_that_its_cancelled_call_has_given_up(name: str) -> None:
+    """No answer tells it. And it may have heard from `attach` or `on_assigned` meanwhile that it has the session."""
+    told: list[tuple[str, int, str]] = []
+
+    async def main() -> None:
+        async with local_cluster(1) as nodes:
+            (node,) = nodes.values()
+            node.on_fenced(lambda *news: told.append(news))
+            session = await node.attach("a", binding=BINDING)
+            is_cancelled = threading.Event()
+            node._bridge.inbox.post(is_cancelled.wait)  # The node's thread gets no CPU until then.
+            call = asyncio.ensure_future(getattr(node, name)("a", expected_version=session.state_version))
+            await asyncio.sleep(0)
+            call.cancel()
+            await asyncio.wait((call,))
+            is_owned_still = node.owns("a")
+            is_cancelled.set()
+            assert is_owned_still
+            await until(lambda: told)
+            assert (told[0], node.owns("a")) == (("a", session.epoch, "GIVEN_UP"), False)
 
     asyncio.run(main())
