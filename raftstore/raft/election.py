@@ -18,6 +18,10 @@ Three more rules keep a healthy leader in office (dissertation, sections 4.2.3 a
 - **Fitness.** A node does not campaign while it has no seat, while its disk hangs, while its log is being replaced by a
   snapshot, or while it is not connected to a majority.
 
+**Giving way.** If two nodes ask for pre-votes at the same time, each would get the other's yes, and then both would
+vote for themselves. That costs a second election timeout, which a short lease does not outlast. So the one with the
+smaller id gives its round up when it says yes. Not to campaign is always safe.
+
 **Back-off.** Timeouts that are too short for the network let no leader stay, and only a leader can change them. So a
 node whose elections fail doubles the time for which it waits, up to a limit. Waiting longer is always safe. What a node
 promises to its leader stays as the cluster map says.
@@ -207,6 +211,8 @@ class Elections(Seams, ABC):
 
     def _on_pre_vote(self, peer: str, message: Message, now: int) -> None:
         granted = not self._hears_leader(now) and message["term"] > self.term and self._is_up_to_date(message)
+        if granted and peer > self.self_id:
+            self._pre_vote_round += 1  # This node gives way. Answers to its own question do not count any more.
         self._send(peer, "pre_vote_response", granted=granted, round=message["round"])
 
     def _on_pre_vote_response(self, peer: str, message: Message, now: int) -> None:
