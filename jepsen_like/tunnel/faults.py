@@ -8,20 +8,21 @@ import subprocess
 from functools import partial
 
 from jepsen_like.tunnel.site import ModeSite
-from jepsen_like.tunnel.user import plug
+from jepsen_like.tunnel.user import User, plug
 from jepsen_like.tunnel.waiting import TrialError, until
 from raftstore.demo.devices import FORCE_WIREGUARD_GO, UserspaceDevice, make_device
 from raftstore.demo.network import PEER_PORT
 from raftstore.errors import RaftstoreError
 from raftstore.local import EXIT_WAIT_S
 from raftstore.types import SessionState
-from raftstore.wireguard.clients import ClientEntry
 
 CLIENT = "alice"
+ROAMED_BEFORE_MS = 300
 FAULTS = {
     "kill": "the process is killed (kill -9), and the kernel goes on",
     "crash": "the process is killed (kill -9), and the WireGuard device vanishes",
     "off": "all cables are pulled, which looks like a power failure to all others",
+    "roam": f"the client changes her port, and {ROAMED_BEFORE_MS} ms later all cables are pulled (shared, floating)",
     "pause": "the process is stopped (SIGSTOP), and goes on when another gateway serves the client",
     "move": "an operator moves the client (shared) or the address (floating)",
     "rehash": "the router sends the client's packets to another gateway (balanced)",
@@ -49,11 +50,11 @@ _CONNECT_AGAIN = "add table inet cut_off; delete table inet cut_off"  # This als
 
 
 class Faults:
-    """Breaks and heals the gateways of a site. `entry` is that of `CLIENT`."""
+    """Breaks and heals the gateways of a site. `user` is `CLIENT`."""
 
-    def __init__(self, site: ModeSite, entry: ClientEntry) -> None:
+    def __init__(self, site: ModeSite, user: User) -> None:
         self._site = site
-        self._entry = entry
+        self._user = user
 
     async def inject(self, fault: str, owner: str) -> None:
         """Let one of `FAULTS` hit the gateway that serves the client."""
@@ -67,6 +68,10 @@ class Faults:
                 process.kill()
                 site.tunnels[owner].remove()
             case "off":
+                self._plug(owner, "down")
+            case "roam":
+                self._user.roam()
+                await asyncio.sleep(ROAMED_BEFORE_MS / 1_000)
                 self._plug(owner, "down")
             case "pause":
                 process.pause()
@@ -84,7 +89,7 @@ class Faults:
             case "remove":
                 await until("the client can be removed", partial(site.change_clients, {CLIENT: None}))
                 await until("her session ends", self._has_ended)
-                await until("the client can be added", partial(site.change_clients, {CLIENT: self._entry}))
+                await until("the client can be added", partial(site.change_clients, {CLIENT: self._user.entry}))
             case "drain":
                 await until("the gateway can be drained", partial(self._drain, owner))
                 process.terminate()

@@ -13,7 +13,7 @@ from jepsen_like.tunnel.site import LAN, ROUTED, TRANSLATING, ModeSite, Order, S
 from jepsen_like.tunnel.waiting import TrialError
 from raftstore.config.tables import BALANCED, FLOATING, SHARED
 from raftstore.demo.network import CLIENTS, Network
-from raftstore.gateway.floating import ADDRESS
+from raftstore.gateway_names import ADDRESS
 
 ANNOUNCE_ROUTE = Path(__file__).parents[2] / "examples" / "announce-route"
 
@@ -92,7 +92,7 @@ class BalancedSite(ModeSite):
     """
 
     networks = (ROUTED, TRANSLATING)
-    lacks = ("move", "outer")
+    lacks = ("move", "outer", "roam")
 
     def __init__(self, setup: Setup, timing: Mapping[str, int] | None) -> None:
         net = RoutedNetwork(gateways=3)

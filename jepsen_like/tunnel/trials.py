@@ -54,7 +54,7 @@ class Laboratory:
         self.user = user
         self._crowd = crowd
         self._entries = {CLIENT: user.entry, **crowd.entries}
-        self._faults = Faults(site, user.entry)
+        self._faults = Faults(site, user)
         self._known_overlaps = 0
         self._healed_s = 0.0  # when the last fault was healed
         self.traffic: Traffic

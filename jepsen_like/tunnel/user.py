@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import select
 import socket
@@ -21,6 +22,7 @@ from raftstore.wireguard import clients
 
 SERVER = clients.public_key(SERVER_KEY)  # what all clients expect of their gateway
 ARRIVES_S = 60.0  # how long a packet that must arrive may take
+ROAMING_PORTS = range(20_000, 21_000)  # below those that the kernel gives to other clients
 NAT = """
 table inet nat {
   chain out { type nat hook postrouting priority 100; oifname outer masquerade; }
@@ -53,6 +55,7 @@ class User:
         self.entry = clients.ClientEntry(self.key, self.addresses, SERVER)
         self.client = make_device(host)
         self._host = host
+        self._ports = itertools.cycle(ROAMING_PORTS)
         self._inside = net.inside
         self._pairs: list[tuple[socket.socket, socket.socket]] = []
 
@@ -78,6 +81,10 @@ class User:
                 return question in [said for said, _ in received(near)]
 
             wait_until(is_answered)
+
+    def roam(self) -> None:
+        """Send from another port, as after a change of the network. Nothing answers at the former one any more."""
+        self._host.run("wg", "set", self.client.name, "listen-port", str(next(self._ports)))
 
     def mute(self) -> None:
         """Begin no handshake any more. Then a gateway must call this client to get its packets."""
