@@ -34,6 +34,9 @@ SWEEP_MAX: Final = 512  # how many sessions one `sweep` may name
 TABLE_CHANGES_MAX: Final = 32  # how many entries of the table one operation may change
 TABLE_VALUE_BYTES_MAX: Final = 1_024
 TABLE_CHANGE_BYTES_MAX: Final = 1_536  # names and values in one operation, which must fit into the smallest log entry
+BULK_CHANGES_MAX: Final = 256  # the same for `change_table_in_bulk`
+BULK_CHANGE_BYTES_MAX: Final = 32_768  # In Base64 they fit the usual `limits.api_body_bytes_max`.
+BULK_ENTRY_BYTES_MIN: Final = 131_072  # the least `limits.entry_bytes_max` with which a node proposes such an operation
 FREEZE_REASONS: Final = ("MIGRATION", "DRAIN")
 
 # The positions in an operation as the log keeps it. Code that needs the fields of one kind unpacks the whole list.
@@ -177,19 +180,21 @@ class Candidates(Field):
 class TableChanges(Field):
     """Changes of the table, each as a pair of a name and its new value. The value None removes the name."""
 
-    def __init__(self, name: str) -> None:
-        names = f"1 to {TABLE_CHANGES_MAX} names of 1 to {ID_CHARS_MAX} printable ASCII characters without spaces"
-        values = f"each with None or at most {TABLE_VALUE_BYTES_MAX} bytes, and {TABLE_CHANGE_BYTES_MAX} bytes in all"
+    def __init__(self, name: str, changes_max: int, bytes_max: int) -> None:
+        names = f"1 to {changes_max} names of 1 to {ID_CHARS_MAX} printable ASCII characters without spaces"
+        values = f"each with None or at most {TABLE_VALUE_BYTES_MAX} bytes, and {bytes_max} bytes in all"
         super().__init__(name, f"must hold {names}, {values}")
+        self.changes_max = changes_max
+        self.bytes_max = bytes_max
 
     def _is_valid(self, value: object) -> bool:
-        if not isinstance(value, (list, tuple)) or not 0 < len(value) <= TABLE_CHANGES_MAX:
+        if not isinstance(value, (list, tuple)) or not 0 < len(value) <= self.changes_max:
             return False
         if not all(isinstance(pair, (list, tuple)) and len(pair) == 2 and is_id(pair[0]) for pair in value):
             return False
         if not all(new is None or (type(new) is bytes and len(new) <= TABLE_VALUE_BYTES_MAX) for _, new in value):
             return False
-        return sum(len(name) + len(new or b"") for name, new in value) <= TABLE_CHANGE_BYTES_MAX
+        return sum(len(name) + len(new or b"") for name, new in value) <= self.bytes_max
 
 
 # -- operations ------------------------------------------------------------------------------------------------------
@@ -269,7 +274,11 @@ terminate: Final = Operation(19, "terminate", SESSION_ID, _VERSION, _REASON, Fla
 migrate: Final = Operation(0, "migrate", SESSION_ID, _VERSION, Word("to"))
 attach: Final = Operation(0, "attach", SESSION_ID, _BINDING, Number("nonce", optional=True))
 
-change_table: Final = Operation(22, "change_table", _VERSION, TableChanges("changes"))  # see `Node.change_table`
+# `Node.change_table` takes the first of these that has room for the changes.
+FEW_CHANGES: Final = TableChanges("changes", TABLE_CHANGES_MAX, TABLE_CHANGE_BYTES_MAX)
+MANY_CHANGES: Final = TableChanges("changes", BULK_CHANGES_MAX, BULK_CHANGE_BYTES_MAX)
+change_table: Final = Operation(22, "change_table", _VERSION, FEW_CHANGES)
+change_table_in_bulk: Final = Operation(23, "change_table_in_bulk", _VERSION, MANY_CHANGES, level=2)
 
 # To migrate a session, a node freezes it and then transfers it. If the transfer is refused, `thaw` undoes the freeze.
 freeze: Final = Operation(

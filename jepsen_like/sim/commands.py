@@ -65,6 +65,11 @@ time_limit_option = click.option(
     type=click.Choice(MODES),
     help="With --workload gateway, use this mode instead of the one that the seed chooses.",
 )
+@click.option(
+    "--gateway-timing",
+    is_flag=True,
+    help="Use the timing that `raftstore init --wireguard` writes, instead of the one that the seed chooses.",
+)
 @click.option("--beyond-drift", is_flag=True, help="Let clocks drift beyond the configured bound, to see what breaks.")
 @click.option("--shrink", "shrinks", is_flag=True, help="After a failure, look for a smaller plan that fails, too.")
 @click.option(
@@ -82,6 +87,7 @@ def sim(
     policy: str | None,
     workload: str,
     mode: str | None,
+    gateway_timing: bool,
     beyond_drift: bool,
     shrinks: bool,
     store: str | None,
@@ -99,7 +105,7 @@ def sim(
     chosen = seeds if seeds is not None else range(seed or 0, (seed or 0) + 1)
     if commit is not None and commit != (here := commit_id()):
         click.echo(f"This is commit {here}, but the seed failed at commit {commit}. The run may differ.", err=True)
-    options = Options(time_limit, policy, workload, mutant, beyond_drift, mode)
+    options = Options(time_limit, policy, workload, mutant, beyond_drift, mode, gateway_timing)
     sys.exit(_run(chosen, options, jobs, shrinks, store))
 
 
@@ -152,6 +158,8 @@ def replay_line(seed: int, options: Options) -> str:
         parts.append(f"--workload {options.workload}")
     if options.mode:
         parts.append(f"--mode {options.mode}")
+    if options.has_gateway_timing:
+        parts.append("--gateway-timing")
     if options.mutant:
         parts.append(f"--mutant {options.mutant}")
     if options.beyond_drift:

@@ -13,10 +13,11 @@ from raftstore.gateway.announcement import Announcement
 from raftstore.gateway.balanced import Balanced
 from raftstore.gateway.common import CommonParts
 from raftstore.gateway.fetching import FetchingMode
-from raftstore.gateway.floating import ADDRESS, Floating
+from raftstore.gateway.floating import Floating
 from raftstore.gateway.installed import Installed
 from raftstore.gateway.mode import Mode
 from raftstore.gateway.reconciler import Reconciler
+from raftstore.gateway_names import ADDRESS
 from raftstore.node import takeover
 from raftstore.node.drain import Drain
 from raftstore.node.takeover import Takeovers
@@ -50,7 +51,7 @@ def _lets_go_when_leaving(original: Any) -> Any:
     def see(self: Any, session: Any) -> None:
         original(self, session)
         if self._is_leaving() and (client := self._parts.installed.clients.get(session.session_id)) is not None:
-            client.entry = None
+            self._parts.installed._void(client)
 
     return see
 

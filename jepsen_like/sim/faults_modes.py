@@ -15,7 +15,7 @@ from jepsen_like.sim.mode_floating import FloatingWatch
 from jepsen_like.sim.process import Process, SimMachine
 from jepsen_like.sim.tunnels import Client, Habit
 from jepsen_like.sim.virtual_time import MS
-from raftstore.gateway.floating import ADDRESS
+from raftstore.gateway_names import ADDRESS
 
 AGAIN_MS = (300, 3_000)  # how soon the network changes once more
 SILENCE_MS = 9_000

@@ -24,7 +24,7 @@ from jepsen_like.sim.world import World
 from raftstore.errors import Rejected, Unavailable
 from raftstore.gateway.api import parts_of
 from raftstore.gateway.mode import ModeMaker
-from raftstore.gateway.sessions import NOWHERE
+from raftstore.gateway_names import NOWHERE
 from raftstore.types import Binding, Session
 
 LOOK_NS = 250 * MS

@@ -11,7 +11,7 @@ from dataclasses import replace
 from random import Random
 
 from jepsen_like.sim.plan import Moment, Plan
-from raftstore.config.tables import BALANCED, FLOATING, MODES, SHARED
+from raftstore.config.tables import BALANCED, FLOATING, GATEWAY_LEASE_MS, GATEWAY_TIMING, MODES, SHARED
 
 STREAM = "gateways 67"  # With this name, the seeds that once failed and that `.ci/run` repeats stay ordinary runs.
 MODE_STREAM = "mode 1017612"  # With this name, those seeds stay in the mode `shared`.
@@ -52,6 +52,12 @@ def with_gateways(plan: Plan, mode: str | None = None) -> Plan:
     if chosen.has_hooks or rng.random() >= AS_IF_MANY:
         return chosen
     return replace(chosen, bounds={**chosen.bounds, **{name: rng.choice(values) for name, values in BOUNDS.items()}})
+
+
+def with_gateway_timing(plan: Plan) -> Plan:
+    """The plan with the timing that `init --wireguard` writes. Programs keep to the time that docs/hook.md allows."""
+    change_ms = min(plan.change_ms, GATEWAY_LEASE_MS * 2 // 3)
+    return replace(plan, timing={**plan.timing, **GATEWAY_TIMING}, change_ms=change_ms)
 
 
 def _with_kind(plan: Plan, mode: str | None) -> Plan:

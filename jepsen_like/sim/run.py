@@ -38,7 +38,7 @@ from jepsen_like.sim.modes import ModeWatch
 from jepsen_like.sim.mutants import MUTANTS
 from jepsen_like.sim.operators import Operators
 from jepsen_like.sim.plan import Plan, draw
-from jepsen_like.sim.plan_gateways import with_gateways
+from jepsen_like.sim.plan_gateways import with_gateway_timing, with_gateways
 from jepsen_like.sim.process import Process, SimMachine
 from jepsen_like.sim.releases import two_releases
 from jepsen_like.sim.rivals import Rivals
@@ -236,6 +236,7 @@ class Options(NamedTuple):
     mutant: str | None = None
     beyond_drift: bool = False
     mode: str | None = None  # of gateways, in place of the one that the seed chooses
+    has_gateway_timing: bool = False  # whether GATEWAY_TIMING takes the place of what the seed chooses
     store: str | None = None
     replay: str = ""  # the command that repeats the run, for its report
 
@@ -266,7 +267,9 @@ def plan_of(seed: int, options: Options) -> Plan:
         workload=options.workload,
         beyond_drift=options.beyond_drift,
     )
-    return with_gateways(plan, options.mode) if plan.has_gateways else plan
+    if plan.has_gateways:
+        plan = with_gateways(plan, options.mode)
+    return with_gateway_timing(plan) if options.has_gateway_timing else plan
 
 
 def run_plan(plan: Plan, options: Options = Options(), script: Script | None = None) -> Result:  # noqa: B008 - immutable

@@ -8,11 +8,12 @@ that file and nothing else. It opens no socket, no certificate and no data direc
 from raftstore.config.addresses import Address, ApiEndpoint
 from raftstore.config.cluster import ClusterConfig
 from raftstore.config.reading import CLUSTER_NAME, NODE_ID, NodeConfig, node_tag
-from raftstore.config.tables import GATEWAY_LEASE_MS, STRATEGIES, WEIGHT_MAX, WireguardTable
+from raftstore.config.tables import GATEWAY_LEASE_MS, GATEWAY_TIMING, STRATEGIES, WEIGHT_MAX, WireguardTable
 
 __all__ = [
     "CLUSTER_NAME",
     "GATEWAY_LEASE_MS",
+    "GATEWAY_TIMING",
     "NODE_ID",
     "STRATEGIES",
     "WEIGHT_MAX",

@@ -39,7 +39,14 @@ class TimingTable:
     loop_stall_max_ms: int = _num(1_000, 200, 60_000)
 
 
-GATEWAY_LEASE_MS = 1_500  # What `raftstore init --wireguard` writes. docs/decisions/0020-short-leases.md says why.
+# What `raftstore init --wireguard` writes into [timing]. docs/decisions/0020-short-leases.md says why.
+GATEWAY_LEASE_MS = 900
+GATEWAY_TIMING = {
+    "lease_ttl_ms": GATEWAY_LEASE_MS,
+    "election_timeout_min_ms": 225,
+    "election_timeout_max_ms": 450,
+    "heartbeat_interval_ms": 50,
+}
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,7 +30,7 @@ and times to live.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import KeysView
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from raftstore import ops
@@ -243,8 +243,10 @@ class Owned:
         limit = (self._now_ns() + within_ms * 1_000_000) << EPOCH_BITS
         return [session_id for session_id, held in self._held.copy().items() if held < limit]
 
-    def lacking(self, session_ids: Iterable[str]) -> list[str]:
+    def lacking(self, session_ids: KeysView[str]) -> list[str]:
         """Return those of the sessions that are not on the list. Any thread may call this."""
+        if session_ids <= self._held.keys():  # This is so nearly always, and much quicker to find out.
+            return []
         return [session_id for session_id in session_ids if session_id not in self._held]
 
     def carried_epoch(self, session_id: str) -> int | None:

@@ -34,7 +34,7 @@ from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavaila
 from raftstore.members import ClusterMap
 from raftstore.ownership import to_session
 from raftstore.ownership.batches import pack_op
-from raftstore.ownership.nodes import TABLE_ENTRIES_MAX
+from raftstore.table_limits import LEVEL_1_TABLE_ENTRIES_MAX, TABLE_ENTRIES_MAX
 from raftstore.types import OpId, Reason
 
 if TYPE_CHECKING:
@@ -49,6 +49,7 @@ SEQ_BITS: Final = 63  # enough for the number of every operation
 SEQ_MASK: Final = (1 << SEQ_BITS) - 1
 TTL_MAX: Final = "sessions.ttl_max_ms"
 _MOVES: Final = (ops.migrate, ops.freeze, ops.failover)  # these give a session to another node
+_TABLE_CHANGES: Final = (ops.change_table, ops.change_table_in_bulk)
 
 # With these reasons a node refuses before it has proposed anything. So the operation has no effect, now or later.
 BEFORE_PROPOSAL = frozenset(
@@ -69,7 +70,8 @@ _MEANING: Final = {
 }
 _MEANING_FOR_TABLE: Final = {
     Reason.VERSION_MISMATCH: "somebody else has changed the table; read it and decide again",
-    Reason.LIMIT_EXCEEDED: f"the table would have more than {TABLE_ENTRIES_MAX} entries; remove some that nobody needs",
+    Reason.LIMIT_EXCEEDED: f"the table would have more than {TABLE_ENTRIES_MAX} entries, or at protocol level 1 "
+    f"{LEVEL_1_TABLE_ENTRIES_MAX}; remove some that nobody needs",
 }
 
 
@@ -181,7 +183,7 @@ class Requests:
         if self._config.is_sticky and op is ops.revive:
             problem = "must be left out in the sticky strategy, because there every session gets a new id"
             raise InvalidArgument("expected_version", problem)
-        if self._config.is_sticky and op is ops.change_table:
+        if self._config.is_sticky and op in _TABLE_CHANGES:
             raise InvalidArgument("strategy", "is sticky, and there each node decides alone, so they share no table")
         if op.ttl_at:
             fields = self._with_ttl(fields, op.ttl_at)
@@ -336,6 +338,9 @@ class Proposals:
             if ticket.seq not in self._pending:
                 self._unsent.popleft()  # Its caller has given up, or it was answered before it could be sent again.
                 continue
+            if len(ticket.op) > bytes_max and ticket.request.op is ops.change_table_in_bulk:
+                self._unsent.popleft()  # Entries have become too small for it. It ends with its caller's patience.
+                continue
             size += len(ticket.op)
             if size > bytes_max and packed:
                 break
@@ -485,7 +490,7 @@ def error_of(answer: Answer, request: Request, op_id: OpId) -> OutcomeUnknown | 
     if reason in BEFORE_PROPOSAL:
         return Unavailable(reason, answer.detail)
     session = None if answer.record is None else to_session(answer.record)
-    meaning = _MEANING_FOR_TABLE if request.op is ops.change_table else _MEANING
+    meaning = _MEANING_FOR_TABLE if request.op in _TABLE_CHANGES else _MEANING
     return Rejected(reason, session, owner=answer.owner, detail=answer.detail or meaning.get(reason, ""))
 
 

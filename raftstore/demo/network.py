@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from raftstore.config import GATEWAY_LEASE_MS
+from raftstore.config import GATEWAY_TIMING
 from raftstore.demo.devices import make_device
 from raftstore.demo.namespace import Namespace
 from raftstore.local import LocalProcesses, default_ids
@@ -84,7 +84,7 @@ class Site(LocalProcesses):
         nodes = {node_id: {"peer": f"10.20.0.{n}:{PEER_PORT}"} for n, node_id in enumerate(self.hosts, 1)}
         wireguard = {"address": SHARED[0], "port": PORT, "outer": "outer", "inner": "inner"}
         wireguard |= {"clients": CLIENTS, "networks": INNER_NETWORKS}
-        timing = {"lease_ttl_ms": GATEWAY_LEASE_MS, **(timing or {})}
+        timing = {**GATEWAY_TIMING, **(timing or {})}
         super().__init__(nodes, takeover="auto", wireguard={**wireguard, **keys}, timing=timing)
         (self.directory / "server.key").write_text(SERVER_KEY)
 

@@ -34,6 +34,7 @@ Both kinds consist of these parts, which `common.py` puts together:
 """
 
 from raftstore.gateway.api import Gateway
-from raftstore.gateway.sessions import ASLEEP, NOWHERE, take_up
+from raftstore.gateway.sessions import take_up
+from raftstore.gateway_names import ASLEEP, NOWHERE
 
 __all__ = ["ASLEEP", "NOWHERE", "Gateway", "take_up"]

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 
 SWEEP_CLIENTS_MIN = 500  # A round sweeps at least so many clients. So with fewer, it looks at all.
-SWEEP_ROUNDS_MAX = 10  # A sweep takes so many rounds at most.
+SWEEP_ROUNDS_MAX = 20  # A sweep takes so many rounds at most.
 
 
 class Agenda:

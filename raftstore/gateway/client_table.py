@@ -16,6 +16,7 @@ from collections.abc import Iterable, Mapping
 from hashlib import blake2b
 from itertools import chain
 
+from raftstore.frozen_map import with_changes
 from raftstore.gateway.node_view import NodeView
 from raftstore.node.leases import Leases
 from raftstore.node.node import Node
@@ -73,15 +74,12 @@ class ClientTable:
     def _take(self, changes: Mapping[str, bytes | None], settled_ns: int) -> None:
         if not changes:
             return
-        entries = dict(self.entries)  # A subclass of `Gateway` may be going through the former ones.
         for session_id, entry in changes.items():
             if entry is None:
-                del entries[session_id]
                 self.settled_ns.pop(session_id, None)
             else:
-                entries[session_id] = entry
                 self.settled_ns[session_id] = settled_ns
-        self.entries = entries
+        self.entries = with_changes(self.entries, changes.items())  # A subclass may be reading the former ones.
         self._checksum = None
 
     @property
@@ -120,7 +118,7 @@ class ClientTable:
         self.waits_for = self._unsure_gateways()
         if not self.waits_for:
             now_ns = SystemClock.now_ns()
-            self._changed = {s for s in self._changed & self.entries.keys() if now_ns < self.settled_ns[s]}
+            self._changed = {s for s in self._changed if now_ns < self.settled_ns.get(s, 0)}
 
     def _unsure_gateways(self) -> list[str]:
         """Return the gateways without a gate that are lost, or have yet to release clients that changed or left."""

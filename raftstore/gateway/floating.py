@@ -24,7 +24,7 @@ from raftstore.config.tables import FLOATING
 from raftstore.gateway.announcement import Announce, Announcement
 from raftstore.gateway.fetching import NETWORK_LEAVES_S, FetchingMode
 from raftstore.gateway.loops import GUARD_S
-from raftstore.gateway.sessions import NOWHERE
+from raftstore.gateway_names import ADDRESS, NOWHERE
 from raftstore.node.steering import Steering
 from raftstore.routing import Placement
 from raftstore.status import GatewayStatus
@@ -34,7 +34,6 @@ from raftstore.types import Binding, Session
 if TYPE_CHECKING:
     from raftstore.gateway.parts import GatewayParts
 
-ADDRESS = "@address"  # the session of the virtual IP. No client can have this name.
 ANNOUNCE_TRIES = 2  # After so many failures the address goes to another gateway.
 NEW_ROUND_NS = 60 * 10**9  # for how long the last gateway tries, before the others are asked again
 

@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from raftstore.gateway.client_table import ClientTable
 from raftstore.gateway.cluster_view import ClusterView
 from raftstore.gateway.common import CommonParts
@@ -41,6 +43,8 @@ class Guard:
         self._cluster = cluster
         self._health = health
         self._reconciler = reconciler
+        self._matched_entries: Mapping[str, bytes] | None = None  # with which all clients agreed at the last look
+        self._matched_revision = 0
 
     def note_lease(self) -> None:
         """Look at once, or the gate would shut long before a lease ends that a process has renewed as its last act.
@@ -96,9 +100,21 @@ class Guard:
         installed = self._installed.clients
         if not self._deadline.guarded_ns:
             return list(installed)
+        return list(dict.fromkeys((*self._with_other_entry(), *self._view.not_held(installed.keys()))))
+
+    def _with_other_entry(self) -> list[str]:
+        """Return the installed clients that have not come by their present entries.
+
+        If there were none, there can be one only after a change of the table or of `Installed.revision`.
+        """
         entries = self._table.entries
-        changed = [s for s, client in installed.items() if client.entry is None or client.entry != entries.get(s)]
-        return list(dict.fromkeys((*changed, *self._view.not_held(installed))))
+        if entries is self._matched_entries and self._installed.revision == self._matched_revision:
+            return []
+        installed = self._installed.clients
+        found = [s for s, client in installed.items() if client.entry is None or client.entry != entries.get(s)]
+        self._matched_entries = None if found else entries
+        self._matched_revision = self._installed.revision
+        return found
 
     def _is_stuck(self) -> bool:
         """Return whether none of the clients that hold the gate back has left for as long as a lease lasts."""

@@ -14,7 +14,7 @@ from typing import Protocol
 
 from raftstore.gateway.common import CommonParts
 from raftstore.gateway.mode import Mode
-from raftstore.gateway.sessions import ASLEEP, NOWHERE
+from raftstore.gateway_names import ASLEEP, NOWHERE
 from raftstore.status import ClientStatus
 from raftstore.system.clock import SystemClock
 from raftstore.types import Binding, Session
@@ -65,6 +65,7 @@ class Installed:
         self._lifecycle = common.lifecycle
         self._mode = mode
         self.clients: dict[str, InstalledClient] = {}  # what `endpoints` has found, and all that has changed since
+        self.revision = 0  # It grows whenever a client comes, or its entry stops counting.
         self._was_polled = asyncio.Event()
         self._touched: set[str] = set()  # clients that were changed since the last poll began
         self._silent_ns: dict[str, int] = {}  # since when clients of lost gateways are silent that are not here yet
@@ -86,7 +87,15 @@ class Installed:
             return  # It was fetched and installed before the node has told of it.
         self._silent_ns[session.session_id] = silent_ns
         if client is not None:
-            client.entry = None  # Others have served it since it came, so it has to come anew and get a handshake.
+            self._void(client)  # Others have served it since it came, so it has to come anew and get a handshake.
+
+    def _void(self, client: InstalledClient) -> None:
+        client.entry = None
+        self.revision += 1
+
+    def _count_in(self, session_id: str, client: InstalledClient) -> None:
+        self.clients[session_id] = client
+        self.revision += 1
 
     async def install(self, session: Session, entry: bytes) -> None:
         """Put a client into the data path, if the node still acts for it. After an error it is taken out again."""
@@ -96,12 +105,12 @@ class Installed:
                 return
             silent_ns = self._silent_ns.pop(session_id, SystemClock.now_ns())
             client = InstalledClient(entry, silent_ns, epoch=session.epoch, notes={"arrived_at": int(time.time())})
-            self.clients[session_id] = client
+            self._count_in(session_id, client)
             try:
                 async with asyncio.timeout(CARRY_MAX_S):
                     await self._mode.carry(session, entry)
             except Exception:
-                client.entry = None  # It may be there half way, and must leave before the next attempt.
+                self._void(client)  # It may be there half way, and must leave before the next attempt.
                 await self._take_out(session_id)
                 raise
             finally:
@@ -140,8 +149,9 @@ class Installed:
             if session_id in self._touched or self._sessions.is_locked(session_id):
                 continue  # It was changed during the poll.
             if session_id in found:
-                client = self.clients.setdefault(session_id, InstalledClient(entries.get(session_id)))
-                client.remote = found[session_id]
+                if session_id not in self.clients:
+                    self._count_in(session_id, InstalledClient(entries.get(session_id)))
+                self.clients[session_id].remote = found[session_id]
             else:
                 del self.clients[session_id]
         self._was_polled.set()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, KeysView
 
 from raftstore.node.leases import Leases, read_leases
 from raftstore.node.node import Node
@@ -37,7 +37,7 @@ class NodeView:
         """Return the names in which two versions of the shared table may differ, or None if nobody knows that."""
         return self._node._call(lambda runtime: runtime.machine.table_journal.between(former, later))
 
-    def not_held(self, session_ids: Iterable[str]) -> list[str]:
+    def not_held(self, session_ids: KeysView[str]) -> list[str]:
         """Return those of the sessions that are not on the node's list. It owns the others, by all that it knows."""
         return self._runtime.owned.lacking(session_ids)
 

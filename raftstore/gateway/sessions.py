@@ -9,14 +9,13 @@ from weakref import WeakValueDictionary
 
 from raftstore.errors import Rejected, Unavailable
 from raftstore.gateway.node_view import NodeView
+from raftstore.gateway_names import NOWHERE
 from raftstore.node.attach import Attachment
 from raftstore.node.node import Node
 from raftstore.ops import BINDING_TEXT_CHARS_MAX, is_id
 from raftstore.routing import Placement
 from raftstore.types import Binding, Session
 
-NOWHERE = Binding("gateway", "udp", "none")  # the binding of a client that nobody has heard yet
-ASLEEP = "gateway-hears-nothing"  # stands in place of "gateway" in the binding of a client that has fallen silent
 REFUSED_BY = "refused-by"  # begins the binding of a client that could not be served by the gateways named after it
 
 RESUME_PAUSES_S = (0.01, 0.01, 0.02, 0.04, 0.08, 0.16, 0.32, 0.64)  # Together they outlast an election.

@@ -10,7 +10,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from raftstore.config import GATEWAY_LEASE_MS, Address, ClusterConfig, WireguardTable
+from raftstore.config import GATEWAY_TIMING, Address, ClusterConfig, WireguardTable
 from raftstore.errors import ConfigError
 from raftstore.manage.certificates import certify
 from raftstore.manage.cluster import OPERATOR
@@ -181,8 +181,10 @@ def _text_of(config: ClusterConfig) -> str:
             "# The other gateways take the clients of a lost one over by themselves.",
             'takeover = "auto"',
             "",
+            "# If a gateway loses its power, its clients wait for one lease. These times need a round trip below",
+            "# 30 ms between the nodes, and disks that never stall for 0.7 s. Otherwise double all of them.",
             "[timing]",
-            f"lease_ttl_ms = {GATEWAY_LEASE_MS}  # for so long clients wait at most if a gateway has lost its power",
+            *(f"{key} = {value}" for key, value in GATEWAY_TIMING.items()),
             "",
             "[wireguard]",
             *_gateway_lines(config.wireguard),

@@ -16,8 +16,10 @@ from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, reporting, silent
 from raftstore.manage.wireguard import CHANGE_ATTEMPTS_MAX, gateways_of
-from raftstore.ops import TABLE_CHANGE_BYTES_MAX, TABLE_CHANGES_MAX
+from raftstore.members import LEVEL_MIN
+from raftstore.ops import FEW_CHANGES, TableChanges
 from raftstore.system.programs import CommandError
+from raftstore.table_limits import greatest_change
 from raftstore.types import Reason
 from raftstore.wireguard import clients
 from raftstore.wireguard.clients import CLIENTS, DISABLED, ClientEntry, clients_in
@@ -241,18 +243,21 @@ class _Writer:
 
     async def _plan_and_write(self, server: Server, config: ClusterConfig, private_key: str) -> _Plan:
         table = await self._client.read_table()
-        plan = _Planner(Roster(table.entries, config), private_key, table.entries).plan(server)
         cluster_map = await self._client.cluster_map()
+        roster = Roster(table.entries, config, level=LEVEL_MIN if cluster_map is None else cluster_map.level)
+        plan = _Planner(roster, private_key, table.entries).plan(server)
         for new in plan.new.values():
             if not new.is_disabled:
                 check_level(cluster_map, new.name, new.entry)
         self._total = len(self.added) + len(plan.new)
-        await self._write(plan, table.version)
+        bounds = greatest_change(cluster_map)
+        fits_request = 2 * bounds.bytes_max <= config.limits.api_body_bytes_max  # Base64 and JSON make it longer.
+        await self._write(plan, table.version, bounds if fits_request else FEW_CHANGES)
         return plan
 
-    async def _write(self, plan: _Plan, version: int) -> None:
+    async def _write(self, plan: _Plan, version: int, bounds: TableChanges) -> None:
         names = {new.place: name for name, new in plan.new.items()}
-        for changes in _batches({new.place: new.entry.pack() for new in plan.new.values()}):
+        for changes in _batches({new.place: new.entry.pack() for new in plan.new.values()}, bounds):
             version = await self._client.change_table(version, changes)
             self.added += [names[place] for place in changes]
             if len(self.added) % REPORT_EVERY_CLIENTS < len(changes) < len(self.added):
@@ -262,12 +267,12 @@ class _Writer:
         return f"{len(self.added)} of {self._total} clients are added." if self._total else "Reading the clients."
 
 
-def _batches(values: Mapping[str, bytes]) -> Iterator[dict[str, bytes]]:
+def _batches(values: Mapping[str, bytes], bounds: TableChanges) -> Iterator[dict[str, bytes]]:
     """Yield the values in as few parts as operations allow."""
     batch: dict[str, bytes] = {}
     size = 0
     for place, value in values.items():
-        if len(batch) == TABLE_CHANGES_MAX or size + len(place) + len(value) > TABLE_CHANGE_BYTES_MAX:
+        if len(batch) == bounds.changes_max or size + len(place) + len(value) > bounds.bytes_max:
             yield batch
             batch = {}
             size = 0

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Mapping
 from typing import Literal, NamedTuple
 
-from raftstore.gateway import NOWHERE
+from raftstore.client import Client
+from raftstore.gateway_names import NOWHERE
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.views import answers
 from raftstore.manage.wireguard import gateways_of
@@ -70,17 +72,22 @@ async def list_wireguard_clients(cluster: Cluster) -> list[WireguardClient]:
     """
     gateways_of(cluster)
     async with cluster.connect() as client:
-        entries = (await client.read_table()).entries
-        living: dict[str, Session] = {}
-        after = None
-        while page := await client.list_sessions(limit=PAGE, after=after):
-            living |= {each.session_id: each for each in page if each.state is not SessionState.TERMINATED}
-            after = page[-1].session_id
-    statuses = answers(await cluster.ask_all())
+        entries = (await client.read_table()).entries  # This comes first, because the node catches up for it.
+        living, rows = await asyncio.gather(_living_sessions(client), cluster.ask_all())
+    statuses = answers(rows)
     return [
         _described(name, entry, living.get(name), statuses, is_enabled=CLIENTS + name in entries)
         for name, entry in sorted(all_clients_in(entries).items())
     ]
+
+
+async def _living_sessions(client: Client) -> dict[str, Session]:
+    living: dict[str, Session] = {}
+    after = None
+    while page := await client.list_sessions(limit=PAGE, after=after):
+        living |= {each.session_id: each for each in page if each.state is not SessionState.TERMINATED}
+        after = page[-1].session_id
+    return living
 
 
 def _described(

@@ -6,7 +6,7 @@ import asyncio
 
 from raftstore.client import Client
 from raftstore.config.tables import BALANCED, FLOATING
-from raftstore.gateway.floating import ADDRESS
+from raftstore.gateway_names import ADDRESS
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, reporting, silent

@@ -49,6 +49,7 @@ from raftstore.status import DrainProgress, Explanation, FailoverResult, Gateway
 from raftstore.storage.snapshot_format import SnapshotHeader, encode_file
 from raftstore.storage.wal_format import digest16
 from raftstore.system.clock import Clock, SystemClock
+from raftstore.table_limits import operation_for
 from raftstore.transport.tls import TlsContexts, TlsFiles
 from raftstore.types import Binding, OpId, Reason, Session, SessionState, Table
 
@@ -427,7 +428,8 @@ class Node(SessionOps):
 
         Names that begin with "gateway/" are reserved, because gateways report about themselves there.
         """
-        request = self._requests.make(ops.change_table, (expected_version, list(changes.items())))
+        pairs = list(changes.items())
+        request = self._requests.make(operation_for(pairs, self._runtime.present_map()), (expected_version, pairs))
         runtime = self._opened()
         check_names(runtime.machine, changes)
         await self._propose(runtime, request)

@@ -61,6 +61,7 @@ HANDLERS: Final[dict[int, Handler]] = {
     ops.create.number: create,
     ops.revive.number: revive,
     ops.change_table.number: nodes.change_table,
+    ops.change_table_in_bulk.number: nodes.change_table,
     ops.sweep.number: sweep,
 }
 _WITHOUT_LEASE: Final = (ops.join.number, ops.renew_lease.number)

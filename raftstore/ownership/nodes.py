@@ -22,13 +22,13 @@ copy, and a transition of a session does not touch it at all.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from types import MappingProxyType
 from typing import TYPE_CHECKING
 
+from raftstore.frozen_map import with_changes
 from raftstore.ops import NUMBER_AT, SEQ_AT
 from raftstore.ownership.batches import INCARNATION_MAX
 from raftstore.ownership.records import NodeRecord, Op, Result, is_lost, lease_length_ms
+from raftstore.table_limits import table_entries_max
 from raftstore.types import Reason, Table
 
 if TYPE_CHECKING:
@@ -40,7 +40,6 @@ NODES_MAX = 128  # how many nodes the machine can know at once; the join of anot
 FORMER_INCARNATIONS_MAX = 16
 # In a restored cluster this stands for all processes that a node had before (recovery.py). No process chooses it.
 FORMER_CLUSTER = INCARNATION_MAX
-TABLE_ENTRIES_MAX = 16_384  # With the longest values, so many take about 20 MB.
 
 _OK: Result = (None, None)
 
@@ -110,26 +109,16 @@ def change_table(step: Step, _actor: NodeRecord, op: Op) -> Result:
     if expected_version != machine.table.version:
         return step.refuse(op, Reason.VERSION_MISMATCH)
     former = machine.table
-    entries = _copy_of(former.entries)
-    for name, value in changes:
-        if value is None:
-            entries.pop(name, None)
-        else:
-            entries[name] = value
-    if len(entries) > TABLE_ENTRIES_MAX:
+    entries = with_changes(former.entries, [(name, value) for name, value in changes])
+    if len(entries) > table_entries_max(machine.level):
         return step.refuse(op, Reason.LIMIT_EXCEEDED)
-    machine.table = Table(expected_version + 1, MappingProxyType(entries))
+    machine.table = Table(expected_version + 1, entries)
     touched = [name for name, _ in changes]
     machine.table_journal.note(machine.table.version, touched)
     machine.ungated.follow(former, machine.table, touched)
     names = " ".join(f"{'-' if value is None else '+'}{name}" for name, value in changes)
     step.note("TableChanged", kind, seq, f"version={machine.table.version} {names}")
     return _OK
-
-
-def _copy_of(entries: Mapping[str, bytes]) -> dict[str, bytes]:
-    """Return a copy. `dict` would look up each name of a proxy, which takes ten times as long."""
-    return entries.copy() if isinstance(entries, MappingProxyType) else dict(entries)
 
 
 def removable(machine: Machine, now_ms: int) -> list[str]:

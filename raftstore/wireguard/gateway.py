@@ -42,6 +42,7 @@ INSPECT_EVERY_S = 5
 CONFIRM_AFTER_S = 1.0  # A firewall that is being loaded may drop everything for a moment.
 WATCH_EVERY_S = 0.2  # how often the device is asked whether a client has connected or roamed
 WATCH_CLIENTS_PER_S = 2_500  # With many clients it is asked less often, so that it costs the same.
+NOTE_CLIENTS_PER_S = 1_000  # With more clients, their times and bytes in the status are older than a second.
 PING_EVERY_S = 1.0
 PINGS_LOST = 3  # So many lost pings in a row, one a second, mean that the inner network cannot be reached.
 PINGS = "pings"  # what they are called in the log
@@ -76,6 +77,7 @@ class WireguardGateway(Gateway):
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="wireguard")
         self._path = side.make_data_path(node.node_id, self._thread)
         self._restore_at_s = 0.0  # when to compare the kernel next with what it should be
+        self._note_at_s = 0.0  # when to bring the status up to date next, if there are many clients
         self._restore_error: str | None = None  # why the last comparison has failed
         self._broken: str | None = None  # why the data path cannot be set up
         self._findings: list[Finding] = []  # of the last inspection
@@ -181,7 +183,9 @@ class WireguardGateway(Gateway):
         if not peers.keys() <= session_ids.keys():
             session_ids |= self._adopt({key: peer for key, peer in peers.items() if key not in session_ids})
         found = {session_ids[key]: peer for key, peer in peers.items()}
-        self._note(found)
+        if len(found) <= NOTE_CLIENTS_PER_S or time.monotonic() >= self._note_at_s:
+            self._note_at_s = time.monotonic() + len(found) / NOTE_CLIENTS_PER_S
+            self._note(found)
         if due := self._dialler.due(peers):
             await self._do(self._path.dial, due)
         dialled = self._dialler.new_endpoints() if self._side.tells_whom_it_dials else {}

@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Sequence
 from ipaddress import (
     IPv4Address,
@@ -19,6 +18,8 @@ from ipaddress import (
 )
 from pathlib import Path
 from typing import Any, NamedTuple
+
+import orjson
 
 from raftstore.system import error_texts
 from raftstore.system.programs import FLAGS, CommandError, NotReadyYet, ask_device, run
@@ -150,7 +151,7 @@ def rules(version: int) -> list[Rule]:
 def ip_json(*words: str, ignore: Sequence[str] = ()) -> list[dict[str, Any]]:
     """Return the entries that `ip` lists."""
     said = run("ip", "-Numeric", "-json", *words, ignore=ignore)
-    return json.loads(said) if said.rstrip().endswith("]") else []  # After an error the list is not closed.
+    return orjson.loads(said) if said.rstrip().endswith("]") else []  # After an error the list is not closed.
 
 
 def ip_batch(version: int, lines: Iterable[str], ignore: Sequence[str] = ()) -> None:

@@ -17,10 +17,10 @@ from click.testing import CliRunner
 
 from raftstore.cli import output
 from raftstore.cli.main import main
-from raftstore.config import GATEWAY_LEASE_MS, ClusterConfig
+from raftstore.config import GATEWAY_TIMING, ClusterConfig
 from raftstore.errors import Rejected
 from raftstore.gateway import NOWHERE
-from raftstore.gateway.floating import ADDRESS
+from raftstore.gateway_names import ADDRESS
 from raftstore.manage import wireguard, wireguard_list, wireguard_move
 from raftstore.types import Binding, Reason, Session, SessionState
 from raftstore.wireguard import clients
@@ -294,7 +294,7 @@ def test_init_makes_gateways_with_one_key(tmp_path: Path) -> None:
         ("vpn-2", "10.0.0.2:7400", "voter", 1),
         ("witness", "10.0.0.9:7400", "witness", 0),
     ]
-    assert config.timing.lease_ttl_ms == GATEWAY_LEASE_MS
+    assert {key: getattr(config.timing, key) for key in GATEWAY_TIMING} == GATEWAY_TIMING
     made = config.wireguard
     assert made is not None
     assert (made.address, made.networks) == ("198.51.100.10", ("10.0.0.0/24",))

@@ -2,20 +2,15 @@
 
 import pytest
 
+from raftstore.config import GATEWAY_TIMING
 from raftstore.core.renewals import RESERVE_MS, are_frequent, renewal_interval_ms
-from tests.support.virtual_cluster import make_config, ready_world
+from tests.support.virtual_cluster import MS, make_config, ready_world
 
-FAST_TIMING = {  # for less than a second of silence after a power failure
-    "lease_ttl_ms": 900,
-    "election_timeout_min_ms": 225,
-    "election_timeout_max_ms": 450,
-    "heartbeat_interval_ms": 50,
-}
-LEASE_MS = FAST_TIMING["lease_ttl_ms"]
+LEASE_MS = GATEWAY_TIMING["lease_ttl_ms"]
 
 
 def fast_world(seed):
-    world = ready_world(seed, config=make_config(timing=dict(FAST_TIMING)), drift_ppm=200)
+    world = ready_world(seed, config=make_config(timing=dict(GATEWAY_TIMING)), drift_ppm=200)
     world.run(1_000)
     return world
 
@@ -55,3 +50,35 @@ def test_a_leader_without_power_costs_no_survivor_its_lease(seed):
     survivors = [node for node in world.nodes.values() if node.node_id != world.leader]
     world.cut([world.leader], notice_ms=60_000)
     assert least_left_ms(world, survivors, 2_000) > 0
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_all_disks_may_stall_for_700_ms(seed):
+    world = fast_world(seed)
+    world.run(world.rng.uniform(0, 100))
+    for node in world.nodes.values():
+        node.disk.stalled_until = world.now + 700 * MS
+    assert least_left_ms(world, world.nodes.values(), 2_000) > 0
+
+
+@pytest.mark.parametrize("is_leader", [False, True])
+def test_one_disk_that_stalls_for_seconds_costs_the_others_no_lease(is_leader):
+    world = fast_world(1)
+    stalled = next(node for node in world.nodes.values() if (node.node_id == world.leader) == is_leader)
+    stalled.disk.stalled_until = world.now + 4_000 * MS
+    assert least_left_ms(world, [node for node in world.nodes.values() if node is not stalled], 5_000) > 0
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_survivors_whose_timeouts_end_together_do_not_split_their_votes(seed):
+    """A second election would outlast their leases."""
+    world = fast_world(seed)
+    world.latency_ms = 10
+    world.run(300)
+    survivors = [node for node in world.nodes.values() if node.node_id != world.leader]
+    term = survivors[0].cor.raft.term
+    world.cut([world.leader], notice_ms=60_000)
+    for node in survivors:
+        node.cor.raft._election_deadline_ns = node.now_ns() + GATEWAY_TIMING["election_timeout_max_ms"] * MS
+    assert least_left_ms(world, survivors, 2_000) > 0
+    assert survivors[0].cor.raft.term == term + 1

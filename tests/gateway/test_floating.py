@@ -9,7 +9,8 @@ import pytest
 
 from raftstore import Unavailable, local_cluster
 from raftstore.gateway import announcement, floating
-from raftstore.gateway.floating import ADDRESS, Floating
+from raftstore.gateway.floating import Floating
+from raftstore.gateway_names import ADDRESS
 from raftstore.manage.remarks import remarks
 from raftstore.manage.verdict import Condition, verdict
 from tests.support.data_path import (

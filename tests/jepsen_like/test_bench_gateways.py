@@ -12,6 +12,7 @@ from rich.console import Console
 from jepsen_like.bench.command import bench_command
 from jepsen_like.bench.trials import gateway_findings, gateway_site, gateways
 from jepsen_like.tunnel.user import why_no_laboratory
+from tests.support.waiting import BUSY_TIMING
 
 
 def run(trial, directory):
@@ -29,7 +30,7 @@ def test_a_handful_of_clients_is_imported_listed_and_taken_over(tmp_path):
     if why := why_no_laboratory():
         pytest.skip(why)
     chosen = tuple(name for name in gateways.MEASUREMENTS if name != "gate")
-    trial = gateways.Gateways((6,), ("shared",), chosen, settle_seconds=0.0, seconds=0.2, repeats=1)
+    trial = gateways.Gateways((6,), ("shared",), chosen, BUSY_TIMING, settle_seconds=0.0, seconds=0.2, repeats=1)
     figures = run(trial, tmp_path).figures
     (row,) = figures["rows"]
     assert 2 <= row["moved"] <= 6

@@ -14,7 +14,8 @@ import pytest
 from jepsen_like.bench import trials
 from jepsen_like.bench.caller_process import BenchFailed
 from jepsen_like.bench.histogram import HdrHistogram
-from jepsen_like.bench.trials import idle, minority, numbers, outage, soak
+from jepsen_like.bench.targets import lease_watch
+from jepsen_like.bench.trials import close_calls, idle, minority, numbers, outage, soak
 from jepsen_like.bench.trials.base import Trial, TrialResult
 
 
@@ -129,6 +130,18 @@ def test_a_lease_that_ended_under_load_misses_the_target() -> None:
     """The note tells how close the others came."""
     found = soak.lease_finding([{"least_ms": 812.4, "lost": 0}, {"least_ms": 1_700.0, "lost": 3}])
     assert found.is_met is False and "812 ms" in found.note
+
+
+def test_a_late_renewal_is_explained_by_what_held_up_any_node_meanwhile() -> None:
+    ms = 1_000_000
+    notes = {
+        "n1": {"close_calls": [(700.0, 0, 100 * ms), (90.0, 1_000 * ms, 1_800 * ms)], "hold_ups": []},
+        "n2": {"close_calls": [], "hold_ups": [(lease_watch.DISK, 900 * ms, 1_700 * ms)]},
+    }
+    assert list(map(str, close_calls.explained(notes))) == [
+        "n1 had 90 ms left after a slow write of the log (n2 700 ms)",
+        "n1 had 700 ms left after no single long hold-up",
+    ]
 
 
 def test_a_short_soak_claims_nothing_about_memory_and_queues() -> None:

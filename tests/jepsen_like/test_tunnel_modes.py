@@ -9,6 +9,7 @@ from jepsen_like.tunnel.site import ROUTED, Setup
 from jepsen_like.tunnel.trials import Laboratory
 from jepsen_like.tunnel.user import why_no_laboratory
 from jepsen_like.tunnel.waiting import until
+from tests.support.waiting import BUSY_TIMING
 
 
 @pytest.fixture(autouse=True)
@@ -43,7 +44,7 @@ async def assert_second_carrier_is_found(laboratory):
 
 def test_shared_replaces_a_killed_gateway(tmp_path):
     async def main():
-        async with Laboratory.open(tmp_path, others=2) as laboratory:
+        async with Laboratory.open(tmp_path, BUSY_TIMING, others=2) as laboratory:
             trial = await laboratory.run("kill", as_leader=True)
             assert f"{trial.gateway} is the leader" in laboratory.site.log(trial.gateway)
             assert_survived(trial)
@@ -54,7 +55,9 @@ def test_shared_replaces_a_killed_gateway(tmp_path):
 
 def test_floating_moves_the_route_after_a_power_failure(tmp_path):
     async def main():
-        async with Laboratory.open(tmp_path, setup=Setup("floating", ROUTED, ip_version=6), others=1) as laboratory:
+        async with Laboratory.open(
+            tmp_path, BUSY_TIMING, setup=Setup("floating", ROUTED, ip_version=6), others=1
+        ) as laboratory:
             laboratory.user.mute()  # The next holder must send the handshake initiation, and through her NAT.
             assert_survived(await laboratory.run("off", as_leader=True))
             await assert_second_carrier_is_found(laboratory)
@@ -67,7 +70,7 @@ def test_balanced_follows_a_rehash(tmp_path):
     setup = Setup("balanced", ROUTED, check_every_ms=2_000)  # A quicker check could fail on a busy machine.
 
     async def main():
-        async with Laboratory.open(tmp_path, setup=setup, others=1) as laboratory:
+        async with Laboratory.open(tmp_path, BUSY_TIMING, setup=setup, others=1) as laboratory:
             assert_survived(await laboratory.run("rehash"))
             await assert_second_carrier_is_found(laboratory)
 

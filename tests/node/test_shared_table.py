@@ -8,10 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from raftstore import ops, table_limits
+from raftstore.core.proposals import Proposals, Request, Ticket
 from raftstore.errors import InvalidArgument, Rejected
 from raftstore.local import LocalNode, local_cluster
 from raftstore.node.dispatch import Dispatcher
-from raftstore.ownership import nodes
 from raftstore.types import Reason, Table
 from tests.node.one_node import blocking_node, config_in
 from tests.support.waiting import until
@@ -37,7 +38,7 @@ def test_all_nodes_know_the_table() -> None:
 
 def test_a_full_table_says_what_to_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Threads have the same methods."""
-    monkeypatch.setattr(nodes, "TABLE_ENTRIES_MAX", 1)
+    monkeypatch.setattr(table_limits, "TABLE_ENTRIES_MAX", 1)
     with blocking_node(config_in(tmp_path)) as node:
         with pytest.raises(Rejected, match="remove some that nobody needs"):
             node.change_table(0, {"a": b"", "b": b""})
@@ -89,3 +90,31 @@ def test_sticky_nodes_share_no_table(tmp_path: Path) -> None:
     config = replace(config_in(tmp_path), strategy="sticky")
     with blocking_node(config) as node, pytest.raises(InvalidArgument, match="share no"):
         node.change_table(0, {"a": b""})
+
+
+MANY = {f"client-{number}": b"x" * 100 for number in range(200)}
+
+
+def test_every_node_takes_a_large_change_if_entries_have_room_for_it() -> None:
+    async def main() -> None:
+        async with local_cluster(3) as nodes:
+            for version, node in enumerate(nodes.values()):
+                assert await node.change_table(version, MANY) == version + 1
+            assert await node.read_table() == Table(3, MANY)
+        async with local_cluster(1, limits={"entry_bytes_max": 65_536}) as nodes:
+            with pytest.raises(InvalidArgument, match="1 to 32 names"):
+                await nodes["vpn-1"].change_table(0, MANY)
+
+    asyncio.run(main())
+
+
+def test_a_large_change_is_not_sent_when_entries_have_become_too_small_for_it() -> None:
+    """An entry beyond the limit would stop the leader. The operations behind it go on."""
+    proposals = Proposals(pending_ops_max=10)
+    large = Ticket(Request(ops.change_table_in_bulk, (0, list(MANY.items()))))
+    small = Ticket(Request(ops.drain))
+    for ticket in (large, small):
+        proposals.submit(ticket, deadline_ms=1, patience_ns=1, begun_ns=0)
+    assert proposals.take(ops_max=10, bytes_max=4_096) == [small.op]
+    answer = dict(proposals.out_of_patience(now_ns=1, clock_ms=0))[large]
+    assert (answer.decided, answer.reason) == (True, Reason.NO_QUORUM)

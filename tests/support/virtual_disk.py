@@ -47,6 +47,7 @@ class VirtualDisk:
         self._incoming: SnapshotInfo | None = None
         self._received = b""
         self.writing = False
+        self.stalled_until = 0  # No write that begins before this time ends before it.
 
     # --- life
     def open(self, node: VirtualNode) -> HardenedJournal:
@@ -112,7 +113,7 @@ class VirtualDisk:
         node = self._node
         assert node is not None
         delay = int(node.sync_ms * node.world.rng.uniform(0.5, 2) * MS)
-        node.world.at(node.world.now + delay, node, callback, *args)
+        node.world.at(max(node.world.now, self.stalled_until) + delay, node, callback, *args)
 
     def _synced(self, node: VirtualNode, core: Core | None, group: list[Callable[[], None]], number: int) -> None:
         if self._node is not node or not self._syncing or (core is not None and node.core is not core):

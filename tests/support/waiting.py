@@ -11,6 +11,14 @@ from collections.abc import Callable
 
 PATIENCE_S = 60.0  # Only a failing test waits so long. It is generous, because the machine may be busy.
 POLL_S = 0.005
+# For gateways in tests. Their nodes share one disk with all other tests, which may stall it for longer than the timing
+# of `raftstore init` allows.
+BUSY_TIMING = {
+    "lease_ttl_ms": 1_500,
+    "election_timeout_min_ms": 300,
+    "election_timeout_max_ms": 600,
+    "heartbeat_interval_ms": 75,
+}
 
 
 async def until(condition: Callable[[], object], what: str = "") -> None:

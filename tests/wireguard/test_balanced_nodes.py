@@ -9,6 +9,7 @@ from jepsen_like.tunnel.user import wait_until, why_no_laboratory
 from raftstore.demo.network import SHARED, Site
 from raftstore.manage.wireguard import change_table
 from raftstore.wireguard import clients
+from tests.support.waiting import BUSY_TIMING
 from tests.wireguard.remote import Remote
 from tests.wireguard.rig import sh
 from tests.wireguard.test_gateway import PATIENCE_S, until
@@ -38,7 +39,7 @@ def test_a_client_is_fetched_by_the_gateway_to_which_the_network_sends_it(monkey
     monkeypatch.setattr("raftstore.local.READY_WAIT_S", PATIENCE_S)
 
     async def main():
-        async with Site(mode="balanced", health_port=HEALTH_PORT) as site:
+        async with Site(BUSY_TIMING, mode="balanced", health_port=HEALTH_PORT) as site:
             api = site.clients["vpn-1"]
             remote = Remote(site.net.near)
             await change_table(api, lambda _: {clients.CLIENTS + "alice": remote.entry.pack()})

@@ -17,9 +17,11 @@ from raftstore.client import Client
 from raftstore.demo.network import PORT, SHARED, Site
 from raftstore.manage.wireguard import change_table
 from raftstore.wireguard import clients
+from tests.support.waiting import BUSY_TIMING
 
 PATIENCE_S = 60.0
-TIMING = {"max_clock_drift_ppm": 200_000}  # So more than a second lies between the end of a gateway and the next one.
+# With this drift, more than a second lies between the end of a gateway and the next one.
+TIMING = BUSY_TIMING | {"max_clock_drift_ppm": 200_000}
 LOST_IN_A_ROW = 10  # A small part of what even a busy machine sends in that time.
 
 

@@ -66,6 +66,12 @@ def gateways(tmp_path):
     made.close()
 
 
+@pytest.fixture
+def level_1(gateways):
+    """Gateways whose table changes by a few clients at a time."""
+    gateways.maps.append(first_map()._replace(level=1))
+
+
 def many(count):
     sections = (f"[Peer]\nPublicKey = {key(i)}\nAllowedIPs = 10.8.{i // 250}.{i % 250 + 1}\n" for i in range(count))
     return INTERFACE + "".join(sections)
@@ -164,6 +170,7 @@ def test_a_client_with_a_damaged_preshared_key_stops_no_other(gateways):
     assert (result.exit_code, len(gateways.clients())) == (6, 2) and "cannot be decrypted" in result.stderr
 
 
+@pytest.mark.usefixtures("level_1")
 def test_an_interrupted_import_can_be_typed_again(gateways, monkeypatch):
     change = gateways.node.change_table
 
@@ -183,6 +190,7 @@ def test_an_interrupted_import_can_be_typed_again(gateways, monkeypatch):
     assert begun.items() < gateways.node.shared_table.entries.items() and len(gateways.clients()) == 60
 
 
+@pytest.mark.usefixtures("level_1")
 def test_an_import_outlasts_an_election(gateways, monkeypatch):
     change = gateways.node.change_table
     refusals = [Reason.NO_QUORUM, Reason.LEASE_LOST]
@@ -200,13 +208,14 @@ def test_an_import_outlasts_an_election(gateways, monkeypatch):
 def test_a_long_import_shows_progress_and_plans_once(gateways, monkeypatch):
     plans = []
     make = Roster.__init__
-    monkeypatch.setattr(Roster, "__init__", lambda *arguments: plans.append(make(*arguments)))
+    monkeypatch.setattr(Roster, "__init__", lambda *arguments, **keys: plans.append(make(*arguments, **keys)))
     result = gateways.import_(many(600))
     assert (result.exit_code, len(gateways.clients()), len(plans)) == (0, 600, 1)
     assert result.stderr.count(" of 600 clients are added.") >= 2
-    assert gateways.node.shared_table.version < 100
+    assert gateways.node.shared_table.version < 10
 
 
+@pytest.mark.usefixtures("level_1")
 def test_an_address_that_is_given_away_meanwhile_is_not_given_twice(gateways, monkeypatch):
     change = gateways.node.change_table
 
