@@ -219,7 +219,9 @@ class Ending:
         bound_ns = (self._hand_over_ms() + self._recovery_bound_ms()) * MS
 
         def done() -> bool:
-            is_over = leader.life.is_dead and len(told) == len(asking)  # A refusal may come before the leader dies.
+            # A gateway may still give up for a kernel that hung before the end. The supervisor judges whether it may.
+            are_told = all(process.node_id in told or process.has_failed for process in asking)
+            is_over = leader.life.is_dead and are_told  # A refusal may come before the leader dies.
             return bool(self.world.violations) or (is_over and self._is_ready() and self._is_equal())
 
         if not self.world.scheduler.run_until(self.world.scheduler.now + bound_ns, done):
