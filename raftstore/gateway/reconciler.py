@@ -46,7 +46,7 @@ from raftstore.system.clock import SystemClock
 from raftstore.types import Binding, Session, SessionState, Table
 
 FETCHES_AT_ONCE = HAND_OVERS_MAX // 2  # The owner has room for those of another gateway, too.
-TURN_CLIENTS = 500  # how many clients are compared before others get their turn on the event loop
+TURN_CLIENTS = 100  # how many clients are compared before others get their turn on the event loop
 LAST_RELEASE_S = 1.0  # how long a client's release may take when the gate is shut and the node stops
 FAILOVERS = ("FAILOVER", "AUTOMATIC_FAILOVER")  # the reasons of a session that comes from a lost gateway
 GIVEN_UP_S = RELEASE_MAX_S + 1.0  # for how long a session that the node wants to give up is not bound again

@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine
 from itertools import islice
 from typing import Any
 
-REPAIRS_PER_TURN = 100  # how many repairs begin in one turn of the event loop. The others begin in the next ones.
+REPAIRS_PER_TURN = 25  # how many repairs begin in one turn of the event loop. The others begin in the next ones.
 
 
 class Repairs:

@@ -30,7 +30,13 @@ from raftstore.wireguard.server_files.reading import read_server_file
 from raftstore.wireguard.server_files.writing import wg_quick_file
 
 REPORT_EVERY_CLIENTS = 250
-INTERRUPTIONS = (Reason.NO_QUORUM, Reason.LEASE_LOST, Reason.DEADLINE_PASSED, Reason.REQUEST_EXPIRED)
+INTERRUPTIONS = (
+    Reason.NO_QUORUM,
+    Reason.LEASE_LOST,
+    Reason.NODE_NOT_LIVE,
+    Reason.DEADLINE_PASSED,
+    Reason.REQUEST_EXPIRED,
+)
 INTERRUPTION_PAUSE_S = 0.1
 
 
