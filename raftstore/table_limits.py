@@ -1,17 +1,9 @@
-"""How large the shared table and one change of it may be. Both depend on the protocol level of the cluster."""
+"""How large one change of the shared table may be, which depends on the protocol level and the size of log entries."""
 
 from __future__ import annotations
 
 from raftstore import ops
-from raftstore.members import LEVEL_MIN, ClusterMap
-
-TABLE_ENTRIES_MAX = 32_768  # With the longest values, so many take about 40 MB.
-LEVEL_1_TABLE_ENTRIES_MAX = 16_384
-
-
-def table_entries_max(level: int) -> int:
-    """Return how many entries the table may have at this protocol level."""
-    return TABLE_ENTRIES_MAX if level > LEVEL_MIN else LEVEL_1_TABLE_ENTRIES_MAX
+from raftstore.members import ClusterMap
 
 
 def greatest_change(cluster_map: ClusterMap | None) -> ops.TableChanges:

@@ -34,7 +34,7 @@ from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavaila
 from raftstore.members import ClusterMap
 from raftstore.ownership import to_session
 from raftstore.ownership.batches import pack_op
-from raftstore.table_limits import LEVEL_1_TABLE_ENTRIES_MAX, TABLE_ENTRIES_MAX
+from raftstore.ownership.nodes import TABLE_ENTRIES_MAX
 from raftstore.types import OpId, Reason
 
 if TYPE_CHECKING:
@@ -70,8 +70,7 @@ _MEANING: Final = {
 }
 _MEANING_FOR_TABLE: Final = {
     Reason.VERSION_MISMATCH: "somebody else has changed the table; read it and decide again",
-    Reason.LIMIT_EXCEEDED: f"the table would have more than {TABLE_ENTRIES_MAX} entries, or at protocol level 1 "
-    f"{LEVEL_1_TABLE_ENTRIES_MAX}; remove some that nobody needs",
+    Reason.LIMIT_EXCEEDED: f"the table would have more than {TABLE_ENTRIES_MAX} entries; remove some that nobody needs",
 }
 
 

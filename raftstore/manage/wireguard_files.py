@@ -16,7 +16,6 @@ from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, reporting, silent
 from raftstore.manage.wireguard import CHANGE_ATTEMPTS_MAX, gateways_of
-from raftstore.members import LEVEL_MIN
 from raftstore.ops import FEW_CHANGES, TableChanges
 from raftstore.system.programs import CommandError
 from raftstore.table_limits import greatest_change
@@ -250,8 +249,7 @@ class _Writer:
     async def _plan_and_write(self, server: Server, config: ClusterConfig, private_key: str) -> _Plan:
         table = await self._client.read_table()
         cluster_map = await self._client.cluster_map()
-        roster = Roster(table.entries, config, level=LEVEL_MIN if cluster_map is None else cluster_map.level)
-        plan = _Planner(roster, private_key, table.entries).plan(server)
+        plan = _Planner(Roster(table.entries, config), private_key, table.entries).plan(server)
         for new in plan.new.values():
             if not new.is_disabled:
                 check_level(cluster_map, new.name, new.entry)

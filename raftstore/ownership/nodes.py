@@ -28,7 +28,6 @@ from raftstore.frozen_map import with_changes
 from raftstore.ops import NUMBER_AT, SEQ_AT
 from raftstore.ownership.batches import INCARNATION_MAX
 from raftstore.ownership.records import NodeRecord, Op, Result, is_lost, lease_length_ms
-from raftstore.table_limits import table_entries_max
 from raftstore.types import Reason, Table
 
 if TYPE_CHECKING:
@@ -40,6 +39,7 @@ NODES_MAX = 128  # how many nodes the machine can know at once; the join of anot
 FORMER_INCARNATIONS_MAX = 16
 # In a restored cluster this stands for all processes that a node had before (recovery.py). No process chooses it.
 FORMER_CLUSTER = INCARNATION_MAX
+TABLE_ENTRIES_MAX = 16_384  # With the longest values, so many take about 20 MB.
 
 _OK: Result = (None, None)
 
@@ -110,7 +110,7 @@ def change_table(step: Step, _actor: NodeRecord, op: Op) -> Result:
         return step.refuse(op, Reason.VERSION_MISMATCH)
     former = machine.table
     entries = with_changes(former.entries, [(name, value) for name, value in changes])
-    if len(entries) > table_entries_max(machine.level):
+    if len(entries) > TABLE_ENTRIES_MAX:
         return step.refuse(op, Reason.LIMIT_EXCEEDED)
     machine.table = Table(expected_version + 1, entries)
     touched = [name for name, _ in changes]

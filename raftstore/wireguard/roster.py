@@ -8,9 +8,9 @@ from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from raftstore.config import ClusterConfig
 from raftstore.config.addresses import Address
 from raftstore.errors import InvalidArgument
-from raftstore.members import LEVEL_MAX, ClusterMap, why_level_too_low
+from raftstore.members import ClusterMap, why_level_too_low
 from raftstore.ops import TABLE_VALUE_BYTES_MAX
-from raftstore.table_limits import table_entries_max
+from raftstore.ownership.nodes import TABLE_ENTRIES_MAX
 from raftstore.wireguard.client_networks import why_not_routable
 from raftstore.wireguard.clients import (
     DISABLED,
@@ -51,15 +51,13 @@ class Roster:
         config: ClusterConfig | None = None,
         *,
         tunnel_addresses: Iterable[str] = (),
-        level: int = LEVEL_MAX,
     ) -> None:
         entries = entries or {}
         gateways = None if config is None else config.wireguard
         self._ranges = () if gateways is None else gateways.clients
         self._networks_of_ranges = [ip_network(text) for text in self._ranges]
         self._machines = {} if config is None else _machines(config)
-        self._entries_max = table_entries_max(level)
-        self._room = self._entries_max - len(entries)
+        self._room = TABLE_ENTRIES_MAX - len(entries)
         self._names: dict[str, str] = {}  # The values say whose it is, in words for a message.
         self._keys: dict[str, str] = {}
         self._allowed: dict[Network, str] = {}  # A single address counts as a network of one.
@@ -90,7 +88,7 @@ class Roster:
         for network in entry.networks:
             self._check_is_free("network", network)
         if self._room <= 0:
-            raise InvalidArgument("clients", f"the shared table is full with {self._entries_max} entries; remove some")
+            raise InvalidArgument("clients", f"the shared table is full with {TABLE_ENTRIES_MAX} entries; remove some")
         self._room -= 1
         self._note(name, entry, disabled=disabled)
         return entry

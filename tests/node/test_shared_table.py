@@ -8,11 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from raftstore import ops, table_limits
+from raftstore import ops
 from raftstore.core.proposals import Proposals, Request, Ticket
 from raftstore.errors import InvalidArgument, Rejected
 from raftstore.local import LocalNode, local_cluster
 from raftstore.node.dispatch import Dispatcher
+from raftstore.ownership import nodes
 from raftstore.types import Reason, Table
 from tests.node.one_node import blocking_node, config_in
 from tests.support.waiting import until
@@ -38,7 +39,7 @@ def test_all_nodes_know_the_table() -> None:
 
 def test_a_full_table_says_what_to_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Threads have the same methods."""
-    monkeypatch.setattr(table_limits, "TABLE_ENTRIES_MAX", 1)
+    monkeypatch.setattr(nodes, "TABLE_ENTRIES_MAX", 1)
     with blocking_node(config_in(tmp_path)) as node:
         with pytest.raises(Rejected, match="remove some that nobody needs"):
             node.change_table(0, {"a": b"", "b": b""})

@@ -6,10 +6,10 @@ from dataclasses import fields
 
 import pytest
 
-from raftstore import ops, table_limits
+from raftstore import ops
 from raftstore.config.tables import LimitsTable
 from raftstore.members import Member
-from raftstore.ownership import snapshot
+from raftstore.ownership import nodes, snapshot
 from raftstore.ownership.events import event_as_dict
 from raftstore.ownership.recovery import begin_again
 from raftstore.ownership.snapshot import FrozenState, restore, state_sum
@@ -56,7 +56,7 @@ def test_each_change_has_an_audit_event_that_names_no_values(driver):
 
 def test_a_full_table_takes_no_more_names(driver, monkeypatch):
     """An entry can still be replaced or removed."""
-    monkeypatch.setattr(table_limits, "LEVEL_1_TABLE_ENTRIES_MAX", 2)
+    monkeypatch.setattr(nodes, "TABLE_ENTRIES_MAX", 2)
     assert change(driver, 0, a=b"", b=b"") == "OK"
     assert change(driver, 1, c=b"") == "LIMIT_EXCEEDED"
     assert change(driver, 1, c=b"", a=None) == "OK"
@@ -131,12 +131,10 @@ def test_the_largest_change_fits_into_the_smallest_entry():
     assert len(pack(ops.change_table, ops.SEQ_MAX, ops.NUMBER_MAX, ops.NUMBER_MAX, changes)) < entry_bytes // 2
 
 
-def test_level_2_has_larger_changes_and_a_larger_table(driver, monkeypatch):
+def test_level_2_has_larger_changes(driver):
     """At level 1 this machine must decide like those of the release before."""
-    monkeypatch.setattr(table_limits, "LEVEL_1_TABLE_ENTRIES_MAX", 1)
     many = [(f"client-{number}", b"x" * 100) for number in range(ops.BULK_CHANGES_MAX)]
     assert driver.do("a", ops.change_table_in_bulk, 0, many)[0] == "MALFORMED"
-    assert change(driver, 0, a=b"", b=b"") == "LIMIT_EXCEEDED"
 
     members = [Member(node_id, "h:1") for node_id in "abc"]
     driver.raw(encode_map(1, members, {}, level=2, stamp_ms=driver.now_ms))

@@ -5,6 +5,7 @@ import pytest
 from raftstore.config import ClusterConfig
 from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.system.programs import CommandError
+from raftstore.wireguard import roster as roster_module
 from raftstore.wireguard.clients import CLIENTS, DISABLED, ClientEntry, free_addresses, new_key, printable
 from raftstore.wireguard.roster import Roster, check_level
 from tests.support.fake_node import first_map
@@ -92,7 +93,7 @@ def test_a_single_address_outside_of_the_ranges_lies_behind_the_client(roster):
 
 
 def test_a_full_table_takes_no_client(monkeypatch):
-    monkeypatch.setattr("raftstore.table_limits.TABLE_ENTRIES_MAX", 3)
+    monkeypatch.setattr(roster_module, "TABLE_ENTRIES_MAX", 3)
     roster = Roster(TABLE)
     roster.admit("carol", CAROL)
     with pytest.raises(InvalidArgument, match="is full"):

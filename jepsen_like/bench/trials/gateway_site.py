@@ -34,7 +34,7 @@ from raftstore.wireguard.clients import new_key, public_key
 
 T = TypeVar("T")
 
-CLIENTS_MAX = 32_700  # Their range and the shared table have room for a few more.
+CLIENTS_MAX = 30_000  # Their range has room for a few more.
 CLIENTS_HOST = f"{SIDES['outer'][0]}.201"  # the address of `Network.near`
 FIRST_PORT = 1_024
 ENDPOINTS_AT_ONCE = 16

@@ -193,7 +193,7 @@ def test_an_interrupted_import_can_be_typed_again(gateways, monkeypatch):
 @pytest.mark.usefixtures("level_1")
 def test_an_import_outlasts_an_election(gateways, monkeypatch):
     change = gateways.node.change_table
-    refusals = [Reason.NO_QUORUM, Reason.LEASE_LOST]
+    refusals = [Reason.NO_QUORUM, Reason.LEASE_LOST, Reason.NODE_NOT_LIVE]
 
     async def refuse_for_a_while(version, changes):
         if version == 3 and refusals:
@@ -208,7 +208,7 @@ def test_an_import_outlasts_an_election(gateways, monkeypatch):
 def test_a_long_import_shows_progress_and_plans_once(gateways, monkeypatch):
     plans = []
     make = Roster.__init__
-    monkeypatch.setattr(Roster, "__init__", lambda *arguments, **keys: plans.append(make(*arguments, **keys)))
+    monkeypatch.setattr(Roster, "__init__", lambda *arguments: plans.append(make(*arguments)))
     result = gateways.import_(many(600))
     assert (result.exit_code, len(gateways.clients()), len(plans)) == (0, 600, 1)
     assert result.stderr.count(" of 600 clients are added.") >= 2
