@@ -1,8 +1,8 @@
 """Finds the events of one session in audit files, and tells who owned it at a moment.
 
 A search begins with the newest file. It looks for the id of the session in large blocks, and parses only the lines that
-hold it. So it takes less than a second in a trail of a million events. Nothing is checked here, because that is the
-verifier's work.
+hold it. So it takes less than a second in a trail of a million events. The search checks nothing. `why_unproven`
+has the verifier do that for an answer.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import orjson
 
 from raftstore.audit.lines import GAP_EVENT, LINE_BYTES_MAX, TIME_ENDS, Line, first_of
 from raftstore.audit.read import event_in, lines_of, open_lines, read_layout
+from raftstore.audit.verify import verify_files
 
 BLOCK_BYTES = 1 << 16
 # No other event sets the owner of a session. The last one exists only in data format 1, where sticky sessions moved.
@@ -93,6 +94,25 @@ def owner_at(paths: Sequence[Path], session_id: str, at_ms: int) -> OwnerFound:
             if event["event"] in OWNER_EVENTS:
                 return OwnerFound(last, event, later, gaps)
     return OwnerFound(last, None, later, gaps)
+
+
+def why_unproven(paths: Sequence[Path], found: OwnerFound, at_ms: int) -> str | None:
+    """Return why the hash chain does not bear out what `owner_at` has found in these files, or None if it does.
+
+    This verifies the files from the oldest event of the answer to the moment, or to its newest event. So it also finds
+    an event in between that was changed to hide it from the search.
+    """
+    numbers = [event["number"] for event in (found.since, found.last, found.later) if event is not None]
+    if not numbers:
+        return None
+    begin = max((at for at, path in enumerate(paths) if first_of(path) <= min(numbers)), default=0)
+    needed = [path for path in paths[begin + 1 :] if first_of(path) <= max(numbers) or _begins_ms(path) <= at_ms]
+    report = verify_files([paths[begin], *needed])
+    if report.problems:
+        return f"{paths[begin].parent}: {report.problems[0]}"
+    if max(numbers) > report.last:
+        return f"{paths[begin].parent}: no chain head covers event {max(numbers)}, which may still be being written"
+    return None
 
 
 def _begins_ms(path: Path) -> int:

@@ -18,7 +18,7 @@ import click
 from raftstore.audit.files import archive_files
 from raftstore.audit.lines import GAP_EVENT, first_of
 from raftstore.audit.read import list_files
-from raftstore.audit.search import OwnerFound, owner_at, search
+from raftstore.audit.search import OwnerFound, owner_at, search, why_unproven
 from raftstore.audit.verify import VerifyReport, compare, unfilled, verify_files
 from raftstore.cli.exits import Failure
 from raftstore.cli.output import show, shown, table_of
@@ -72,7 +72,7 @@ def owner(target: Target, session_id: str, files: tuple[Path, ...], at_ms: int) 
     """Tell which node owned a session at a moment, since when and why.
 
     The command searches the audit files on this machine, as `audit verify` does, and needs no running node. The exit
-    status is 1 if the files cannot tell.
+    status is 1 if the files cannot tell, or if their hash chain does not fit the events of the answer.
 
     \b
       raftstore audit owner alice --at "2026-12-17 03:12"
@@ -80,7 +80,11 @@ def owner(target: Target, session_id: str, files: tuple[Path, ...], at_ms: int) 
       raftstore audit owner alice --at "2026-12-17 03:12" collected/vpn-1 collected/vpn-2
     """
     trails = _given(files) if files else _of_nodes(target)[0]
-    found = max((owner_at(paths, session_id, at_ms) for paths in trails), key=_knowledge)
+    findings = [(paths, owner_at(paths, session_id, at_ms)) for paths in trails]
+    paths, found = max(findings, key=lambda finding: _knowledge(finding[1]))
+    if problem := why_unproven(paths, found, at_ms):
+        advice = "Use the files of another node. `raftstore audit verify` shows which are whole"
+        raise Failure(f"These files do not prove who owned {session_id}. {problem}. {advice}.")
     answer = _answer(session_id, _local(at_ms), found)
     body = {"answer": answer, **found._asdict()}
     if found.last is None:

@@ -453,3 +453,19 @@ def test_sticky_nodes_answer_only_for_themselves(config: Path) -> None:
     remove_event(config.parent / "data/vpn-1/audit", b"FAILOVER")
     result = cli("audit", "verify", *against)
     assert (result.exit_code, "vpn-1: events 7 to 7 are missing" in result.stdout) == (1, True)
+
+
+@pytest.mark.parametrize(
+    ("true", "false"), [(b'"vpn-2"', b'"vpn-9"'), (b'"OwnerChanged","alice"', b'"OwnerChanged","alicia"')]
+)
+def test_an_edited_trail_gives_no_answer(config: Path, true: bytes, false: bytes) -> None:
+    """Somebody has changed the owner, or has hidden a move from the search."""
+    write(config.parent / "data/vpn-1/audit")
+    assert owner(config, "21:15").startswith("vpn-2 owned alice")
+    files = [path for path in config.parent.rglob("audit-*.jsonl") if true in path.read_bytes()]
+    assert files
+    for path in files:
+        header, newline, events = path.read_bytes().partition(b"\n")
+        path.write_bytes(header + newline + events.replace(true, false))
+    result = cli("audit", "owner", "alice", "--at", "2025-12-17 21:15", "-c", str(config))
+    assert (result.exit_code, result.stdout) == (1, "") and "do not prove who owned alice" in result.stderr
