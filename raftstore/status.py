@@ -151,6 +151,8 @@ class Status(GatewayStatus):
     certificate_end_ms: int | None  #: When this node's certificate expires, as Unix time. None without TLS.
     authority: str | None  #: The CA that has signed this node's certificate. None without TLS.
     authorities: list[str] | None  #: All CAs that this node trusts. None without TLS.
+    revoked: NotRequired[list[str]]  #: Whose certificates this node refuses. A long list ends with how many more.
+    revoked_problems: NotRequired[list[str]]  #: The lines of its file `revoked` that it cannot understand.
     security_events: list[SecurityEvent]  #: The newest unusual events.
     unreleased: list[UnreleasedSession]  #: The sessions that the program could not release.
     drain: DrainProgress | None  #: How far the last drain is, or None if there was none.

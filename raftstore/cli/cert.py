@@ -115,9 +115,7 @@ def revoke(target: Target, names: tuple[str, ...]) -> None:
             why = "because there may be a certificate elsewhere"
             click.echo(f"No node and no file here has the name {name}.{hint} It is revoked too, {why}.", err=True)
     path = revoked_path(config.ca_path)
-    with path.open("a", encoding="utf-8") as file:
-        # Somebody may have written the last line by hand, without an end.
-        file.writelines(f"\n{name} {now:%Y-%m-%dT%H:%M:%SZ}\n" for name in names)
+    certs.add_revoked(config.ca_path, names, now)
     click.echo(f"{path} names {', '.join(names)}. Copy it to all nodes, into the directory of their ca.pem.")
 
 

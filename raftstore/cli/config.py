@@ -24,6 +24,7 @@ from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.errors import TransportError
 from raftstore.manage.cluster_map import read_cluster_map
 from raftstore.manage.settings import change_settings, settings_of
+from raftstore.transport.revocations import read_revocations, revoked_path
 from raftstore.transport.tls import TlsFiles, check_files
 
 
@@ -51,13 +52,18 @@ def check(target: Target, file: Path | None) -> None:
     found = target.config
     asked = () if target.node_id is None else target.nodes
     certificates = {node.id: _certificate(found, node, required=node in asked) for node in found.nodes}
-    _show(found, certificates, target.output)
+    revocations = read_revocations(found.ca_path)
+    _show(found, certificates, revocations.told_names(), target.output)
     for deprecated in found.deprecated:
         print_once(*deprecated)
     now = asyncio.run(target.map_if_known())
     for difference in () if now is None else found.differences(now):
         click.echo(f"{found.source}: {difference}. The cluster map counts.", err=True)
     bad = [problem for problem in certificates.values() if problem not in ("good", "not here")]
+    for unclear in revocations.told_problems():
+        click.echo(unclear, err=True)
+    if revocations.problems:
+        bad.append(f"{revoked_path(found.ca_path)} has lines that cannot be understood. Mend them.")
     if bad:
         raise Failure(bad[0])
 
@@ -111,11 +117,13 @@ def _certificate(config: ClusterConfig, node: NodeConfig, *, required: bool) -> 
     return "good"
 
 
-def _show(config: ClusterConfig, certificates: dict[str, str], output: str) -> None:
+def _show(config: ClusterConfig, certificates: dict[str, str], revoked: list[str], output: str) -> None:
     about = {"file": config.source, "cluster": config.cluster, "strategy": config.strategy}
     nodes = [
         {"node": n.id, "peer": str(n.peer), "api": str(n.api), "certificate": certificates[n.id]} for n in config.nodes
     ]
     rows = [(n.id, n.peer, n.bind, n.api, n.data_dir, certificates[n.id]) for n in config.nodes]
     table = table_of(("NODE", "PEER", "BIND", "API", "DATA", "CERTIFICATE"), rows)
-    show(output, {**about, "digest": digest_of(config), "nodes": nodes}, table_of_one(about.items()), table)
+    remarks = [f"Revoked: {', '.join(revoked)}."] if revoked else []
+    told = {**about, "digest": digest_of(config), "nodes": nodes, "revoked": revoked}
+    show(output, told, table_of_one(about.items()), table, *remarks)

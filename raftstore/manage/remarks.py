@@ -42,6 +42,7 @@ def remarks(views: Views) -> list[str]:
     notes.append(_first(statuses, _about_capacity))  # All nodes know of the same sessions.
     notes.append(_first(statuses, _about_former_gateways))
     notes += [str(removed) for removed in at_removed_nodes(views) if removed != worst]
+    notes += _about_revoked(answers(views))
     notes += _about_holders(answers(views))
     notes += _about_levels(views, members)
     return [note for note in notes if note and note.rstrip(".") != worst.sentence]
@@ -68,7 +69,7 @@ def _about_node(name: str, status: Status) -> Iterator[str]:
     kinds = sorted({str(event.get("kind")) for event in status.get("security_events", [])} - ORDINARY)
     if kinds:
         yield f"{name} reports security events: {', '.join(kinds)}. Its log says more."
-    for warning in status.get("warnings", []):
+    for warning in (*status.get("warnings", []), *status.get("revoked_problems", [])):
         yield f"{name} warns: {warning}"
     for kept in status.get("unreleased", [])[:UNRELEASED_SHOWN]:
         yield f"{name} keeps session {kept['session_id']}, because its gateway did not release it: {kept['problem']}"
@@ -92,6 +93,17 @@ def _about_former_gateways(status: Status) -> str:
     name = status["waits_for"][0]
     advice = f"If {name} serves nobody any more, type `raftstore failover --from {name}`"
     return f"New clients wait until {name} has released its own, because it has no gate. {advice}."
+
+
+def _about_revoked(statuses: Mapping[str, Status]) -> Iterator[str]:
+    """Say whom the nodes refuse. Each has its own file, so one may lack a name. An older release does not tell."""
+    nodes_by_names: dict[str, list[str]] = {}
+    for name, status in statuses.items():
+        if "revoked" in status:
+            nodes_by_names.setdefault(", ".join(status["revoked"]), []).append(name)
+    if any(nodes_by_names):
+        for names, nodes in nodes_by_names.items():
+            yield f"Revoked at {', '.join(nodes)}: {names or 'nobody'}."
 
 
 def _about_holders(statuses: Mapping[str, Status]) -> Iterator[str]:

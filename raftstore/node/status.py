@@ -109,6 +109,8 @@ def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
         "certificate_end_ms": None if certificates is None else round(certificates.checked.end.timestamp() * 1_000),
         "authority": None if certificates is None else certificates.checked.authority,
         "authorities": None if certificates is None else list(certificates.checked.trusted),
+        "revoked": [] if certificates is None else certificates.revocations.told_names(),
+        "revoked_problems": [] if certificates is None else certificates.revocations.told_problems(),
         "security_events": list(runtime.security_events),
         "unreleased": runtime.releases.unreleased(),
         "drain": runtime.drain.progress(),

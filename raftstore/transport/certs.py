@@ -31,6 +31,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from raftstore.errors import TransportError
+from raftstore.transport.revocations import read_revocations, with_lines
+from raftstore.transport.revocations import revoked_path as revoked_path
 
 CA_LIFE = timedelta(days=3_650)
 LEAF_LIFE = timedelta(days=730)
@@ -56,11 +58,6 @@ def client_uri(cluster: str, name: str, role: str, node_id: str | None = None) -
     return uri
 
 
-def revoked_path(ca_path: str | Path) -> Path:
-    """Return where the list of revoked certificates is: beside the certificate of the CA."""
-    return Path(ca_path).with_name("revoked")
-
-
 def read_file(path: str | Path) -> bytes:
     """Return the content of a certificate or a key. Raises TransportError, which names the file, if that fails."""
     try:
@@ -74,25 +71,15 @@ def read_file(path: str | Path) -> bytes:
 def read_revoked(ca_path: str | Path) -> dict[str, float]:
     """Return whose certificates are revoked. Those count no more that began to be valid before the time of their name.
 
-    Each line of the list has a name, and a time such as 2026-12-22T10:00:00Z. If the time is missing or cannot be read,
-    all certificates of that name are revoked. What follows a "#" does not count. Raises TransportError if a list
-    cannot be read.
+    `revocations.py` describes the list. Raises TransportError if it cannot be read.
     """
-    try:
-        lines = revoked_path(ca_path).read_text(encoding="utf-8", errors="replace").splitlines()
-    except FileNotFoundError:
-        return {}
-    except OSError as problem:
-        raise TransportError(f"{problem.filename}: this list cannot be read: {problem.strerror}") from None
-    revoked: dict[str, float] = {}
-    for words in filter(None, (line.partition("#")[0].split() for line in lines)):
-        try:
-            moment = datetime.fromisoformat(words[1])
-            before = (moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp()
-        except (IndexError, ValueError):
-            before = inf
-        revoked[words[0]] = max(before, revoked.get(words[0], 0))
-    return revoked
+    return read_revocations(ca_path).before
+
+
+def add_revoked(ca_path: str | Path, names: Iterable[str], now: datetime) -> None:
+    """Add a line for each of these names to the list. Nobody can see a half-written file."""
+    lines = [f"{name} {now:%Y-%m-%dT%H:%M:%SZ}" for name in names]
+    _write(revoked_path(ca_path).resolve(), with_lines(ca_path, lines), 0o644)
 
 
 @dataclass(frozen=True, slots=True)

@@ -36,9 +36,8 @@ from raftstore.transport.certs import (
     READ,
     node_uri,
     read_file,
-    read_revoked,
-    revoked_path,
 )
+from raftstore.transport.revocations import Revocations, read_revocations, revoked_path
 
 log = logging.getLogger("raftstore.transport")
 
@@ -127,6 +126,7 @@ class TlsContexts:
         self._seen = self._stamps()
         self._check_at_s = 0.0  # when to read the files even if none has changed
         self._readings = 0
+        self.revocations = Revocations()
         self._read()
 
     def server(self) -> ssl.SSLContext:
@@ -154,7 +154,7 @@ class TlsContexts:
         Data format 1 had no roles. So in a cluster that `is_converted`, a certificate without one keeps all rights.
         """
         user = self._named_user(ssl_object, OPERATOR if is_converted else READ)
-        return None if is_revoked(ssl_object, user.name.removeprefix("node:"), self._revoked) else user
+        return None if is_revoked(ssl_object, user.name.removeprefix("node:"), self.revocations.before) else user
 
     def _named_user(self, ssl_object: ssl.SSLObject | ssl.SSLSocket | None, without_role: str) -> ApiUser:
         """Return the user whom the certificate names, and what this user may do at the HTTP API.
@@ -187,11 +187,20 @@ class TlsContexts:
     def _read(self) -> None:
         """Read all files. The list of revoked certificates comes first, because it counts even if another is bad."""
         self._readings += 1
-        self._revoked = read_revoked(self._files.ca)
+        self._take_revocations(read_revocations(self._files.ca))
         contexts = server_context(self._files), client_context(self._files)
         self.checked = check_contents(self._files, self._cluster, self._node_id, datetime.now(UTC))
         self._server, self._client = contexts
         self._check_at_s = time.time() + DAY_S
+
+    def _take_revocations(self, found: Revocations) -> None:
+        if found != self.revocations:
+            log.info(
+                "%s refuses the revoked certificates of %s", self._node_id, ", ".join(found.told_names()) or "nobody"
+            )
+        for problem in found.told_problems():
+            log.warning("%s", problem)
+        self.revocations = found
 
     def _stamps(self) -> tuple[object, ...]:
         files = self._files

@@ -156,3 +156,13 @@ def test_what_cannot_be_issued_is_said_in_one_line(cluster: Path, tmp_path: Path
     missing = cli("cert", "renew", "-c", str(cluster), "vpn-1")
     assert missing.exit_code == 1
     assert "ca.key: there is no such file" in missing.stderr
+
+
+def test_config_check_says_who_is_revoked_and_which_line_is_unclear(cluster: Path, tmp_path: Path) -> None:
+    (tmp_path / "revoked").write_text("alice\n", encoding="utf-16")
+    assert cli("cert", "revoke", "-c", str(cluster), "bob").exit_code == 0
+    result = cli("config", "check", str(cluster))
+    assert result.exit_code == 0 and "Revoked: alice, bob." in result.stdout
+    (tmp_path / "revoked").write_text("alice, bob\n")
+    result = cli("config", "check", str(cluster))
+    assert result.exit_code == 1 and "Revoked: alice, bob." in result.stdout and "revoked: line 1: " in result.stderr

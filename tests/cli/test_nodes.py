@@ -84,6 +84,16 @@ def test_status_tells_lost_quorum_and_silence_apart(cluster: FakeCluster) -> Non
     assert cluster.run("status").exit_code == 1
 
 
+def test_status_says_whom_each_node_refuses(cluster: FakeCluster) -> None:
+    """The file has not reached all nodes, and one has a line that is unclear."""
+    for node in cluster.nodes.values():
+        node.extra_status = {"revoked": []}
+    assert "Revoked" not in cluster.run("status").stdout
+    cluster.nodes["vpn-1"].extra_status = {"revoked": ["alice", "bob"], "revoked_problems": ["revoked: line 2: why"]}
+    told = cluster.run("status").stdout
+    assert "Revoked at vpn-1: alice, bob." in told and ": nobody." in told and "vpn-1 warns: revoked: line 2" in told
+
+
 def test_a_revoked_operator_is_not_told_to_start_nodes(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The nodes run, and have said what is wrong."""
     monkeypatch.setattr(Client, "status", Mock(side_effect=Forbidden("this certificate is revoked")))

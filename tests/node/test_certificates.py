@@ -17,3 +17,18 @@ def test_a_node_says_when_its_certificate_ends() -> None:
             assert ("certificate", True, f"expires on {end:%Y-%m-%d}") in node.ready()
 
     asyncio.run(main())
+
+
+def test_a_node_says_whom_it_refuses_and_which_line_is_unclear(caplog) -> None:
+    async def main() -> None:
+        async with local_cluster(1) as nodes:
+            node = nodes["vpn-1"]
+            node.config.ca_path.with_name("revoked").write_text("alice, bob\n")
+            node._call(lambda _: node.certificates.look_again())
+            status = node.status()
+            (problem,) = status["revoked_problems"]
+            assert status["revoked"] == ["alice", "bob"] and "revoked: line 1: " in problem
+            assert problem in caplog.text and "refuses the revoked certificates of alice, bob" in caplog.text
+
+    with caplog.at_level("INFO", "raftstore.transport"):
+        asyncio.run(main())

@@ -1,0 +1,131 @@
+"""Reads the file `revoked`, which people also write by hand. It concerns access, so a doubt never lets anybody in.
+
+A line has a name, and may have a time such as 2026-12-22T10:00:00Z. What follows a "#" does not count. Any other line
+is *unclear*: it is reported, and every name in it is refused until somebody mends it.
+"""
+
+from __future__ import annotations
+
+import codecs
+import re
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from math import inf
+from pathlib import Path
+
+from raftstore.errors import ConfigError, TransportError
+from raftstore.system.text_files import decode, with_plain_spaces
+
+REVOKED_BYTES_MAX = 4 * 1024 * 1024
+REVOKED_TOLD_MAX = 20  # how many names and unclear lines a message or the status shows
+
+_NAME = re.compile(r"[A-Za-z0-9._@-]{1,64}")
+_FILE_ENDING = re.compile(r"\.(pem|key|crt)\Z")
+_TIME_WORDS_MAX = 3  # a date, a time of day and an offset
+
+
+@dataclass
+class Revocations:
+    """What the list says. A certificate is refused if it began to be valid `before` the time of its name."""
+
+    before: dict[str, float] = field(default_factory=dict)
+    problems: list[str] = field(default_factory=list)  # Each names the file, the line and the cause.
+
+    def refuse(self, name: str, before: float) -> None:
+        """Refuse the certificates of this name up to that time. Of several times the latest counts."""
+        self.before[name] = max(before, self.before.get(name, 0))
+
+    def told_names(self) -> list[str]:
+        """Return the names in their alphabetical order, and after REVOKED_TOLD_MAX how many more there are."""
+        return _shortened(sorted(self.before))
+
+    def told_problems(self) -> list[str]:
+        """Return the problems, shortened in the same way."""
+        return _shortened(self.problems)
+
+
+def revoked_path(ca_path: str | Path) -> Path:
+    """Return where the list of revoked certificates is: beside the certificate of the CA."""
+    return Path(ca_path).with_name("revoked")
+
+
+def read_revocations(ca_path: str | Path) -> Revocations:
+    """Read the list. It is empty if there is no file. Raises TransportError if there is one that cannot be read."""
+    path = revoked_path(ca_path)
+    data = _read(path)
+    found = Revocations()
+    try:
+        _take_lines(found, decode(data, str(path)), path)
+    except ConfigError as problem:
+        found.problems.append(str(problem))
+    if found.problems and b"\0" in data:
+        # A shell may have appended UTF-16 to UTF-8, or the other way round. Names are ASCII, so this finds all of them.
+        narrow = data.replace(codecs.BOM_UTF16_LE, b"").replace(codecs.BOM_UTF16_BE, b"").replace(b"\0", b"")
+        mixed = Revocations(found.before)
+        _take_lines(mixed, narrow.decode("latin-1"), path)
+    return found
+
+
+def with_lines(ca_path: str | Path, lines: list[str]) -> bytes:
+    """Return the list with more lines, all in UTF-8. Raises ConfigError if it is no text."""
+    path = revoked_path(ca_path)
+    return "".join(f"{line}\n" for line in [*decode(_read(path), str(path)).splitlines(), *lines]).encode()
+
+
+def _read(path: Path) -> bytes:
+    try:
+        with path.open("rb") as file:
+            data = file.read(REVOKED_BYTES_MAX + 1)
+    except FileNotFoundError:
+        return b""
+    except OSError as problem:
+        raise TransportError(f"{path}: this list cannot be read: {problem.strerror}") from None
+    if len(data) > REVOKED_BYTES_MAX:
+        raise TransportError(f"{path}: this list cannot be read: it has more than {REVOKED_BYTES_MAX:,} bytes")
+    return data
+
+
+def _take_lines(found: Revocations, text: str, path: Path) -> None:
+    for number, line in enumerate(with_plain_spaces(text).splitlines(), start=1):
+        if (words := line.partition("#")[0].split()) and (cause := _take_line(found, words)):
+            found.problems.append(f"{path}: line {number}: {cause}")
+
+
+def _take_line(found: Revocations, words: list[str]) -> str | None:
+    """Refuse whom the line names. Returns what is unclear about it, or None."""
+    first, *others = words
+    before, rest = _split_time(others)
+    if _NAME.fullmatch(first) and not rest:
+        found.refuse(first, before)
+        meant = _FILE_ENDING.sub("", first if before < inf else first.lower())
+        if meant in (first, ""):
+            return None
+        found.refuse(meant, before)
+        return f"{first} may mean {meant}, so both are refused. Write the name as the certificate has it, and a time"
+    for name in _names_in(first):
+        found.refuse(name, before)
+    for name in _names_in(" ".join(rest)):
+        found.refuse(name, inf)
+    return "this is not one name and a time such as 2026-12-22T10:00:00Z, so each name in the line is refused"
+
+
+def _split_time(words: list[str]) -> tuple[float, list[str]]:
+    """Return the time with which the words begin, and the other words. Without one, it is later than all."""
+    for count in range(min(len(words), _TIME_WORDS_MAX), 0, -1):
+        with suppress(ValueError, OverflowError):
+            moment = datetime.fromisoformat(" ".join(words[:count]))
+            return (moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp(), words[count:]
+    return inf, words
+
+
+def _names_in(text: str) -> list[str]:
+    """Return each name that the text may mean."""
+    written = _NAME.findall(text)
+    bare = [_FILE_ENDING.sub("", name.strip(".-")) for name in written]
+    return [name for name in (*written, *bare, *map(str.lower, bare)) if name]
+
+
+def _shortened(texts: list[str]) -> list[str]:
+    more = len(texts) - REVOKED_TOLD_MAX
+    return texts[:REVOKED_TOLD_MAX] + [f"and {more} more"] * (more > 0)

@@ -1,0 +1,68 @@
+"""The file `revoked` as people save and type it. Nothing that it may mean lets anybody in."""
+
+import math
+import random
+
+import pytest
+
+from raftstore.errors import TransportError
+from raftstore.transport import revocations
+from raftstore.transport.revocations import read_revocations, with_lines
+
+CLEAN = ["alice", "bob 2026-12-22T10:00:00Z"]
+MEANS = {"alice": math.inf, "bob": 1_797_933_600}
+
+
+def read(directory, data):
+    (directory / "revoked").write_bytes(data)
+    return read_revocations(directory / "ca.pem")
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_harmless_changes_change_nothing(tmp_path, seed):
+    rng = random.Random(seed)
+    lines = []
+    for line in CLEAN:
+        lines += rng.sample(["", "# gestohlen in Köln", " \t"], rng.randint(0, 2))
+        line = line.replace(" ", rng.choice((" ", "\t", "\xa0", "  "))).replace("T10", rng.choice(("T10", " 10")))
+        lines.append(rng.choice(("", "  ", "\u200b")) + line + rng.choice(("", " ", " # lost")))
+    end = rng.choice(("\n", "\r\n", "\r"))
+    text = end.join(lines) + rng.choice(("", end))
+    found = read(tmp_path, text.encode(rng.choice(("utf-8", "utf-8-sig", "utf-16", "utf-32"))))
+    assert (found.before, found.problems) == (MEANS, [])
+
+
+@pytest.mark.parametrize(
+    "line", ["bob alice", "alice, bob", "bob;alice", '"alice"', "Alice", "alice.pem", "- alice", "bob 2026-12-22 alice"]
+)
+def test_an_unclear_line_is_reported_and_refuses_each_name_in_it(tmp_path, line):
+    found = read(tmp_path, f"carol\n{line}\n".encode())
+    (problem,) = found.problems
+    assert found.before["alice"] == math.inf and "revoked: line 2: " in problem
+
+
+def test_a_remark_behind_a_time_lets_the_newer_certificate_in(tmp_path):
+    found = read(tmp_path, b"bob 2026-12-22T10:00:00Z lost laptop\n")
+    assert (found.before["bob"], len(found.problems)) == (MEANS["bob"], 1)
+
+
+@pytest.mark.parametrize("encodings", [("utf-8", "utf-16"), ("utf-16", "utf-8"), ("utf-8", "utf-16-le")])
+@pytest.mark.parametrize("name", ["bob", "carol1"])
+def test_lines_that_a_shell_has_appended_in_another_encoding_count(tmp_path, encodings, name):
+    found = read(tmp_path, "alice\n".encode(encodings[0]) + f"{name}\n".encode(encodings[1]))
+    assert found.before.keys() >= {"alice", name} and found.problems
+
+
+def test_lines_are_added_to_a_file_in_any_encoding(tmp_path):
+    read(tmp_path, CLEAN[0].encode("utf-16"))
+    found = read(tmp_path, with_lines(tmp_path / "ca.pem", CLEAN[1:]))
+    assert (found.before, found.problems) == (MEANS, [])
+
+
+def test_the_file_and_what_is_told_of_it_are_bounded(tmp_path, monkeypatch):
+    data = "".join(f"a{number},\n" for number in range(100)).encode()
+    found = read(tmp_path, data)
+    assert found.told_names()[-1] == found.told_problems()[-1] == "and 80 more"
+    monkeypatch.setattr(revocations, "REVOKED_BYTES_MAX", len(data) - 1)
+    with pytest.raises(TransportError, match="revoked: this list cannot be read: it has more than"):
+        read(tmp_path, data)
