@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
 from random import Random
@@ -94,7 +95,11 @@ class Program:
         self.returncode: int | None = None
 
     async def wait(self) -> int:
-        self.returncode = await self._task
+        try:
+            self.returncode = await self._task
+        except asyncio.CancelledError:
+            self.returncode = -signal.SIGKILL
+            raise
         return self.returncode
 
 

@@ -18,6 +18,7 @@ from raftstore.errors import RaftstoreError
 from raftstore.system import error_texts
 
 COMMAND_TIMEOUT_S = 30.0
+KILLED_WAIT_S = 0.5  # A process that hangs in the kernel does not end when it is killed.
 FLAGS = 0x8913  # SIOCGIFFLAGS
 HARDWARE_ADDRESS = 0x8927  # SIOCGIFHWADDR
 
@@ -89,6 +90,17 @@ async def wait_or_kill(process: asyncio.subprocess.Process) -> int:
         if process.returncode is None:
             with contextlib.suppress(ProcessLookupError):  # It has just ended.
                 os.killpg(process.pid, signal.SIGKILL)
+            await _wait_for_killed(process)
+
+
+async def _wait_for_killed(process: asyncio.subprocess.Process) -> None:
+    """Collect a killed process, in case the event loop closes next. The caller is being cancelled already."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + KILLED_WAIT_S
+    while process.returncode is None and loop.time() < deadline:
+        with contextlib.suppress(asyncio.CancelledError, TimeoutError):
+            async with asyncio.timeout_at(deadline):
+                await process.wait()
 
 
 def _without_keys(text: str) -> str:

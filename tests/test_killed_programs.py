@@ -1,0 +1,26 @@
+"""A program that is killed has ended before its caller goes on, so that a loop which closes leaves nothing behind."""
+
+import asyncio
+import signal
+
+import pytest
+
+from raftstore.system.programs import wait_or_kill
+
+
+@pytest.mark.parametrize("cancellations", [1, 2])
+def test_a_cancelled_wait_returns_when_the_program_has_ended(cancellations):
+    """The second cancellation is that of `asyncio.run` at its end."""
+
+    async def main():
+        process = await asyncio.create_subprocess_exec("sleep", "600", start_new_session=True)
+        waiting = asyncio.ensure_future(wait_or_kill(process))
+        for _ in range(cancellations):
+            await asyncio.sleep(0)
+            waiting.cancel()
+        await asyncio.wait((waiting,))
+        found = waiting.cancelled(), process.returncode
+        await process.wait()
+        assert found == (True, -signal.SIGKILL)
+
+    asyncio.run(main())
