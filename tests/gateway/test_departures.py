@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from random import Random
 
+from raftstore.gateway.api import parts_of
 from raftstore.gateway.departures import Departures
 from tests.support.data_path import change, gateways, serve
 from tests.support.waiting import until
@@ -49,6 +50,7 @@ def test_the_gate_moves_on_although_some_client_is_always_leaving() -> None:
 
             path.release = release
             opened = path.wall.opened
+            departures = parts_of(path).common.deadline.departures
             for name in names:
                 await change(path.node, {f"client/{name}": None})
                 await until(lambda name=name: name in leaving or path.has_given_up)
@@ -56,7 +58,8 @@ def test_the_gate_moves_on_although_some_client_is_always_leaving() -> None:
                     leaving[earlier].set()
                 if path.has_given_up or path.wall.opened >= opened + 5:
                     break
-                await asyncio.sleep(0.05)
+                looks = departures._looks
+                await until(lambda looks=looks: departures._looks > looks or path.has_given_up, "the next look")
             assert path.wall.opened >= opened + 5 and not path.has_given_up and "stays" in path.kernel
             del path.release
             leaving[name].set()
