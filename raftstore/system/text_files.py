@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import codecs
+import os
+from pathlib import Path
 from typing import IO
 
 from raftstore.errors import ConfigError
@@ -18,6 +20,20 @@ _END_OF_FILE = "\x1a"  # `copy` of Windows appends it.
 _OTHER_SPACES = [0xA0, 0x1680, *range(0x2000, 0x200B), 0x202F, 0x205F, 0x3000]
 _WITHOUT_WIDTH = [0xAD, 0x200B, 0x200E, 0x200F, *range(0x202A, 0x202F), 0x2060, 0xFEFF]
 _PLAIN_SPACES = dict.fromkeys(_OTHER_SPACES, " ") | dict.fromkeys(_WITHOUT_WIDTH, "")
+
+
+def expanded(path: str | Path) -> Path:
+    """Return the path with `~` expanded, which a shell leaves in quotes, behind `=` and in files."""
+    return Path(os.path.expanduser(path))
+
+
+def read_file(path: str | Path, bytes_max: int) -> str:
+    """Return the text of a file that a person may have edited, as `decode` does.
+
+    Raises OSError if it cannot be read, because only the caller knows what to advise then.
+    """
+    with expanded(path).open("rb") as file:
+        return read_text(file, str(path), bytes_max)
 
 
 def read_text(file: IO[bytes], source: str, bytes_max: int) -> str:
