@@ -42,13 +42,14 @@ def sign_head(report: VerifyReport, node: NodeConfig) -> str:
     return json.dumps(head | {"signature": key.sign(json.dumps(head).encode(), ALGORITHM).hex()})
 
 
-def read_heads(path: Path, ca_path: Path) -> list[SignedHead]:
+def read_heads(path: Path, *ca_paths: Path) -> list[SignedHead]:
     """Return the heads in a file. Raises StorageError if a line was not signed by the node that it names.
 
-    The certificate may have expired since.
+    One of the authorities in `ca_paths` must have issued its certificate, which may have expired since.
     """
     heads = []
-    authorities = certificates_in(ca_path)
+    authorities = [ca for ca_path in ca_paths for ca in certificates_in(ca_path)]
+    known_by = " or ".join(map(str, ca_paths))
     for count, line in enumerate(path.read_text(errors="replace").splitlines(), start=1):
         try:
             head = json.loads(line)
@@ -60,7 +61,7 @@ def read_heads(path: Path, ca_path: Path) -> list[SignedHead]:
         except (ValueError, TypeError, LookupError, AttributeError, InvalidSignature):
             is_node = False
         if not is_node or not any(has_signed(ca, cert) for ca in authorities):
-            raise StorageError(f"{path}:{count}: no node that {ca_path} knows has signed this (--ca names another)")
+            raise StorageError(f"{path}:{count}: no node that {known_by} knows has signed this (--ca names another)")
         heads.append(head)
     if not heads:
         raise StorageError(f"{path}: there is no signed chain head in this file")

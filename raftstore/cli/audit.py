@@ -251,7 +251,7 @@ def head(target: Target) -> None:
 @audit.command()
 @click.argument("files", nargs=-1, type=click.Path(path_type=Path))
 @click.option("--against", type=click.Path(path_type=Path), help="Compare with heads that `audit head` has printed.")
-@click.option("--ca", type=click.Path(path_type=Path), help="The CA of those heads. [default: that of cluster.conf]")
+@click.option("--ca", type=click.Path(path_type=Path), help="A former CA of those heads, beside the present one.")
 @common_options(node_option("Verify only the files of this node. [default: of all]"), output_option)
 def verify(target: Target, files: tuple[Path, ...], against: Path | None, ca: Path | None) -> None:
     """Check that audit files are complete and unchanged, and equal on all nodes.
@@ -275,7 +275,7 @@ def verify(target: Target, files: tuple[Path, ...], against: Path | None, ca: Pa
     if against:
         from raftstore.audit.heads import contradictions, read_heads  # The import is slow, and few need it.
 
-        heads = read_heads(against, ca or target.config.ca_path)
+        heads = read_heads(against, *_authority_files(target, ca))
         differences += contradictions(heads, reports, are_separate)
     _show(target, reports, differences, absent, are_separate)
     damaged = sum(bool(report.problems) for report in reports)
@@ -284,6 +284,16 @@ def verify(target: Target, files: tuple[Path, ...], against: Path | None, ca: Pa
         raise Failure(f"{found}, and {len(differences)} differences were found.")
     if against and target.output == "table":
         click.echo(f"Nobody has rewritten the history since the heads in {against} were signed.")
+
+
+def _authority_files(target: Target, given: Path | None) -> list[Path]:
+    """The file of --ca and that of cluster.conf. An auditor who names one needs neither cluster.conf nor its CA."""
+    if given is None:
+        return [target.config.ca_path]
+    with suppress(ConfigError, OSError):
+        if target.config.ca_path.exists():
+            return [given, target.config.ca_path]
+    return [given]
 
 
 def _are_separate(target: Target) -> bool:

@@ -435,6 +435,11 @@ def test_only_heads_that_a_node_has_signed_count(signed: tuple[Path, Path]) -> N
     assert cli("audit", "verify", *against, "--ca", str(config.parent / "old.pem")).exit_code == 0
 
     for name in ("pem", "key"):
+        shutil.copy(config.parent / f"other/vpn-1.{name}", config.parent)
+    heads.write_text(line + "\n" + cli("audit", "head", "-c", str(config), "--node", "vpn-1").stdout)
+    assert cli("audit", "verify", *against, "--ca", str(config.parent / "old.pem")).exit_code == 0  # Both CAs count.
+
+    for name in ("pem", "key"):
         shutil.copy(config.parent / f"operator.{name}", config.parent / f"vpn-1.{name}")
     heads.write_text(cli("audit", "head", "-c", str(config), "--node", "vpn-1").stdout)
     assert cli("audit", "verify", *against, "--ca", str(config.parent / "old.pem")).exit_code == 1
