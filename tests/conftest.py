@@ -129,6 +129,15 @@ def fast_starts() -> Iterator[None]:
         yield
 
 
+@pytest.fixture(scope="session", autouse=True)
+def without_the_machines_config(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Keep commands in this process from finding a real cluster. A command in another one must be given its file."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delenv("RAFTSTORE_CONFIG", raising=False)
+        patch.setattr("raftstore.cli.paths.SYSTEM_CONFIG", tmp_path_factory.getbasetemp() / "etc" / "cluster.conf")
+        yield
+
+
 @pytest.fixture(autouse=True)
 def restored_logging() -> Iterator[None]:
     """Restore the logging after each test, because some tests run the command line, which configures it."""

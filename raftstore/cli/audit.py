@@ -22,6 +22,7 @@ from raftstore.audit.search import OwnerFound, owner_at, search, why_unproven
 from raftstore.audit.verify import VerifyReport, compare, unfilled, verify_files
 from raftstore.cli.exits import Failure
 from raftstore.cli.output import show, shown, table_of
+from raftstore.cli.paths import TypedPath
 from raftstore.cli.session import to_ms
 from raftstore.cli.target import Target, api_command, common_options, node_option, output_option
 from raftstore.client import NoAnswer
@@ -65,7 +66,7 @@ def audit() -> None:
 
 @audit.command()
 @click.argument("session_id", metavar="SESSION")
-@click.argument("files", nargs=-1, type=click.Path(path_type=Path))
+@click.argument("files", nargs=-1, type=TypedPath(path_type=Path))
 @click.option("--at", "at_ms", type=moment, default="0s", show_default="now", help='Such as "2026-12-17 03:12".')
 @common_options(node_option("Search only the files of this node. [default: of all]"), output_option)
 def owner(target: Target, session_id: str, files: tuple[Path, ...], at_ms: int) -> None:
@@ -214,7 +215,7 @@ def line_of(event: dict[str, Any]) -> str:
 
 
 @audit.command()
-@click.argument("directory", required=False, type=click.Path(path_type=Path, file_okay=False))
+@click.argument("directory", required=False, type=TypedPath(path_type=Path, file_okay=False))
 @common_options()
 def archive(target: Target, directory: Path | None) -> None:
     """Move the old audit files of the nodes on this machine into DIRECTORY, and compress them.
@@ -249,9 +250,9 @@ def head(target: Target) -> None:
 
 
 @audit.command()
-@click.argument("files", nargs=-1, type=click.Path(path_type=Path))
-@click.option("--against", type=click.Path(path_type=Path), help="Compare with heads that `audit head` has printed.")
-@click.option("--ca", type=click.Path(path_type=Path), help="A former CA of those heads, beside the present one.")
+@click.argument("files", nargs=-1, type=TypedPath(path_type=Path))
+@click.option("--against", type=TypedPath(path_type=Path), help="Compare with heads that `audit head` has printed.")
+@click.option("--ca", type=TypedPath(path_type=Path), help="A former CA of those heads, beside the present one.")
 @common_options(node_option("Verify only the files of this node. [default: of all]"), output_option)
 def verify(target: Target, files: tuple[Path, ...], against: Path | None, ca: Path | None) -> None:
     """Check that audit files are complete and unchanged, and equal on all nodes.

@@ -14,6 +14,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from raftstore.cli.exits import Failure
 from raftstore.cli.output import print_progress
+from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import Target, common_options, node_option
 from raftstore.compat.options import ca_key_option
 from raftstore.manage.certificates import certify, read_ca
@@ -57,7 +58,7 @@ def renew(target: Target, names: tuple[str, ...], ca_key: Path | None) -> None:
 
 @cert.command("client")
 @click.argument("name")
-@click.argument("directory", metavar="[DIR]", type=click.Path(path_type=Path, file_okay=False), default=Path())
+@click.argument("directory", metavar="[DIR]", type=TypedPath(path_type=Path, file_okay=False), default=Path())
 @click.option("--role", type=click.Choice(ROLES), default=READ, help="What its holder may do.")
 @ca_key_option
 @common_options(node_option("With --role gateway: the node whose sessions the holder steers."))

@@ -10,6 +10,7 @@ import click
 
 from raftstore.cli.exits import Failure
 from raftstore.cli.output import print_progress, show, table_of, table_of_one
+from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import (
     Target,
     api_command,
@@ -34,7 +35,7 @@ def config() -> None:
 
 
 @config.command()
-@click.argument("file", required=False, type=click.Path(path_type=Path))
+@click.argument("file", required=False, type=TypedPath(path_type=Path))
 @common_options(node_option("Insist that this node's certificate is here and good."), output_option)
 def check(target: Target, file: Path | None) -> None:
     """Check cluster.conf and the certificates without starting anything.

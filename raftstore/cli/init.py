@@ -9,18 +9,20 @@ from typing import Any
 import click
 
 from raftstore.cli.output import print_progress
+from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import STDIN, file_or_stdin, strategy_option
 from raftstore.config import WireguardTable
 from raftstore.config.tables import BALANCED, MODES
 from raftstore.manage.cluster import OPERATOR
 from raftstore.manage.new_cluster import CA_NAME, CONFIG_NAME, NewCluster, create_cluster, is_on_loopback, node_tables
+from raftstore.system.text_files import expanded
 from raftstore.wireguard.server_files.reading import read_key_file, read_server_file
 
 _PORT = click.IntRange(1, 65_535)
 
 
 @click.command()
-@click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
+@click.argument("directory", metavar="DIR", type=TypedPath(path_type=Path))
 @click.option(
     "--nodes",
     type=click.IntRange(1, 99),
@@ -137,7 +139,9 @@ def _check_gateway_options(wireguard: bool, given: dict[str, Any], key_file: str
 
 
 def _import_command(old_file: str) -> str:
-    return f"raftstore wireguard import {'FILE' if old_file == STDIN else shlex.quote(str(Path(old_file).absolute()))}"
+    return (
+        f"raftstore wireguard import {'FILE' if old_file == STDIN else shlex.quote(str(expanded(old_file).absolute()))}"
+    )
 
 
 def _say_how_to_replace(gateways: WireguardTable, old_file: str) -> None:

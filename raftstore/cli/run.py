@@ -11,6 +11,7 @@ import click
 import uvloop
 
 from raftstore.cli.exits import TRY_AGAIN, Failure
+from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import Option, Target, common_options, node_option
 from raftstore.compat.options import insecure_option
 from raftstore.config import ClusterConfig, NodeConfig
@@ -43,14 +44,14 @@ def gate_option(text: str) -> Option:
 )
 @click.option(
     "--hook",
-    type=click.Path(exists=True, dir_okay=False, executable=True, resolve_path=True),
+    type=TypedPath(exists=True, dir_okay=False, executable=True, resolve_path=True),
     metavar="PROGRAM",
     help="Be a gateway for any VPN. The program lets clients pass, or stops them.",
 )
 @gate_option("With --hook: let packets pass here only while this node holds its lease. Repeat it for each device.")
 @click.option(
     "--announce",
-    type=click.Path(exists=True, dir_okay=False, executable=True, resolve_path=True),
+    type=TypedPath(exists=True, dir_okay=False, executable=True, resolve_path=True),
     metavar="PROGRAM",
     help='With the mode "floating": the program that moves the virtual IP here. It gets address, node and epoch.',
 )

@@ -11,8 +11,9 @@ import click
 
 from raftstore.cli.exits import Failure
 from raftstore.cli.output import print_progress, show, table_of_one
+from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import Target, api_command, common_options, node_option, output_option
-from raftstore.errors import FormatError
+from raftstore.errors import ConfigError, FormatError
 from raftstore.manage.backup import SavedState, load_backup, save_backup
 from raftstore.manage.recovery import CONFIRMATION, recover_cluster, restore_cluster
 from raftstore.ops import NUMBER_MAX
@@ -25,7 +26,7 @@ def snapshot() -> None:
     """Save the state of a cluster to a file, look at the file, and restore a cluster from it."""
 
 
-_file = click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
+_file = click.argument("file", type=TypedPath(path_type=Path, dir_okay=False))
 
 
 @snapshot.command()
@@ -129,7 +130,10 @@ def _show(target: Target, saved: SavedState) -> None:
     machine = saved.machine
     now = saved.cluster_map
     # The file has only a digest of the cluster's name. So the name is known if cluster.conf is here and has the same.
-    cluster = target.config.cluster if target.config_path.exists() else ""
+    try:
+        cluster = target.config.cluster
+    except ConfigError:
+        cluster = ""
     states = Counter(str(STATE_NAMES[record.state]) for record in machine.sessions.values())
     shown = {
         "whole": True,

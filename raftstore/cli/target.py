@@ -11,13 +11,16 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, TypeVar
 
 import click
+from click.core import ParameterSource
 
 from raftstore.cli.exits import OUTPUT
+from raftstore.cli.paths import LOCAL_CONFIG, SYSTEM_CONFIG, TypedPath, check_was_found, default_config
 from raftstore.compat.config import PLAIN_API, PLAIN_TCP
 from raftstore.compat.notices import print_once
 from raftstore.compat.options import certificate_options
-from raftstore.config import STRATEGIES, NodeConfig
+from raftstore.config import STRATEGIES, ClusterConfig, NodeConfig
 from raftstore.manage.cluster import TIMEOUT_DEFAULT_S, Cluster
+from raftstore.system.text_files import expanded
 
 if TYPE_CHECKING:
     from raftstore.client import Client
@@ -35,6 +38,12 @@ class Target(Cluster):
 
     output: str = "table"
 
+    @functools.cached_property
+    def config(self) -> ClusterConfig:
+        """What cluster.conf says. Raises ConfigError if there is none, or if it cannot be used."""
+        check_was_found(self.config_path)
+        return ClusterConfig.load(self.config_path)
+
     def client(self, node: NodeConfig, timeout_s: float | None = None) -> Client:
         """A client of that node. If its API is of a deprecated kind, the user is told so."""
         if node.api.kind == PLAIN_TCP:
@@ -51,14 +60,20 @@ class Target(Cluster):
         return asyncio.run(run())
 
 
+def _named_or_found(context: click.Context, _option: click.Parameter, path: Path) -> Path:
+    return default_config() if context.get_parameter_source("config_path") is ParameterSource.DEFAULT else path
+
+
 config_option = click.option(
     "--config",
     "-c",
     "config_path",
-    type=click.Path(path_type=Path),
+    type=TypedPath(path_type=Path, readable=False),  # Not every command needs it, so the reader checks that.
     envvar="RAFTSTORE_CONFIG",
-    default=Path("cluster.conf"),
-    help="The configuration file of the cluster.",
+    default=LOCAL_CONFIG,
+    show_default=False,
+    callback=_named_or_found,
+    help=f"The configuration file of the cluster. [default: RAFTSTORE_CONFIG, ./{LOCAL_CONFIG}, {SYSTEM_CONFIG}]",
 )
 output_option = click.option(
     "--output",
@@ -78,7 +93,7 @@ strategy_option = click.option(
 
 def file_or_stdin(name: str) -> Path | IO[bytes]:
     """What an argument means that names a file to read."""
-    return sys.stdin.buffer if name == STDIN else Path(name)
+    return sys.stdin.buffer if name == STDIN else expanded(name)
 
 
 def node_option(text: str, *, required: bool = False) -> Option:

@@ -10,6 +10,7 @@ import click
 
 from raftstore.cli.exits import Failure
 from raftstore.cli.output import show
+from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import output_option
 from raftstore.members import read_map_entry
 from raftstore.ops import OP_NAMES
@@ -23,7 +24,7 @@ from raftstore.system.disk import OsDisk
 OPS_SHOWN = 4  # of a log entry with many operations
 BYTES_SHOWN = 24  # of an entry that holds no operations
 
-_directory = click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
+_directory = click.argument("directory", metavar="DIR", type=TypedPath(path_type=Path))
 
 
 @click.group()

@@ -9,11 +9,12 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from raftstore.cli.paths import TypedPath
 from raftstore.compat.notices import print_once
 
 Option = Callable[[Callable[..., None]], Callable[..., None]]
 
-_FILE = click.Path(path_type=Path, readable=False)  # A file is checked when it is needed, and not before.
+_FILE = TypedPath(path_type=Path, readable=False)  # A file is checked when it is needed, and not before.
 
 
 def _old_option(flag: str, name: str, advice: str, **settings: Any) -> Option:

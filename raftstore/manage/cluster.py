@@ -23,6 +23,7 @@ from raftstore.errors import RaftstoreError
 from raftstore.manage.errors import RENEW, NoNodeAnswersError, ProcedureError
 from raftstore.manage.views import NOT_IN_FILE, Unanswered, View, lease_of, member_ids
 from raftstore.status import Status
+from raftstore.system.text_files import expanded
 
 if TYPE_CHECKING:
     import ssl
@@ -176,8 +177,8 @@ class Cluster:
         from raftstore.transport.tls import TlsFiles, certificates_in, check_dates, client_context  # nor this one
 
         directory = self.config.tls_dir
-        cert = Path(self.cert_path or os.environ.get("RAFTSTORE_CERT") or directory / f"{OPERATOR}.pem")
-        key = Path(self.key_path or os.environ.get("RAFTSTORE_KEY") or directory / f"{OPERATOR}.key")
+        cert = expanded(self.cert_path or os.environ.get("RAFTSTORE_CERT") or directory / f"{OPERATOR}.pem")
+        key = expanded(self.key_path or os.environ.get("RAFTSTORE_KEY") or directory / f"{OPERATOR}.key")
         for path in (cert, key):
             if not path.exists():
                 raise ProcedureError(

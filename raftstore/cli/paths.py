@@ -1,0 +1,46 @@
+"""The paths that people give to commands, and where commands look for cluster.conf if they are given none."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+import click
+
+from raftstore.errors import ConfigError
+from raftstore.system.text_files import expanded
+
+LOCAL_CONFIG = Path("cluster.conf")
+SYSTEM_CONFIG = Path("/etc/raftstore/cluster.conf")
+
+
+class TypedPath(click.Path):
+    """The type of every option and argument that is a path. It expands the `~` that a shell leaves in `--ca=~/x`."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Return the path, checked as `click.Path` does."""
+        return super().convert(expanded(value) if str(value).startswith("~") else value, param, ctx)
+
+
+def default_config() -> Path:
+    """Return the cluster.conf of the working directory, unless only the machine has one."""
+    return SYSTEM_CONFIG if _is_missing(LOCAL_CONFIG) and not _is_missing(SYSTEM_CONFIG) else LOCAL_CONFIG
+
+
+def check_was_found(config_path: Path) -> None:
+    """Raise ConfigError, which says how to name the file, if `default_config` had none to choose."""
+    if config_path == LOCAL_CONFIG and _is_missing(LOCAL_CONFIG) and _is_missing(SYSTEM_CONFIG):
+        raise ConfigError(
+            f"{LOCAL_CONFIG}: there is no such file here or in {SYSTEM_CONFIG.parent}. Name it with --config FILE or "
+            "RAFTSTORE_CONFIG. To make one, use: raftstore init DIR"
+        )
+
+
+def _is_missing(path: Path) -> bool:
+    """A broken link, or a file that this user may not look at, is not missing. Reading it tells what is wrong."""
+    try:
+        os.lstat(path)
+    except OSError as problem:
+        return isinstance(problem, (FileNotFoundError, NotADirectoryError))
+    return False
