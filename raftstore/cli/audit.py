@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import json
-import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import fields
-from datetime import datetime
+from functools import partial
 from itertools import takewhile
 from pathlib import Path
 from typing import Any
@@ -23,14 +22,15 @@ from raftstore.audit.verify import VerifyReport, compare, unfilled, verify_files
 from raftstore.cli.exits import Failure
 from raftstore.cli.output import show, shown, table_of
 from raftstore.cli.paths import TypedPath
-from raftstore.cli.session import to_ms
 from raftstore.cli.target import Target, api_command, common_options, node_option, output_option
 from raftstore.client import NoAnswer
 from raftstore.config import ClusterConfig
 from raftstore.errors import ConfigError
-from raftstore.ownership.events import time_of
+from raftstore.system.time_options import PastTime
+from raftstore.system.times import format_time
 
 TAIL_DEFAULT = 20
+TIME_WIDTH = len("2026-12-17 03:12:00.000 CET")
 _WHY = {
     "SessionCreated": "it was created there",
     "Revived": "it was created there again",
@@ -42,23 +42,6 @@ _WHY = {
 }
 
 
-def moment(text: str) -> int:
-    """Read a local time such as "2026-12-17 03:12", or how long ago it was, such as "2h". Returns ms since 1970."""
-    try:
-        is_ago = text.endswith(("s", "m", "h", "d"))
-        seconds = time.time() - to_ms(text) / 1000 if is_ago else datetime.fromisoformat(text).timestamp()
-        datetime.fromtimestamp(seconds)  # This fails for a time before the year 1.
-    except (click.BadParameter, ValueError, OverflowError):
-        raise click.BadParameter(f'{text!r} is not a time such as "2026-12-17 03:12" or "2h".') from None
-    if seconds > time.time():
-        raise click.BadParameter(f"{text!r} is still to come.")
-    return round(seconds * 1000)
-
-
-def _local(wall_ms: int) -> str:
-    return f"{datetime.fromtimestamp(wall_ms / 1000).astimezone():%Y-%m-%d %H:%M:%S %Z}"
-
-
 @click.group()
 def audit() -> None:
     """Read or verify the trail of every ownership change and every refusal."""
@@ -67,7 +50,7 @@ def audit() -> None:
 @audit.command()
 @click.argument("session_id", metavar="SESSION")
 @click.argument("files", nargs=-1, type=TypedPath(path_type=Path))
-@click.option("--at", "at_ms", type=moment, default="0s", show_default="now", help='Such as "2026-12-17 03:12".')
+@click.option("--at", "at_ms", type=PastTime(), default="now", help='Such as "2026-12-17 03:12" or "2h ago".')
 @common_options(node_option("Search only the files of this node. [default: of all]"), output_option)
 def owner(target: Target, session_id: str, files: tuple[Path, ...], at_ms: int) -> None:
     """Tell which node owned a session at a moment, since when and why.
@@ -86,8 +69,9 @@ def owner(target: Target, session_id: str, files: tuple[Path, ...], at_ms: int) 
     if problem := why_unproven(paths, found, at_ms):
         advice = "Use the files of another node. `raftstore audit verify` shows which are whole"
         raise Failure(f"These files do not prove who owned {session_id}. {problem}. {advice}.")
-    answer = _answer(session_id, _local(at_ms), found)
-    body = {"answer": answer, **found._asdict()}
+    answer = _answer(session_id, at_ms, found, format_time)
+    in_seconds = partial(format_time, timespec="seconds")  # Programs find the milliseconds in the events.
+    body = {"answer": _answer(session_id, at_ms, found, in_seconds), **found._asdict()}
     if found.last is None:
         raise Failure(answer, body=body)
     show(target.output, body, answer)
@@ -98,8 +82,9 @@ def _knowledge(found: OwnerFound) -> tuple[int, bool, bool]:
     return (found.last["state_version"] if found.last else 0, not found.gaps, found.since is not None)
 
 
-def _answer(session_id: str, at: str, found: OwnerFound) -> str:
+def _answer(session_id: str, at_ms: int, found: OwnerFound, when: Callable[[int], str]) -> str:
     """One sentence with the answer, and a further one for each thing that the reader must know beside it."""
+    at = when(at_ms)
     last = found.last
     event = found.since or found.last
     later = found.later
@@ -112,17 +97,17 @@ def _answer(session_id: str, at: str, found: OwnerFound) -> str:
             whom = "Nobody"
             event = last
             why = "it had ended ({reason})"
-        text = f"{whom} owned {session_id} at {at}, since {_local(event['wall_ms'])}, because {why.format_map(event)}"
+        text = f"{whom} owned {session_id} at {at}, since {when(event['wall_ms'])}, because {why.format_map(event)}"
         asked = f", asked by {_who(event)}" if _who(event) else ""
         notes = [f"{text}{asked} (event {event['number']}, chain head {event['head']})"]
         if last["to_state"] == "FROZEN":
             notes.append("It was being moved at that moment, so no node could act for it")
         elif later and "FAILOVER" in str(later["reason"]):
-            taken = f"{later['owner']} took it over at {_local(later['wall_ms'])}"
+            taken = f"{later['owner']} took it over at {when(later['wall_ms'])}"
             notes.append(f"{taken}, because {whom} had stopped at some moment before")
     for gap in found.gaps:
         missing = f"Events {gap['from']} to {gap['to']} are missing here, and may tell something else"
-        ends = f"The files end with event {gap['number']}, of {_local(gap['wall_ms'])}"
+        ends = f"The files end with event {gap['number']}, of {when(gap['wall_ms'])}"
         notes.append(missing if gap["to"] else ends)
     return " ".join(f"{note}." for note in notes)
 
@@ -135,7 +120,7 @@ def _who(event: dict[str, Any]) -> str:
 @click.option("--lines", type=click.IntRange(0), default=TAIL_DEFAULT, help="Show the last so many.")
 @click.option("--after", type=click.IntRange(0), metavar="NUMBER", help="Show all events after this one instead.")
 @click.option("--session", "session_id", metavar="SESSION", help="Show all events of this session instead.")
-@click.option("--since", "since_ms", type=moment, help='Show all events since then instead, such as "2h".')
+@click.option("--since", "since_ms", type=PastTime(), help='Show all events since then instead, such as "2h".')
 @click.option("--follow", "-f", is_flag=True, help="Go on with new events until you press Ctrl-C.")
 @api_command
 def tail(
@@ -196,8 +181,10 @@ def line_of(event: dict[str, Any]) -> str:
     name = event.get("event")
     if name == "AuditGap":
         lost = f"events {event.get('from')} to {event.get('to')} are not in the files of this node"
-        return f"{number:>8} {'':24} AuditGap: {lost}"
-    parts = [f"{number:>8} {time_of(event.get('wall_ms')) or '-':24} {name}"]
+        return f"{number:>8} {'':{TIME_WIDTH}} AuditGap: {lost}"
+    wall_ms = event.get("wall_ms")
+    when = format_time(wall_ms, "milliseconds") if isinstance(wall_ms, int) else "-"
+    parts = [f"{number:>8} {when:{TIME_WIDTH}} {name}"]
     if event.get("session_id"):
         parts.append(str(event["session_id"]))
     if event.get("from_state") != event.get("to_state"):

@@ -8,16 +8,19 @@ import click
 
 from raftstore.cli.exits import Failure
 from raftstore.cli.output import print_progress, show, shown, table_of_one
-from raftstore.cli.session import to_ms
 from raftstore.cli.target import Target, api_command, slow_command
 from raftstore.manage.maintenance import drain_node, fail_over, transfer_leadership
-from raftstore.manage.wording import duration
+from raftstore.ops import NUMBER_MAX
+from raftstore.system.durations import format_duration
+from raftstore.system.time_options import Duration
 from raftstore.types import OpId
 
 
 @click.command()
 @click.option(
-    "--end-in", type=to_ms, metavar="TIME", help="With strategy sticky: end the remaining sessions after this time."
+    "--end-in",
+    type=Duration("ms", 0, NUMBER_MAX, whole=True, needs_unit=True),
+    help="With strategy sticky: end the remaining sessions after this time, such as 30m.",
 )
 @slow_command
 def drain(target: Target, end_in: int | None) -> None:
@@ -40,7 +43,7 @@ def drain(target: Target, end_in: int | None) -> None:
     done = asyncio.run(drain_node(target, target.node_id, end_in_ms=end_in, progress=print_progress))
     pairs: list[tuple[str, object]]
     if "empty_in_ms" in done:
-        empty_in = f"{duration(done['empty_in_ms'])}, at the latest"
+        empty_in = f"{format_duration(done['empty_in_ms'])}, at the latest"
         pairs = [("sessions left", done["remaining"]), ("empty in", empty_in)]
     else:
         pairs = [("moved", done.get("moved")), ("failed", done.get("failed"))]

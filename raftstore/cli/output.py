@@ -11,7 +11,7 @@ from rich.console import Console, Group
 from rich.table import Table
 from rich.text import Text
 
-from raftstore.manage.wording import duration
+from raftstore.system.durations import format_duration
 from raftstore.types import Session, SessionState
 
 PIPED_WIDTH = 10_000  # so wide that nothing is cut or folded, because another program may read the pipe
@@ -94,7 +94,7 @@ def session_pairs(session: Session, now_ms: int) -> list[tuple[str, object]]:
         if moment_ms is None:
             return None
         rest_ms = moment_ms - now_ms
-        return f"in {duration(rest_ms)}" if rest_ms > 0 else f"{duration(-rest_ms)} ago"
+        return f"in {format_duration(rest_ms)}" if rest_ms > 0 else f"{format_duration(-rest_ms)} ago"
 
     pairs = [
         *zip(map(str.lower, SESSION_HEADINGS), session_row(session), strict=True),

@@ -4,31 +4,26 @@ from __future__ import annotations
 
 import functools
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import click
 from rich.table import Table
 
+from raftstore.cli.exits import USAGE, Failure
 from raftstore.cli.output import SESSION_HEADINGS, session_pairs, session_row, show, table_of, table_of_one
 from raftstore.cli.target import Option, Target, api_command
 from raftstore.client import Placed
-from raftstore.errors import Rejected
+from raftstore.errors import InvalidArgument, Rejected
+from raftstore.ops import NUMBER_MAX
 from raftstore.status import Explanation, SessionJson
+from raftstore.system.durations import format_exact_duration
+from raftstore.system.time_options import Duration
 from raftstore.types import POLICIES, Binding, Reason, SessionState
 
 if TYPE_CHECKING:
     from raftstore.client import Client
-
-_UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
-
-
-def to_ms(value: str) -> int:
-    """Turn a time with its unit, such as 500ms, 90s, 15m, 1h or 7d, into milliseconds. Options have this as type."""
-    match = re.fullmatch(r"(\d{1,12})(ms|s|m|h|d)", value)
-    if match is None:
-        raise click.BadParameter(f"{value!r} is not a time with a unit. Write 500ms, 90s, 15m, 1h or 7d.")
-    return int(match[1]) * _UNITS_MS[match[2]]
 
 
 @click.group()
@@ -59,9 +54,8 @@ _nonce = click.option("--nonce", type=click.IntRange(0, 2**53 - 1), help="A numb
 _ttl = click.option(
     "--ttl",
     "ttl_ms",
-    type=to_ms,
-    metavar="TIME",
-    help="How long it lives unless renewed: 90s, 15m, 1h, 7d. [default: sessions.ttl_default_ms of cluster.conf]",
+    type=Duration("ms", 0, NUMBER_MAX, whole=True, needs_unit=True),  # Only the cluster knows its bounds.
+    help="How long it lives unless renewed: 90s, 15m, 1h30m, 7d. [default: sessions.ttl_default_ms of cluster.conf]",
 )
 
 
@@ -97,7 +91,8 @@ def _operation(*options: Option) -> Callable[[Callable[[], None]], click.Command
                 found = await client.op(described.__name__, timeout_ms=target.timeout_ms, **arguments)
                 return found, max(now_ms, found.session.created_at_ms)
 
-            _show(target, *target.ask(change))
+            with _ttl_bounds_in_units(arguments.get("ttl_ms")):
+                _show(target, *target.ask(change))
 
         function = api_command(run)
         for option in reversed(options):
@@ -105,6 +100,24 @@ def _operation(*options: Option) -> Callable[[Callable[[], None]], click.Command
         return session.command()(function)
 
     return command
+
+
+@contextmanager
+def _ttl_bounds_in_units(ttl_ms: int | None) -> Iterator[None]:
+    """Reword a node's refusal of `--ttl`, because the node names its bounds in milliseconds."""
+    try:
+        yield
+    except InvalidArgument as refusal:
+        bounds = re.fullmatch(r"must be an integer from (\d+) to (\d+)", refusal.problem)
+        if refusal.field != "ttl_ms" or ttl_ms is None or bounds is None:
+            raise
+        low_ms, high_ms = map(int, bounds.groups())
+        if ttl_ms < low_ms:
+            text = f"--ttl must be at least {format_exact_duration(low_ms)}."
+        else:
+            text = f"--ttl can be at most {format_exact_duration(high_ms)}, which is the setting sessions.ttl_max_ms."
+        body = {"outcome": "invalid", "field": refusal.field, "problem": refusal.problem}
+        raise Failure(text, USAGE, body) from None
 
 
 def _show(target: Target, found: Placed, now_ms: int) -> None:

@@ -19,7 +19,7 @@ from raftstore.compat.options import interval_option, rounds_option
 from raftstore.manage.health import Health, check_health
 from raftstore.manage.verdict import Condition
 from raftstore.manage.views import NO_MEMBER, NOT_IN_FILE, SERVES, Row, Unanswered, View
-from raftstore.manage.wording import duration
+from raftstore.system.durations import format_duration
 
 WATCH_EVERY_S = 1.0
 HEADINGS = ("NODE", "ROLE", "STATE", "SESSIONS", "LEASE", "LAG")
@@ -82,13 +82,13 @@ def _render(health: Health, wide: bool) -> Group:
     for row in health.rows:
         state = Text(row.state, {SERVES: "", NO_MEMBER: "dim"}.get(row.state, "red"))
         more = _wide_cells(health.views[row.node], row) if wide else []
-        lines.append([row.node, row.role, state, row.sessions, duration(row.lease_ms), row.lag, *more])
+        lines.append([row.node, row.role, state, row.sessions, format_duration(row.lease_ms), row.lag, *more])
     table = table_of(HEADINGS + WIDE_HEADINGS if wide else HEADINGS, lines)
     return Group(table, "", *map(Text, health.remarks), Text(str(health.verdict), "bold"))
 
 
 def _wide_cells(view: View, row: Row) -> list[object]:
-    last_contact = duration(row.last_contact_ms)
+    last_contact = format_duration(row.last_contact_ms)
     if isinstance(view, Unanswered):
         return [None, None, None, None, last_contact, None, None]
     head = f"{view['chain_head'][:HEAD_SHOWN]} @{view['chain_index']}" if "chain_head" in view else None

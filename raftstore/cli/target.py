@@ -21,6 +21,7 @@ from raftstore.compat.options import certificate_options
 from raftstore.config import STRATEGIES, ClusterConfig, NodeConfig
 from raftstore.manage.cluster import TIMEOUT_DEFAULT_S, Cluster
 from raftstore.system.text_files import expanded
+from raftstore.system.time_options import Duration
 
 if TYPE_CHECKING:
     from raftstore.client import Client
@@ -103,8 +104,8 @@ def node_option(text: str, *, required: bool = False) -> Option:
 
 def timeout_option(default_s: float) -> Option:
     """The option `--timeout`."""
-    text = "Give up when there is no answer after this time."
-    kind = click.FloatRange(0.001, 600)
+    text = "Give up when there is no answer after this time, such as 5, 500ms or 2m."
+    kind = Duration("s", 0.001, 600)
     return click.option("--timeout", "timeout_s", type=kind, default=default_s, metavar="SECONDS", help=text)
 
 

@@ -11,7 +11,8 @@ from rich.table import Table
 from raftstore.cli.long_table import GAP, Cells, Widths, long_table, narrowed
 from raftstore.cli.output import PIPED_WIDTH, shown
 from raftstore.manage.wireguard_list import WireguardClient
-from raftstore.manage.wording import byte_size, duration
+from raftstore.manage.wording import byte_size
+from raftstore.system.durations import format_duration
 from raftstore.wireguard.clients import printable
 
 FOLDED_WIDTH = 16  # Rather than lose a column, a terminal folds a longer name or label.
@@ -82,7 +83,7 @@ def _ago(moment_s: int | None) -> str | None:
     if not moment_s:
         return None
     seconds = max(0, int(time.time() - moment_s))  # Gateways tell whole seconds only.
-    return f"{duration(seconds * 1000)} ago" if seconds >= 10 else f"{seconds} s ago"
+    return f"{format_duration(seconds * 1000)} ago" if seconds >= 10 else f"{seconds} s ago"
 
 
 _COLUMNS: Mapping[str, Callable[[WireguardClient], object]] = {

@@ -18,8 +18,8 @@ from raftstore.manage.views import (
     member_ids,
     why_not_serving,
 )
-from raftstore.manage.wording import duration
 from raftstore.status import Status
+from raftstore.system.durations import format_duration
 
 ORDINARY = {"SNAPSHOT_INSTALLED", "AUDIT_GAP"}  # Every node that starts with an empty directory reports these events.
 CROWD = 0.7  # `raftstore status` warns when living sessions take more than this part of sessions.sessions_max
@@ -82,7 +82,7 @@ def _about_node(name: str, status: Status) -> Iterator[str]:
         yield f"The certificate of {name} is valid until {end}. Renew it: raftstore cert renew {name}."
     drain = status.get("drain")
     if drain and "empty_in_ms" in drain:  # The sessions of a sticky node cannot move.
-        empty_in = duration(drain["empty_in_ms"])
+        empty_in = format_duration(drain["empty_in_ms"])
         yield f"{name} is draining: {drain['remaining']} sessions left, empty in {empty_in} at the latest"
 
 

@@ -1,0 +1,64 @@
+"""The types of all command-line options that take a time or a duration, in `raftstore` and in `jepsen_like`."""
+
+from __future__ import annotations
+
+import time
+
+import click
+
+from raftstore.system.durations import UNITS_MS, format_exact_duration, parse_duration, tidied
+from raftstore.system.times import format_time, parse_time
+
+
+class Duration(click.ParamType):  # type: ignore[type-arg]  # generic in newer releases only
+    """A duration from `low` to `high`. These two, a default and the result are numbers of `unit`, a key of UNITS_MS.
+
+    So is a number that is typed without a unit, unless the option `needs_unit`. If the result must be `whole`, it is an
+    int, and otherwise a float.
+    """
+
+    name = "duration"
+
+    def __init__(self, unit: str, low: float, high: float, *, whole: bool = False, needs_unit: bool = False) -> None:
+        self._unit = unit
+        self._low_ms = round(low * UNITS_MS[unit])
+        self._high_ms = round(high * UNITS_MS[unit])
+        self._whole = whole
+        self._needs_unit = needs_unit
+
+    def convert(self, value: str | float, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        """Return the number of units, or end the command with a usage error."""
+        text = value if isinstance(value, str) else f"{value} {self._unit}"
+        try:
+            ms = parse_duration(text, None if self._needs_unit else self._unit)
+        except ValueError as problem:
+            self.fail(str(problem), param, ctx)
+        typed = repr(tidied(text))
+        if ms < self._low_ms:
+            self.fail(f"{typed} is too short. It must be at least {format_exact_duration(self._low_ms)}.", param, ctx)
+        if ms > self._high_ms:
+            self.fail(f"{typed} is too long. It can be at most {format_exact_duration(self._high_ms)}.", param, ctx)
+        count = ms / UNITS_MS[self._unit]
+        if self._whole and count.denominator != 1:
+            self.fail(f"{typed} must be a multiple of 1 {self._unit}.", param, ctx)
+        return int(count) if self._whole else float(count)
+
+
+class PastTime(click.ParamType):  # type: ignore[type-arg]  # generic in newer releases only
+    """A moment that is not in the future, in milliseconds since 1970."""
+
+    name = "time"
+
+    def convert(self, value: str | int, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        """Return the moment, or end the command with a usage error."""
+        if isinstance(value, int):
+            return value
+        now_ms = time.time_ns() // 1_000_000
+        try:
+            moment_ms = parse_time(value, now_ms)
+        except ValueError as problem:
+            self.fail(str(problem), param, ctx)
+        if moment_ms > now_ms:
+            means = f"It means {format_time(moment_ms)}, and now is {format_time(now_ms, 'seconds')}"
+            self.fail(f"{tidied(value)!r} is still to come. {means}.", param, ctx)
+        return moment_ms

@@ -1,0 +1,255 @@
+"""Reads times as people type them, such as `yesterday 03:12`, and prints them in a form that it reads back.
+
+A time is a number of milliseconds since 1970. What could mean two moments is refused, because an auditor relies on the
+answer. That rules out python-dateutil and dateparser: both read `01/02/2026` as January, choose silently in an hour
+that happened twice, and ignore or guess the zone `IST`. whenever does not guess, but reads only ISO 8601 and fixed
+formats, so it would leave all of this module's work to do.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from datetime import UTC, date, datetime, timedelta, timezone, tzinfo
+from decimal import Decimal
+from typing import Literal
+
+from raftstore.system.durations import NoDurationError, parse_duration, tidied
+
+_UNIVERSAL = ("Z", "UT", "UTC", "GMT")
+# Abbreviations with one meaning, so that a time printed on a gateway can be typed in another zone. Those with several
+# meanings, such as CST, IST, PST and BST, are understood only where they are the local zone.
+ABBREVIATIONS = {
+    "+00:00": ("WET",),
+    "+01:00": ("CET", "WEST", "WAT"),
+    "+02:00": ("CEST", "EET", "CAT", "SAST"),
+    "+03:00": ("EEST", "EAT", "MSK"),
+    "+05:00": ("PKT",),
+    "+07:00": ("WIB",),
+    "+08:00": ("AWST", "HKT", "WITA"),
+    "+09:00": ("JST", "KST", "WIT"),
+    "+09:30": ("ACST",),
+    "+10:00": ("AEST", "CHST"),
+    "+10:30": ("ACDT",),
+    "+11:00": ("AEDT",),
+    "+12:00": ("NZST",),
+    "+13:00": ("NZDT",),
+    "-02:30": ("NDT",),
+    "-03:30": ("NST",),
+    "-04:00": ("EDT",),
+    "-05:00": ("EST",),
+    "-06:00": ("MDT",),
+    "-07:00": ("MST", "PDT"),
+    "-08:00": ("AKDT",),
+    "-09:00": ("AKST", "HDT"),
+    "-10:00": ("HST",),
+}
+_OFFSET_OF = {name: offset for offset, names in ABBREVIATIONS.items() for name in names}
+_DAYS_AGO = {"today": 0, "yesterday": 1}
+
+_UNIX_SECONDS = re.compile(r"(?:@\d{1,10}|\d{10})(?:\.\d+)?")
+_UNIX_MILLISECONDS = re.compile(r"@?\d{13}")
+_DAY = r"today|yesterday|\d{4}(?P<mark>[-/.])\d\d?(?P=mark)\d\d?|\d{8}|\d{4}-W\d\d(?:-\d)?|\d{4}W\d{2,3}"
+# Any one character may stand between the day and the clock, except for a plus, which would begin an offset.
+_DAY_AND_REST = re.compile(rf"(?P<day>{_DAY})(?:(?:,? at |, |[^\d+])(?P<rest>.+))?", re.IGNORECASE)
+_FRACTION = r"(?:[.,](?P<fraction>\d+))?"
+_ZONE = r" ?(?P<zone>[-+][\d:]+|[a-z][-+:/\w]*)?"
+_CLOCK = re.compile(
+    rf"(?P<hour>\d\d?):(?P<minute>\d\d)(?::(?P<second>\d\d){_FRACTION})?(?: ?(?P<half>[ap]m)\b)?{_ZONE}", re.IGNORECASE
+)
+# The basic format of ISO 8601. In "03-12" the dash is hardly meant as the sign of an offset.
+_COMPACT_CLOCK = re.compile(
+    rf"(?P<hour>\d\d)(?!-\d\d$)(?:(?P<minute>\d\d)(?:(?P<second>\d\d){_FRACTION})?)?{_ZONE}", re.IGNORECASE
+)
+_OFFSET = re.compile(r"(?:UTC|GMT)?([-+])(\d\d|\d(?!\d))(?::?([0-5]\d)(?::?([0-5]\d))?)?", re.IGNORECASE)
+_FORMS = 'Write it like "2026-12-17 03:12", "yesterday 03:12" or "2h ago".'
+
+
+class _UnclearError(ValueError):
+    """The text has the form of a time, but does not name exactly one moment. The message continues the quoted text."""
+
+
+def parse_time(text: str, now_ms: int) -> int:
+    """Return the moment that the text names. Raises ValueError with a message for the person who typed it.
+
+    A time without a zone is local, a clock without a day is of today, and a day without a clock is its beginning.
+    A duration means so long before `now_ms`.
+    """
+    text = tidied(text)
+    moment_ms = _unix_time(text)
+    if moment_ms is None:
+        moment_ms = _relative_time(text, now_ms)
+    try:
+        if moment_ms is None:
+            moment_ms = _calendar_time(text, now_ms)
+        if moment_ms is not None:
+            _local(moment_ms)  # What cannot be printed is of no use to the caller.
+            return moment_ms
+    except _UnclearError as problem:
+        raise ValueError(f"{text!r} {problem}.") from None
+    except (ValueError, OverflowError, OSError):
+        raise ValueError(f"{text!r} is not a time that the calendar has. {_FORMS}") from None
+    raise ValueError(f"{text!r} is not a time. {_advice(text)}")
+
+
+def format_time(moment_ms: int, timespec: Literal["auto", "seconds", "milliseconds"] = "auto") -> str:
+    """Return the local time with its zone, such as "2026-12-17 03:12:00 CET", or "-" if the calendar lacks it.
+
+    With "auto" it has milliseconds unless they are zero, so that `parse_time` returns the very same moment.
+    """
+    try:
+        local = _local(moment_ms)
+    except (ValueError, OverflowError, OSError):
+        return "-"
+    if timespec == "auto":
+        timespec = "milliseconds" if local.microsecond else "seconds"
+    clock = local.replace(tzinfo=None).isoformat(" ", timespec)
+    return f"{clock} {local.tzname() if _name_tells_offset(local) else _offset_text(local)}"
+
+
+def _local(moment_ms: int) -> datetime:
+    seconds, ms = divmod(moment_ms, 1000)
+    return datetime.fromtimestamp(seconds, UTC).astimezone().replace(microsecond=ms * 1000)
+
+
+def _name_tells_offset(local: datetime) -> bool:
+    """Whether the zone's name is read back rightly. With TZ=UTC+3, for example, the name is "UTC"."""
+    name = local.tzname() or ""
+    try:
+        is_readable = re.fullmatch(_ZONE, name, re.IGNORECASE) and name.upper() not in ("", "AM", "PM")
+        return bool(is_readable) and _moment_of(local.replace(tzinfo=None), name) == local
+    except (ValueError, OverflowError):
+        return False
+
+
+def _offset_text(moment: datetime) -> str:
+    return moment.isoformat(timespec="seconds")[len("2026-12-17T03:12:00") :]
+
+
+def _advice(text: str) -> str:
+    if re.match(r"\d\d?([-/.])\d\d?\1\d{4}|\d\d?/\d\d?\b", text):
+        return "The order of day and month differs between countries, so write the year first, like 2026-12-17."
+    if re.fullmatch(r"@?[\d.]{9,}", text):
+        return "A Unix time has 10 digits for seconds, or 13 for milliseconds."
+    if re.search(r"(?:^|[ T])\d\d?[-.,h]\d\d\b", text):
+        return "Write a colon between hours and minutes, like 03:12."
+    return _FORMS
+
+
+def _unix_time(text: str) -> int | None:
+    if _UNIX_SECONDS.fullmatch(text):
+        return round(Decimal(text.removeprefix("@")) * 1000)
+    if _UNIX_MILLISECONDS.fullmatch(text):
+        return int(text.removeprefix("@"))
+    return None
+
+
+def _relative_time(text: str, now_ms: int) -> int | None:
+    if text.lower() == "now":
+        return now_ms
+    is_ahead = text.startswith("in ")
+    try:
+        duration_ms = round(parse_duration(text if is_ahead else re.sub(r"(?i) ago$", "", text)))
+    except NoDurationError:
+        return None
+    return now_ms + duration_ms if is_ahead else now_ms - duration_ms
+
+
+def _calendar_time(text: str, now_ms: int) -> int | None:
+    dated = _DAY_AND_REST.fullmatch(text)
+    if dated and not dated["rest"]:
+        midnight = datetime.combine(_day(dated["day"], now_ms, None), datetime.min.time())
+        return (
+            round(midnight.timestamp()) * 1000
+        )  # This is the day's first moment also where clocks change at midnight.
+    if dated:
+        clock = _CLOCK.fullmatch(dated["rest"]) or _COMPACT_CLOCK.fullmatch(dated["rest"])
+    else:
+        clock = _CLOCK.fullmatch(text)
+    if clock is None or (clock.re is _COMPACT_CLOCK and re.match(r"(?i)[ap]m$|h\d*$", clock["zone"] or "")):
+        return None
+    day = _day(dated["day"] if dated else "today", now_ms, clock["zone"])
+    moment = _moment_of(datetime.combine(day, datetime.min.time()) + _since_midnight(clock), clock["zone"])
+    return round(moment.timestamp()) * 1000 + round(Decimal(f"0.{clock['fraction'] or 0}") * 1000)
+
+
+def _day(text: str, now_ms: int, zone_name: str | None) -> date:
+    days_ago = _DAYS_AGO.get(text.lower())
+    if days_ago is not None:
+        zone = None if zone_name is None else _zone(zone_name)
+        return datetime.fromtimestamp(now_ms // 1000, zone).date() - timedelta(days=days_ago)
+    if text.isdigit() or "W" in text.upper():
+        return date.fromisoformat(text.upper())
+    year, month, day = map(int, re.split(r"\D", text))
+    return date(year, month, day)
+
+
+def _since_midnight(clock: re.Match[str]) -> timedelta:
+    hour, minute, second = (int(clock[name] or 0) for name in ("hour", "minute", "second"))
+    if half := clock.groupdict().get("half"):
+        if not 1 <= hour <= 12:
+            raise _UnclearError(f"is not a time, because {half} follows only the hours 1 to 12")
+        hour = hour % 12 + (12 if half.lower() == "pm" else 0)
+    if minute > 59 or second > 59 or (hour, minute, second) > (24, 0, 0):
+        raise _UnclearError("is not a time that a clock shows")
+    return timedelta(hours=hour, minutes=minute, seconds=second)
+
+
+def _zone(name: str) -> tzinfo | None:
+    """Return the zone of an offset or of a name that has one meaning. For other abbreviations it is None."""
+    if name.upper() in _UNIVERSAL:
+        return UTC
+    if offset := _OFFSET.fullmatch(_OFFSET_OF.get(name.upper(), name)):
+        hours, minutes, seconds = (int(part or 0) for part in offset.groups()[1:])
+        ahead = timedelta(hours=hours, minutes=minutes, seconds=seconds)
+        return timezone(-ahead if offset[1] == "-" else ahead)
+    if "/" not in name:
+        return None
+    from zoneinfo import ZoneInfo, ZoneInfoNotFoundError  # The import is slow, and few need it.
+
+    try:
+        return ZoneInfo(name)
+    except (ZoneInfoNotFoundError, ValueError, OSError):
+        raise _UnclearError("names a zone that this machine does not know. Write one like Europe/Berlin") from None
+
+
+def _moment_of(clock: datetime, zone_name: str | None) -> datetime:
+    """Return the one moment at which the clocks of a zone show this. Without a name it is the local zone."""
+    if zone_name is None:
+        return _only(clock, None)
+    name = zone_name.upper()
+    if name.isalpha() and name not in _UNIVERSAL:
+        local = _readings(clock, None)
+        named = [moment for moment in local if _shows(moment, clock) and str(moment.tzname()).upper() == name]
+        if named:
+            return named[0] if len(named) == 1 else _only(clock, None)
+        if name in map(str.upper, time.tzname):  # People write CET all year, and mean either.
+            now_called = _only(clock, None).tzname()
+            raise _UnclearError(f"is unclear, because the local zone is {now_called} then. Write that, or an offset")
+    zone = _zone(zone_name)
+    if zone is None:
+        raise _UnclearError("has a zone that is unknown or has several meanings. Write an offset like +01:00")
+    return _only(clock, zone)
+
+
+def _readings(clock: datetime, zone: tzinfo | None) -> list[datetime]:
+    """Return the moments that the clock could mean, in order. There are two where the zone changes its offset."""
+    seconds = {clock.replace(tzinfo=zone, fold=fold, microsecond=0).timestamp() for fold in (0, 1)}
+    moments = (datetime.fromtimestamp(second, UTC).astimezone(zone) for second in sorted(seconds))
+    return [moment.replace(microsecond=clock.microsecond) for moment in moments]
+
+
+def _shows(moment: datetime, clock: datetime) -> bool:
+    return moment.replace(tzinfo=None) == clock
+
+
+def _only(clock: datetime, zone: tzinfo | None) -> datetime:
+    first, *others = _readings(clock, zone)
+    if not others:
+        return first
+    before, after = (f"{_offset_text(moment)} ({moment.tzname()})" for moment in (first, others[0]))
+    if _shows(first, clock):
+        happened = "happened twice, because the clocks were set back"
+        raise _UnclearError(f"{happened}. Give it the offset {before} for the first time, or {after} for the second")
+    happened = "never happened, because the clocks were set forward"
+    raise _UnclearError(f"{happened}. Give it the offset {before} of before the change, or {after} of after it")
