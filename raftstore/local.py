@@ -28,11 +28,11 @@ from typing import Any, Self
 import raftstore.client  # It loads `Client` only when that is used, which takes long. Embedded nodes do not need it.
 from raftstore.client import NoAnswer, Unreachable
 from raftstore.config import ClusterConfig
-from raftstore.config.addresses import UNIX_PATH_BYTES_MAX
 from raftstore.errors import ChangeUnknown, RaftstoreError, TransportError, Unavailable
 from raftstore.node.blocking import BlockingNode
 from raftstore.node.node import START_TIMEOUT_MS, Node
 from raftstore.status import Status
+from raftstore.system.socket_paths import UNIX_PATH_BYTES_MAX
 from raftstore.transport.certs import create_ca, issue_node
 
 CONFIG_NAME = "cluster.conf"

@@ -34,6 +34,7 @@ from raftstore.client.reading import (
     placed_from,
     raise_outcome,
 )
+from raftstore.client.unix_connector import unix_connector
 from raftstore.compat import client as compat
 from raftstore.compat.loopback import accepts_plain
 from raftstore.errors import InvalidArgument
@@ -380,7 +381,7 @@ class Client(SessionOps):
             if self._is_plain:
                 connector = aiohttp.TCPConnector(limit=0)
             elif self._tls is None:
-                connector = aiohttp.UnixConnector(self.endpoint[5:], limit=0)  # no limit here, because `_turn` has one
+                connector = unix_connector(self.endpoint[5:])
             else:
                 connector = _NodeConnector(self.endpoint, self._node_id, self._tls, self._revoked)
             self._http = aiohttp.ClientSession(connector=connector, auto_decompress=False)

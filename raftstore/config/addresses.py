@@ -5,16 +5,17 @@ Nothing here looks a name up or opens a socket. If a text is no address, ValueEr
 
 from __future__ import annotations
 
+import os
 import re
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from pathlib import Path
 from typing import NamedTuple
 
 from raftstore.compat.config import PLAIN_TCP
-
-UNIX_PATH_BYTES_MAX = 100  # Linux accepts 107 bytes for the path of a socket, and some systems only 103
+from raftstore.system.socket_paths import SOCKET_NAME_BYTES_MAX, UNIX_PATH_BYTES_MAX, is_long
 
 _HOST_NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,252})\Z")
+_PORT = re.compile(r"[0-9]{1,16}")
 
 
 class Address(NamedTuple):
@@ -29,8 +30,10 @@ class Address(NamedTuple):
     @classmethod
     def parse(cls, text: str) -> Address:
         """Read "host:port" or "[IPv6]:port". Raises ValueError, which says what is wrong."""
+        if "://" in text:
+            raise ValueError("it is a URL, of which only the host and the port belong here")
         host, colon, port = text.rpartition(":")
-        if not colon or not host:
+        if not colon or not host or text.endswith("]"):
             raise ValueError("the host or the port is missing")
         if host.startswith("[") and host.endswith("]"):
             host = _ipv6(host[1:-1])
@@ -38,7 +41,7 @@ class Address(NamedTuple):
             raise ValueError("an IPv6 address needs brackets, as in [::1]:7400")
         elif not _HOST_NAME.match(host):
             raise ValueError(f"{host!r} is no host name")
-        if not (port.isascii() and port.isdigit() and 1 <= int(port[:6]) <= 65_535):
+        if not (_PORT.fullmatch(port) and 1 <= int(port) <= 65_535):
             raise ValueError(f"the port is {port!r}, but must be a number from 1 to 65535")
         return cls(host.lower(), int(port))
 
@@ -86,9 +89,10 @@ class ApiEndpoint(NamedTuple):
         kind, _, rest = text.partition(":")
         if kind == "unix" and rest and rest.isprintable():
             path = (base_dir / rest).absolute()
-            if len(bytes(path)) > UNIX_PATH_BYTES_MAX:
+            if is_long(path) and len(os.fsencode(path.name)) > SOCKET_NAME_BYTES_MAX:
                 raise ValueError(
-                    f"a socket cannot have the path {path}, which is longer than {UNIX_PATH_BYTES_MAX} bytes"
+                    f"the path {path} is longer than {UNIX_PATH_BYTES_MAX} bytes, and then the name of the socket may "
+                    f"have only {SOCKET_NAME_BYTES_MAX}"
                 )
             return cls(kind, path, None)
         if kind not in ("tcp", PLAIN_TCP):

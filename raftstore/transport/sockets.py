@@ -20,6 +20,7 @@ from typing import Any
 
 from raftstore.errors import TransportError
 from raftstore.system.descriptors import keep_from_children
+from raftstore.system.socket_paths import short_path
 from raftstore.transport.counters import LinkEvent
 from raftstore.transport.interfaces import Endpoint
 
@@ -185,7 +186,8 @@ def listen_unix(path: Path, backlog: int) -> socket.socket:
     _make_way(path)
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        return _listening(socket.AF_UNIX, str(path), backlog)
+        with short_path(path) as address:
+            return _listening(socket.AF_UNIX, address, backlog)
     except OSError as problem:
         raise _unix_error(path, f"{problem.strerror} (check the directory and its owner)") from None
 
@@ -199,10 +201,10 @@ def _make_way(path: Path) -> None:
         raise _unix_error(path, f"{problem.strerror} (check the directory)") from None
     if not stat.S_ISSOCK(mode):
         raise _unix_error(path, "there is a file that is no socket (move it away, or change api)")
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe, short_path(path) as address:
         probe.settimeout(ANSWER_TIMEOUT_S)
         # Any other error means that it is busy, or belongs to another user. In both cases somebody uses it.
-        if probe.connect_ex(str(path)) not in (errno.ECONNREFUSED, errno.ENOENT):
+        if probe.connect_ex(address) not in (errno.ECONNREFUSED, errno.ENOENT):
             raise _unix_error(path, "another process answers on it (is this node already running?)")
     os.unlink(path)
 

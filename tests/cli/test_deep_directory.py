@@ -1,0 +1,35 @@
+"""A cluster in a directory whose path is too long for a Unix socket."""
+
+import asyncio
+
+import pytest
+
+from raftstore.admin.server import AdminServer
+from raftstore.client import Client, Unreachable
+from raftstore.config import ClusterConfig
+from raftstore.errors import TransportError
+from tests.support.fake_cluster import cli
+from tests.support.fake_node import FakeNode
+
+
+def test_the_api_of_a_new_cluster_answers_in_a_deep_directory(tmp_path):
+    """Only its user can open the socket, and a second process of the node does not take it away."""
+    directory = tmp_path / ("deep" * 30) / "mycluster"
+    assert cli("init", str(directory)).exit_code == 0
+    node = FakeNode()
+    node.config = ClusterConfig.load(directory / "cluster.conf")
+    path = directory / "run" / "vpn-1.sock"
+
+    async def main():
+        async with Client(f"unix:{path}") as client:
+            with pytest.raises(Unreachable):
+                await client.status()
+            async with AdminServer(node):
+                assert path.stat().st_mode & 0o777 == 0o600
+                with pytest.raises(TransportError, match="another process answers on it"):
+                    await AdminServer(node).__aenter__()
+                answers = await asyncio.gather(*(client.status() for _ in range(5)))
+                assert [status["node"] for status in answers] == ["vpn-1"] * 5
+            assert not path.exists()
+
+    asyncio.run(main())
