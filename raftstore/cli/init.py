@@ -7,18 +7,34 @@ from pathlib import Path
 from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from raftstore.cli.output import print_progress
 from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import STDIN, file_or_stdin, strategy_option
 from raftstore.config import WireguardTable
+from raftstore.config.pasted_addresses import read_host
 from raftstore.config.tables import BALANCED, MODES
 from raftstore.manage.cluster import OPERATOR
 from raftstore.manage.new_cluster import CA_NAME, CONFIG_NAME, NewCluster, create_cluster, is_on_loopback, node_tables
+from raftstore.system.plurals import counted
 from raftstore.system.text_files import expanded
 from raftstore.wireguard.server_files.reading import read_key_file, read_server_file
 
 _PORT = click.IntRange(1, 65_535)
+
+
+def _host(text: str) -> str:
+    """Read a host that somebody has typed. Click calls this."""
+    try:
+        return read_host(text)
+    except ValueError as problem:
+        raise click.BadParameter(str(problem)) from None
+
+
+def _hosts(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) -> tuple[str, ...]:
+    """Read all hosts. Each value may be a list with commas."""
+    return tuple(_host(text) for value in values for text in value.strip(", ").split(","))
 
 
 @click.command()
@@ -27,7 +43,7 @@ _PORT = click.IntRange(1, 65_535)
     "--nodes",
     type=click.IntRange(1, 99),
     default=3,
-    help="How many nodes: 1, 3, 5 or 7. With --strategy sticky any number up to 64.",
+    help="How many nodes: 1, 3, 5 or 7. With --strategy sticky any number up to 64. Several --host set it too.",
 )
 @strategy_option
 @click.option("--cluster", default="vpn", metavar="NAME", help="The cluster's name.")
@@ -35,6 +51,7 @@ _PORT = click.IntRange(1, 65_535)
     "--host",
     "hosts",
     multiple=True,
+    callback=_hosts,
     metavar="HOST",
     help="The host of all nodes, or one --host for each node in their order. [default: 127.0.0.1]",
 )
@@ -44,7 +61,9 @@ _PORT = click.IntRange(1, 65_535)
     default=7400,
     help="The port of the first node. Each further node on the same host gets the next one.",
 )
-@click.option("--witness", metavar="HOST", help="Let the last node be a small machine that votes and serves nobody.")
+@click.option(
+    "--witness", type=_host, metavar="HOST", help="Let the last node be a small machine that votes and serves nobody."
+)
 @click.option(
     "--wireguard", is_flag=True, help="Make the nodes WireGuard gateways. All options below are for them only."
 )
@@ -94,16 +113,21 @@ def init(
 
     \b
       raftstore init mycluster
-      raftstore init mycluster --nodes 3 --host 10.0.0.1 --host 10.0.0.2 --host 10.0.0.3
+      raftstore init mycluster --host 10.0.0.1 --host 10.0.0.2 --host 10.0.0.3
       raftstore init mycluster --host 10.0.0.1 --host 10.0.0.2 --witness 10.0.0.9
       raftstore init mycluster --strategy sticky --nodes 4
       raftstore init gw --wireguard --from wg0.conf --address 10.0.0.5 \\
           --host 10.0.0.1 --host 10.0.0.2 --witness 10.0.0.9
     """
-    serving = nodes - (witness is not None)
+    witnesses = int(witness is not None)
+    if len(hosts) > 1 and click.get_current_context().get_parameter_source("nodes") is ParameterSource.DEFAULT:
+        nodes = len(hosts) + witnesses
+    serving = nodes - witnesses
     if len(hosts) not in (0, 1, serving):
-        what = f"{serving} nodes" if witness is None else f"{serving} nodes beside the witness"
-        raise click.UsageError(f"You gave {len(hosts)} hosts for {what}. Give one for all, or one for each.")
+        what = counted(serving, "node") + (" beside the witness" if witnesses else "")
+        raise click.UsageError(
+            f"You gave {len(hosts)} hosts for {what}. Give one for all, or one for each, or leave out --nodes."
+        )
     given = _gateway_keys(gateway_options)
     if old_file is None:
         _check_gateway_options(wireguard, given, key_file)
@@ -117,7 +141,7 @@ def init(
         private_key=None if key_file is None else read_key_file(file_or_stdin(key_file)),
         progress=print_progress,
     )
-    click.echo(f"{directory / CONFIG_NAME}: {nodes} nodes, cluster {cluster}, strategy {strategy}")
+    click.echo(f"{directory / CONFIG_NAME}: {counted(nodes, 'node')}, cluster {cluster}, strategy {strategy}")
     _say_what_next(directory, made, old_file)
 
 

@@ -9,7 +9,7 @@ from rich.table import Table
 
 from raftstore.cli.output import print_progress, show, table_of
 from raftstore.cli.target import Target, api_command, slow_command
-from raftstore.config import Address
+from raftstore.config.pasted_addresses import read_address
 from raftstore.manage import membership
 from raftstore.manage.cluster_map import member_in
 from raftstore.manage.wording import sessions_wait
@@ -19,9 +19,9 @@ from raftstore.members import ROLES, VOTER, ClusterMap, Member, map_as_dict
 def _address(text: str) -> str:
     """Read an address that somebody has typed. Click calls this."""
     try:
-        return str(Address.parse(text))
+        return str(read_address(text))
     except ValueError as problem:
-        raise click.BadParameter(f"{text!r} cannot be used, because {problem}. Write HOST:PORT.") from None
+        raise click.BadParameter(str(problem)) from None
 
 
 member_id = click.argument("member_id", metavar="ID")

@@ -9,7 +9,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple
 
 from raftstore.client import Client
-from raftstore.config import Address
+from raftstore.config.pasted_addresses import read_address
 from raftstore.errors import InvalidArgument
 from raftstore.manage import node_files
 from raftstore.manage.cluster import Cluster
@@ -187,9 +187,9 @@ def _connect(cluster: Cluster, avoid: str | None = None) -> AbstractAsyncContext
 
 def _checked_address(text: str) -> str:
     try:
-        return str(Address.parse(text))
+        return str(read_address(text))
     except ValueError as problem:
-        raise InvalidArgument("address", f"{text!r} cannot be used, because {problem}. Write HOST:PORT.") from None
+        raise InvalidArgument("address", str(problem)) from None
 
 
 def _new_member(cluster: Cluster, wanted: Member) -> Member:

@@ -105,6 +105,20 @@ def test_init_spreads_nodes_over_hosts(tmp_path: Path) -> None:
     assert [t["api"] for t in tables] == ["tcp:10.0.0.1:7500", "tcp:vpn.example:7500", "tcp:[::1]:7500"]
 
 
+@pytest.mark.parametrize(
+    ("arguments", "peers"),
+    [
+        ("--host a --host b --host c --host d --host e", "a:7400 b:7400 c:7400 d:7400 e:7400"),
+        ("--host a,b,c,d --witness e", "a:7400 b:7400 c:7400 d:7400 e:7400"),
+        ("--host [::1]", "[::1]:7400 [::1]:7401 [::1]:7402"),
+        ("--host ::1 --witness [0::1]", "[::1]:7400 [::1]:7401 [::1]:7402"),
+    ],
+)
+def test_init_takes_hosts_as_people_type_them(tmp_path: Path, arguments: str, peers: str) -> None:
+    assert cli("init", str(tmp_path), *arguments.split()).exit_code == 0
+    assert [str(node.peer) for node in ClusterConfig.load(tmp_path / "cluster.conf").nodes] == peers.split()
+
+
 def test_init_makes_a_sticky_cluster_of_any_size(tmp_path: Path) -> None:
     """`--strategy sticky` is written to the file and allows any number of nodes."""
     path = tmp_path / "cluster.conf"
@@ -151,7 +165,11 @@ def test_init_overwrites_nothing(tmp_path: Path) -> None:
         (["--strategy", "other"], "'other' is not one of 'shared', 'sticky'"),
         (["--cluster", "a b"], "cluster: the value 'a b' is not allowed"),
         (["--host", "a b"], "is no host name"),
-        (["--host", "a", "--host", "b"], "2 hosts for 3 nodes"),
+        (["--host", "a", "--host", "b"], "2 nodes with a vote survive no more failures than 1"),
+        (["--nodes", "3", "--host", "a", "--host", "b"], "2 hosts for 3 nodes"),
+        (["--host", "10.0.0.256"], "an IPv4 address has four numbers from 0 to 255"),
+        (["--witness", "10.0.0.256"], "an IPv4 address has four numbers from 0 to 255"),
+        (["--host", "10.0.0.1:7400"], "Write 10.0.0.1, and use --base-port."),
         (["--base-port", "70000"], "is not in the range"),
     ],
 )

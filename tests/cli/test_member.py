@@ -162,6 +162,7 @@ def test_a_member_that_cannot_be_added_is_refused(begun: FakeCluster) -> None:
     there = said(begun, "member", "add", "vpn-1", NEW)
     assert "vpn-1 belongs to the cluster already, as voter at 127.0.0.1:7401" in there
     assert "Write HOST:PORT" in said(begun, "member", "add", "vpn-4", "127.0.0.1", status=2)
+    assert f"it is a URL. Write {NEW}, if" in said(begun, "member", "add", "vpn-4", f"https://{NEW}/", status=2)
     assert "'VPN 4' is not allowed. Use 1 to 32 of" in said(begun, "member", "add", "VPN 4", NEW, status=2)
 
 
