@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import fields
@@ -29,6 +30,7 @@ from raftstore.errors import ConfigError
 from raftstore.system.time_options import PastTime
 from raftstore.system.times import format_time
 
+_COUNT = re.compile(r"[0-9]{1,16}")
 TAIL_DEFAULT = 20
 TIME_WIDTH = len("2026-12-17 03:12:00.000 CET")
 _WHY = {
@@ -117,7 +119,7 @@ def _who(event: dict[str, Any]) -> str:
 
 
 @audit.command()
-@click.option("--lines", type=click.IntRange(0), default=TAIL_DEFAULT, help="Show the last so many.")
+@click.option("--lines", type=click.IntRange(0), default=TAIL_DEFAULT, help="Show the last so many. -n 5 works too.")
 @click.option("--after", type=click.IntRange(0), metavar="NUMBER", help="Show all events after this one instead.")
 @click.option("--session", "session_id", metavar="SESSION", help="Show all events of this session instead.")
 @click.option("--since", "since_ms", type=PastTime(), help='Show all events since then instead, such as "2h".')
@@ -136,6 +138,10 @@ def tail(
       raftstore audit tail --session alice --since 2h
       raftstore audit tail --after 1200 -o json | jq 'select(.event=="Refused")'
     """
+
+    if target.node_id is not None and target.node_id not in target.config.node_ids and _COUNT.fullmatch(target.node_id):
+        lines = int(target.node_id)  # As with tail(1). Otherwise -n names the node, as it does in all commands.
+        target = target.at(None)
 
     def is_new(event: dict[str, Any]) -> bool:
         return since_ms is None or event["event"] == GAP_EVENT or event["wall_ms"] >= since_ms

@@ -1,0 +1,19 @@
+"""`raftstore audit tail -n` takes a number of lines, as tail(1) does, or a node, as all commands do."""
+
+import json
+
+
+def test_n_is_a_count_unless_a_node_has_that_id(cluster):
+    for _ in range(8):
+        cluster.call(cluster.nodes["vpn-1"].add_event)
+
+    def numbers(value):
+        result = cluster.run("audit", "tail", "-n", value, "-o", "json")
+        assert result.exit_code == 0, result.output
+        return [json.loads(line)["number"] for line in result.stdout.splitlines()]
+
+    assert numbers("5") == [4, 5, 6, 7, 8]
+    assert numbers("vpn-2") == []
+    assert "there is no node 'vpn-9'" in cluster.run("audit", "tail", "-n", "vpn-9").stderr
+    cluster.path.write_text(cluster.path.read_text().replace('"vpn-2"', '"5"'))
+    assert numbers("5") == []
