@@ -126,7 +126,7 @@ def is_at_rest(facts: Facts) -> bool:
 
 def _present_binding(client: InstalledClient, last: Binding, now_ns: int) -> Binding:
     """Return from where the client sends, and whether it sleeps. Then its silence says nothing about a gateway."""
-    if client.remote is not None:
-        return NOWHERE._replace(remote=client.remote)
+    if (binding := client.binding()) is not None:
+        return binding
     sleeps = now_ns - client.handshake_started_ns > ASLEEP_NS
     return last._replace(transport_id=ASLEEP) if sleeps and last.remote != NOWHERE.remote else last

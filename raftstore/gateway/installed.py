@@ -14,7 +14,7 @@ from typing import Protocol
 
 from raftstore.gateway.common import CommonParts
 from raftstore.gateway.mode import Mode
-from raftstore.gateway_names import ASLEEP, NOWHERE
+from raftstore.gateway_names import ASLEEP, DIALLED, NOWHERE
 from raftstore.status import ClientStatus
 from raftstore.system.clock import SystemClock
 from raftstore.types import Binding, Session
@@ -44,6 +44,12 @@ class DataPath(Protocol):
     def warnings(self) -> Sequence[str]: ...
 
 
+class DialledEndpoint(str):
+    """An address that `endpoints` reports because the gateway sends to it. The client has not answered from there."""
+
+    __slots__ = ()
+
+
 @dataclass(slots=True)
 class InstalledClient:
     """A client that may be in the data path."""
@@ -54,6 +60,18 @@ class InstalledClient:
     remote: str | None = None  # from where it has sent last
     epoch: int = 0  # under which this process has installed it, or 0
     notes: ClientStatus = field(default_factory=ClientStatus)  # what `status()` tells of it
+
+    def binding(self) -> Binding | None:
+        """Return the binding that says where the client is, or None if it sends nothing here."""
+        if self.remote is None:
+            return None
+        proto = DIALLED if isinstance(self.remote, DialledEndpoint) else NOWHERE.proto
+        return NOWHERE._replace(proto=proto, remote=str(self.remote))
+
+    def is_at(self, remote: str | None) -> bool:
+        """Return whether this is what is known of the client. The first answer from a dialled endpoint is news."""
+        is_alike = isinstance(remote, DialledEndpoint) == isinstance(self.remote, DialledEndpoint)
+        return is_alike and remote == self.remote
 
 
 class Installed:
@@ -132,8 +150,8 @@ class Installed:
         finally:
             self._touched.add(session_id)
         client = self.clients.pop(session_id)
-        if client.remote is not None:
-            self._left_at[session_id] = Binding(ASLEEP, "udp", client.remote)
+        if (binding := client.binding()) is not None:
+            self._left_at[session_id] = binding._replace(transport_id=ASLEEP)
             asyncio.get_running_loop().call_later(LEFT_S, self._left_at.pop, session_id, None)
 
     async def poll(self, entries: Mapping[str, bytes]) -> list[str]:
@@ -143,7 +161,7 @@ class Installed:
         """
         self._touched.clear()
         found = await self._mode.endpoints()
-        different = [s for s, client in self.clients.items() if s not in found or found[s] != client.remote]
+        different = [s for s, client in self.clients.items() if s not in found or not client.is_at(found[s])]
         different += [session_id for session_id in found if session_id not in self.clients]
         for session_id in different:
             if session_id in self._touched or self._sessions.is_locked(session_id):

@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from raftstore.config import Address
+from raftstore.gateway.installed import DialledEndpoint
 from raftstore.wireguard.device import Peer
 from raftstore.wireguard.names import Names
 
@@ -80,10 +81,14 @@ class Dialler:
             client.is_new_until_s = time.monotonic() + FIRST_ANSWER_S
         return endpoint
 
-    def new_endpoints(self) -> dict[str, str | None]:
+    def new_endpoints(self) -> dict[str, DialledEndpoint]:
         """Return where those clients are dialled, by their keys, for which that has just changed."""
         now_s = time.monotonic()
-        return {key: client.endpoint for key, client in self._clients.items() if now_s < client.is_new_until_s}
+        return {
+            key: DialledEndpoint(client.endpoint)
+            for key, client in self._clients.items()
+            if now_s < client.is_new_until_s
+        }
 
     def _places(self) -> Collection[Address]:
         return {client.place for client in self._clients.values()}

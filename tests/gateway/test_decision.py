@@ -7,13 +7,15 @@ import pytest
 from raftstore import Binding, Session, SessionState
 from raftstore.gateway import ASLEEP, NOWHERE
 from raftstore.gateway.decision import ASLEEP_NS, Action, Facts, Step, may_stay, next_step
-from raftstore.gateway.installed import InstalledClient
+from raftstore.gateway.installed import DialledEndpoint, InstalledClient
+from raftstore.gateway_names import DIALLED
 
 ME, OTHER = "vpn-1", "vpn-2"
 ENTRY = b"key"
 HOME = NOWHERE._replace(remote="198.51.100.7:1")
 AWAY = NOWHERE._replace(remote="198.51.100.8:1")
 SLEEPING = Binding(ASLEEP, "udp", HOME.remote)
+UNANSWERED = HOME._replace(proto=DIALLED)
 
 ATTACHED = Session("alice", SessionState.ATTACHED, ME, 1, 1, HOME, 0, expires_at_ms=60_000, last_binding=HOME)
 ELSEWHERE = ATTACHED._replace(owner=OTHER)
@@ -51,6 +53,14 @@ STEPS = {
     "roamed": (
         SERVED._replace(installed=InstalledClient(ENTRY, remote=AWAY.remote)),
         Step(Action.RECORD_ENDPOINT, AWAY),
+    ),
+    "dialled": (
+        SERVED._replace(session=NEVER_HEARD, installed=InstalledClient(ENTRY, remote=DialledEndpoint(HOME.remote))),
+        Step(Action.RECORD_ENDPOINT, UNANSWERED),
+    ),
+    "has answered where it was dialled": (
+        SERVED._replace(session=ATTACHED._replace(binding=UNANSWERED, last_binding=UNANSWERED)),
+        Step(Action.RECORD_ENDPOINT, HOME),
     ),
     "silent for a while": (SILENT._replace(now_ns=1 + ASLEEP_NS), None),
     "silent for long": (SILENT._replace(now_ns=2 + ASLEEP_NS), Step(Action.RECORD_ENDPOINT, SLEEPING)),

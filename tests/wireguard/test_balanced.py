@@ -9,6 +9,7 @@ from raftstore.config import Address
 from raftstore.demo.network import INSIDE, PORT, SERVER_KEY, SHARED
 from raftstore.gate import BpfDeniedError
 from raftstore.gateway.api import parts_of
+from raftstore.gateway.installed import DialledEndpoint
 from raftstore.system import bpf
 from raftstore.wireguard import balanced_path, standby
 from raftstore.wireguard.clients import ClientEntry, new_key
@@ -346,7 +347,8 @@ def test_the_owner_tells_whom_it_dials_because_the_answer_may_come_elsewhere(pai
     other.know(remote.entry)
     other.attract()
     remote.come_to(owner.gateway)
-    assert owner.endpoints() == {remote.key: at}
+    told = owner.endpoints()
+    assert told == {remote.key: at} and isinstance(told[remote.key], DialledEndpoint)
     other.listen_until(lambda: at in other.senders)
     assert other.all_peers() == {remote.key: blank(remote)}
 
