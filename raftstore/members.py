@@ -39,6 +39,24 @@ _MAP_HEAD: Final = b"\x95\x02"  # how the bytes of a map entry begin
 
 Setting = int | str
 
+CLIENT_ADDRESSES: Final = "audit.client_addresses"  # the setting that can keep the clients' addresses out of the trail
+ADDRESS_CHOICES: Final = ("record", "omit")
+ADDRESSES_LEVEL: Final = 2  # From this protocol level on, audit events have a field for the client's address.
+
+
+class LaterSetting(NamedTuple):
+    """A setting that has come with a later protocol level.
+
+    A map holds it only once somebody has chosen a value, and never below its level. Nodes and command lines of an
+    earlier release refuse to change a map with a name that they do not know.
+    """
+
+    level: int
+    default: Setting
+
+
+LATER_SETTINGS: Final = {CLIENT_ADDRESSES: LaterSetting(ADDRESSES_LEVEL, ADDRESS_CHOICES[0])}
+
 
 class Member(NamedTuple):
     """One node of the cluster."""
@@ -144,6 +162,18 @@ def map_from_dict(shown: Any) -> ClusterMap | None:
         return read_map([shown["version"], shown["cluster_id"], shown["level"], members, settings])
     except (KeyError, TypeError, ValueError, AttributeError):
         return None
+
+
+def settings_in_force(cluster_map: ClusterMap) -> dict[str, Setting]:
+    """Return the settings of a map by their names, with the defaults of the later ones that its level has."""
+    defaults = {name: later.default for name, later in LATER_SETTINGS.items() if later.level <= cluster_map.level}
+    return dict(sorted({**defaults, **dict(cluster_map.settings)}.items()))
+
+
+def known_at(level: int, settings: Mapping[str, Setting]) -> dict[str, Setting]:
+    """Return those of the settings that a map of this protocol level may hold."""
+    too_new = {name for name, later in LATER_SETTINGS.items() if later.level > level}
+    return {name: value for name, value in settings.items() if name not in too_new}
 
 
 class KnownMap(NamedTuple):
@@ -333,6 +363,12 @@ def why_not_change(now: ClusterMap, wanted: ClusterMap, leader: LeaderView) -> s
         return f"a change cannot remove settings, but {', '.join(sorted(missing))} would be gone"
     if wanted.level < now.level:
         return f"the level cannot go back, because the log may hold what only level {now.level} knows"
+    for name, value in wanted.settings:
+        if name in LATER_SETTINGS and (level := LATER_SETTINGS[name].level) > wanted.level:
+            return (
+                f"{name} needs protocol level {level}, but the cluster uses level {now.level}; when all nodes run a "
+                f"release that speaks level {level}, type `raftstore config set level {level} {name} {value}`"
+            )
     for node_id in wanted.node_ids if wanted.level > now.level else ():
         # A node may have gone back to an older release. So only what its present connection has said counts.
         if node_id not in leader.levels:

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from itertools import groupby
 from typing import Any
 
-from jepsen_like.checkers.trail import FIELDS, Trail, chain_next, trails_of
+from jepsen_like.checkers.trail import FIELDS, LATER_FIELDS, Trail, chain_next, trails_of
 from jepsen_like.checkers.verdict import Errors, Verdict
 from jepsen_like.history import Event, Finals, finals_of
 
@@ -90,7 +90,7 @@ def _alike(trails: Sequence[Trail], errors: Errors) -> None:
             node, other = known.setdefault(event["number"], (trail.node, event))
             if other is event:
                 continue
-            differ = ", ".join(name for name in FIELDS if event[name] != other[name])
+            differ = ", ".join(name for name in (*FIELDS, *LATER_FIELDS) if event.get(name) != other.get(name))
             if differ:
                 errors.add(DIFFER, f"audit event {event['number']}: {node} and {trail.node} differ in {differ}")
 

@@ -3,7 +3,8 @@
 The format is written down here a second time on purpose. If the product changed a number by mistake, its own table
 would change with it, and this one would not. (Ownership model, sections 7 and 9.)
 
-    event line    all of FIELDS; the last one of a log entry may carry "head", the chain head after it
+    event line    all of FIELDS; the last one of a log entry may carry "head", the chain head after it. From protocol
+                  level 2 on it also has LATER_FIELDS.
     gap line      {"event": "AuditGap", "from": n, "to": n, "index": n, "head": hex}: these events happened, but this
                   node never saw them
     header line   {"audit": 1, "first": n, "prev_head": hex}: where a file begins
@@ -26,6 +27,7 @@ FIELDS = (
     *("number", "index", "at_ms", "wall_ms", "event", "session_id", "node", "op", "incarnation", "seq"),
     *("from_state", "to_state", "owner", "epoch", "state_version", "reason", "detail", "asked_by"),
 )
+LATER_FIELDS = ("remote",)
 EVENTS = {
     name: code
     for code, name in enumerate(
@@ -163,6 +165,7 @@ def fields(event: Event) -> tuple[Any, ...]:
             *(event["session_id"], event["node"], OPS[event["op"]], int(event["incarnation"], 16), event["seq"]),
             *(STATES[event["from_state"]], STATES[event["to_state"]]),
             *(event[name] for name in FIELDS[12:]),
+            *(event[name] for name in LATER_FIELDS if name in event),
         )
     except (KeyError, TypeError) as problem:
         raise ValueError(f"audit event {event.get('number')} cannot be spelled: {problem!r}") from None

@@ -8,12 +8,12 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
-from raftstore.audit.layouts import Layout
-from raftstore.audit.lines import FORMAT, LINE_BYTES_MAX, TIME_ENDS, Position, layout_of, parse_line, position_of
+from raftstore.audit.layouts import VERSIONS, Layout
+from raftstore.audit.lines import LINE_BYTES_MAX, TIME_ENDS, Position, layout_of, parse_line, position_of
 from raftstore.audit.read import lines_of, open_lines
 from raftstore.system.disk import Disk
 
-_HEADER_BEGINS = b'{"audit":%d,' % FORMAT
+_HEADER_BEGINNINGS = [b'{"audit":%d,' % version for version in VERSIONS]
 _TORN = re.compile(rb"([\[{][^\0-\x1f]*)?\0*")  # the beginning of a line, and blocks that never reached the disk
 
 
@@ -56,7 +56,7 @@ def _without_header(first_line: bytes, size: int) -> Rest:
     written = first_line.rstrip(b"\0")  # A file may have its length before its last blocks have reached the disk.
     if b"\0" in written or (written != first_line and len(first_line) < size):
         return Rest.HOLED
-    begins_right = _HEADER_BEGINS.startswith(written[: len(_HEADER_BEGINS)])
+    begins_right = any(beginning.startswith(written[: len(beginning)]) for beginning in _HEADER_BEGINNINGS)
     is_torn = begins_right and _TORN.fullmatch(first_line) and len(first_line) == size
     return Rest.UNFINISHED if is_torn else Rest.DAMAGED
 

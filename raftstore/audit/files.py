@@ -24,7 +24,7 @@ from enum import Enum
 from pathlib import Path
 
 from raftstore.audit.ending import Ending, Rest, read_ending
-from raftstore.audit.layouts import DATA_FORMAT_1, PRESENT, Layout
+from raftstore.audit.layouts import BY_FIELD_COUNT, DATA_FORMAT_1, LEVEL_1, Layout
 from raftstore.audit.lines import LINE_BYTES_MAX, Position, Stretch, file_name, header_line, layout_of, parse_line
 from raftstore.audit.read import OS_DISK, list_files, open_lines
 from raftstore.config.tables import AuditTable
@@ -55,10 +55,10 @@ class AuditFiles:
     """The files of one node. What `store` was given is durable when it returns. If it raises, nothing of it counts."""
 
     def __init__(
-        self, directory: Path, *, cluster: str, node_id: str, bounds: AuditTable, disk: Disk, layout: Layout = PRESENT
+        self, directory: Path, *, cluster: str, node_id: str, bounds: AuditTable, disk: Disk, layout: Layout = LEVEL_1
     ) -> None:
         self.directory = directory
-        self._layout = layout  # of the lines that `store` gets
+        self._layout = layout  # of the newest file, or of a new one that begins with a gap
         self._cluster = cluster
         self._node_id = node_id
         self._bounds = bounds
@@ -91,8 +91,11 @@ class AuditFiles:
         `prev_head` is the chain head before the first of them. After an OSError, call this again with the same ones.
         """
         self._put_right()
-        if self._path is not None and self._durable_bytes + len(stretches[0].data) > self._bounds.file_bytes_max:
+        layout = self._layout_of(stretches[0])
+        is_full = self._durable_bytes + len(stretches[0].data) > self._bounds.file_bytes_max
+        if is_full or layout is not self._layout:  # All lines of a file have the columns that its header names.
             self.close()
+        self._layout = layout
         if self._file is None:
             header = header_line(self._cluster, self._node_id, stretches[0].first, prev_head, self._layout)
             count = self._fitting(stretches, len(header))
@@ -114,11 +117,15 @@ class AuditFiles:
 
     # -- writing
 
+    def _layout_of(self, stretch: Stretch) -> Layout:
+        """The events of a batch have one layout, because the protocol level is one. A gap fits into any file."""
+        return BY_FIELD_COUNT.get(len(stretch.events[0]), self._layout) if stretch.events else self._layout
+
     def _fitting(self, stretches: Sequence[Stretch], used_bytes: int) -> int:
         count = 0
         for stretch in stretches:
             used_bytes += len(stretch.data)
-            if count and used_bytes > self._bounds.file_bytes_max:
+            if count and (used_bytes > self._bounds.file_bytes_max or self._layout_of(stretch) is not self._layout):
                 break
             count += 1
         return count
@@ -196,8 +203,10 @@ class AuditFiles:
                 continue
             troubles += self._keep_rest(path, ending)
             self._resume(path, ending.offset)
-            if ending.layout is not self._layout:
-                self.close()  # All lines of a file have the columns that its header names.
+            if ending.layout is not None and (ending.layout is DATA_FORMAT_1) == (self._layout is DATA_FORMAT_1):
+                self._layout = ending.layout
+            else:
+                self.close()  # After a conversion, not even a gap goes into a file of the former release.
             return ending.position, troubles
         self._disk.sync_dir(str(self.directory))
         return Position(0, 0, GENESIS_HEAD), troubles

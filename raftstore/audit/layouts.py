@@ -1,8 +1,12 @@
 """The columns that the events in an audit file have. The header of each file names them, and readers go by that.
 
-Both releases so far write version 2 into the header. But the events of data format 1 lack the column `asked_by`, and
-some of their kinds and operations have other names. The hash chain covers an event as its writer had it. So such events
-stay as they are for ever, and one chain leads from them to the present ones.
+    layout         version in the header
+    DATA_FORMAT_1  2    It lacks `asked_by` and `remote`, and some kinds and operations have other names.
+    LEVEL_1        2    It lacks `remote`. A cluster writes this for as long as it uses protocol level 1.
+    LEVEL_2        3
+
+The hash chain covers an event as its writer had it. So older events stay as they are for ever, and one chain leads from
+them to the present ones. All events of a file have one layout. An event of another one begins a new file.
 """
 
 from __future__ import annotations
@@ -12,7 +16,7 @@ from types import NoneType
 from typing import Any
 
 from raftstore.ops import OP_NAMES
-from raftstore.ownership.events import EVENT_NAMES, FIELDS, Event, time_of
+from raftstore.ownership.events import EVENT_NAMES, FIELDS, REMOTE_AT, Event, time_of
 from raftstore.ownership.records import STATE_NAMES
 
 _STATE_CODES = {name: code for code, name in enumerate(STATE_NAMES)}
@@ -21,7 +25,10 @@ _STATE_CODES = {name: code for code, name in enumerate(STATE_NAMES)}
 class Layout:
     """The fields of an event, and the names that stand in a file for the numbers of kinds and operations."""
 
-    def __init__(self, fields: tuple[str, ...], event_names: tuple[str, ...], op_names: Mapping[int, str]) -> None:
+    def __init__(
+        self, version: int, fields: tuple[str, ...], event_names: tuple[str, ...], op_names: Mapping[int, str]
+    ) -> None:
+        self.version = version
         self.fields = fields
         self.columns = (*fields, "time", "head")  # Only the last line of a batch has a head.
         self._event_names = event_names
@@ -57,10 +64,12 @@ class Layout:
         return event if all(type(value) in (int, str, NoneType) for value in event) else None
 
 
-PRESENT = Layout(FIELDS, EVENT_NAMES, OP_NAMES)
+LEVEL_2 = Layout(3, FIELDS, EVENT_NAMES, OP_NAMES)
+LEVEL_1 = Layout(2, FIELDS[:REMOTE_AT], EVENT_NAMES, OP_NAMES)
 
 # These are written out, because they must not follow any change of the present ones.
 DATA_FORMAT_1 = Layout(
+    2,
     (
         "number", "index", "at_ms", "wall_ms", "event", "session_id", "node", "op", "incarnation", "seq", "from_state",
         "to_state", "owner", "epoch", "state_version", "reason", "detail",
@@ -79,4 +88,11 @@ DATA_FORMAT_1 = Layout(
     },
 )  # fmt: skip
 
-LAYOUTS = (PRESENT, DATA_FORMAT_1)
+LAYOUTS = (LEVEL_2, LEVEL_1, DATA_FORMAT_1)
+VERSIONS = sorted({layout.version for layout in LAYOUTS})
+BY_FIELD_COUNT = {len(layout.fields): layout for layout in LAYOUTS}
+
+
+def layout_of_shown(shown: Mapping[str, Any]) -> Layout:
+    """Return the newest layout whose last field an event has."""
+    return next((layout for layout in LAYOUTS if layout.fields[-1] in shown), DATA_FORMAT_1)

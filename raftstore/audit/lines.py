@@ -22,13 +22,12 @@ from typing import Any, NamedTuple
 
 import orjson
 
-from raftstore.audit.layouts import LAYOUTS, PRESENT, Layout
+from raftstore.audit.layouts import BY_FIELD_COUNT, LAYOUTS, VERSIONS, Layout
 from raftstore.errors import FormatError
 from raftstore.ownership.events import GENESIS_HEAD, Event, rows_of
 
 Line = dict[str, Any]
 
-FORMAT = 2
 LINE_BYTES_MAX = 1 << 20  # A longer line is damaged. It is never read as a whole.
 RENDER_SLICE_EVENTS = 256  # After so many events the writer pauses, so that other threads can work.
 GAP_EVENT = "AuditGap"
@@ -67,9 +66,9 @@ def first_of(path: Path) -> int:
     return int(match.group(1)) if match else -1
 
 
-def header_line(cluster: str, node: str, first: int, prev_head: bytes, layout: Layout = PRESENT) -> bytes:
+def header_line(cluster: str, node: str, first: int, prev_head: bytes, layout: Layout) -> bytes:
     """The first line of a file: `prev_head` is the chain head before event `first`."""
-    whose = {"audit": FORMAT, "cluster": cluster, "node": node}
+    whose = {"audit": layout.version, "cluster": cluster, "node": node}
     return _seal({**whose, "first": first, "prev_head": prev_head.hex(), "columns": layout.columns})
 
 
@@ -83,17 +82,19 @@ def layout_of(path: Path, header: bytes) -> Layout | None:
     if fields is None or type(version) is not int:
         return None
     advice = "it was left as it is; use the release of raftstore that wrote it, or move the file to another directory"
-    if version != FORMAT:
+    if version not in VERSIONS:
         # Another version may have another checksum. If ours fits but for the version, then just that is damaged.
-        as_written = {**fields, "audit": FORMAT}
-        if is_sealed(_encode(as_written).encode("ascii") + b"\n", as_written):
-            return None
-        problem = f"this audit file has format version {version}, but this raftstore reads version {FORMAT}"
+        for known in VERSIONS:
+            as_written = {**fields, "audit": known}
+            if is_sealed(_encode(as_written).encode("ascii") + b"\n", as_written):
+                return None
+        readable = " and ".join(map(str, VERSIONS))
+        problem = f"this audit file has format version {version}, but this raftstore reads versions {readable}"
         raise FormatError(str(path), version, f"{problem}; {advice}")
     if not is_sealed(header, fields):
         return None
     for layout in LAYOUTS:
-        if fields.get("columns") == list(layout.columns):
+        if version == layout.version and fields.get("columns") == list(layout.columns):
             return layout
     problem = f"this audit file has format version {version} with columns that this raftstore does not know"
     raise FormatError(str(path), version, f"{problem}; {advice}")
@@ -109,7 +110,7 @@ def is_sealed(line: bytes, fields: Line) -> bool:
     return _seal({key: value for key, value in fields.items() if key != "crc"}) == line
 
 
-def event_line(event: Event, head: bytes | None, layout: Layout = PRESENT) -> bytes:
+def event_line(event: Event, head: bytes | None, layout: Layout) -> bytes:
     """The line of an event. The last event of a batch also has the chain head."""
     row = layout.row_of(event)
     return orjson.dumps(row if head is None else (*row, head.hex())) + b"\n"
@@ -134,8 +135,11 @@ def batch_lines(events: Sequence[Event], head: bytes, pause: Callable[[], None] 
     return bytes(lines)
 
 
-def parse_line(line: bytes, layout: Layout = PRESENT) -> Line | None:
-    """The fields of a line by name, or None if it is not complete or no line of an audit file."""
+def parse_line(line: bytes, layout: Layout | None = None) -> Line | None:
+    """The fields of a line by name, or None if it is not complete or no line of an audit file.
+
+    Without a `layout`, the number of an event's values tells its columns.
+    """
     if not line.endswith(b"\n"):
         return None
     try:
@@ -144,8 +148,11 @@ def parse_line(line: bytes, layout: Layout = PRESENT) -> Line | None:
         return None
     if isinstance(fields, list):
         # A line of a shorter layout has as many values with its head as a longer one has without. Their ends differ.
-        columns = layout.columns[:-1] if line.endswith(TIME_ENDS) else layout.columns
-        return dict(zip(columns, fields, strict=True)) if len(fields) == len(columns) else None
+        count = len(fields) - (1 if line.endswith(TIME_ENDS) else 2)  # without the time and the head
+        found = BY_FIELD_COUNT.get(count)
+        if found is None or (layout is not None and layout is not found):
+            return None
+        return dict(zip(found.columns, fields, strict=False))
     return fields if isinstance(fields, dict) else None
 
 

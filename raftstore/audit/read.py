@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, BinaryIO, cast
 
-from raftstore.audit.layouts import PRESENT, Layout
+from raftstore.audit.layouts import Layout
 from raftstore.audit.lines import GAP_EVENT, LINE_BYTES_MAX, Line, first_of, layout_of, parse_line
 from raftstore.system.disk import Disk, File, OsDisk
 
@@ -82,12 +82,13 @@ def lines_of(file: BinaryIO) -> Iterator[bytes]:
         yield line
 
 
-def read_layout(path: Path, file: BinaryIO) -> Layout:
+def read_layout(path: Path, file: BinaryIO) -> Layout | None:
     """Read the header of a file that was just opened, and return the layout of its events.
 
-    If the header is damaged, the lines count that fit the present layout. Raises FormatError for an unknown format.
+    None means that the header is damaged. Then the lines count that fit any layout. Raises FormatError for an unknown
+    format.
     """
-    return layout_of(path, file.readline(LINE_BYTES_MAX)) or PRESENT
+    return layout_of(path, file.readline(LINE_BYTES_MAX))
 
 
 def read_events(directory: Path, after: int, up_to: int, disk: Disk = OS_DISK) -> Iterator[Line]:
@@ -119,7 +120,7 @@ def _removed(first: int, last: int) -> Line:
     return {"event": GAP_EVENT, "from": first, "to": last, "reason": "FILE_REMOVED", "number": last}
 
 
-def _events_after(file: BinaryIO, after: int, layout: Layout) -> Iterator[Line]:
+def _events_after(file: BinaryIO, after: int, layout: Layout | None) -> Iterator[Line]:
     low = 0
     high = file.seek(0, os.SEEK_END)
     while high - low > BISECT_BYTES_MIN:
@@ -139,7 +140,7 @@ def _events_after(file: BinaryIO, after: int, layout: Layout) -> Iterator[Line]:
             yield fields
 
 
-def event_in(line: bytes, layout: Layout) -> Line | None:
+def event_in(line: bytes, layout: Layout | None) -> Line | None:
     """An event or gap with its `number`; None for a header, and for a line that is not whole."""
     fields = parse_line(line, layout)
     if fields is None or "event" not in fields:

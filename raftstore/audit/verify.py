@@ -19,7 +19,7 @@ from itertools import combinations
 from pathlib import Path
 from typing import NamedTuple
 
-from raftstore.audit.layouts import PRESENT, Layout
+from raftstore.audit.layouts import Layout, layout_of_shown
 from raftstore.audit.lines import (
     GAP_EVENT,
     LINE_BYTES_MAX,
@@ -74,7 +74,7 @@ class _Walk(VerifyReport):
     """Reads the lines of one node in their order, and fills the report."""
 
     disk: Disk = OS_DISK
-    layout: Layout = PRESENT  # of the file that is being read
+    layout: Layout | None = None  # of the file that is being read, unless its header is damaged
     place: str = ""  # the file and the line that are being read
     batch: list[Event] = field(default_factory=list)  # the events since the last chain head
     batch_is_whole: bool = True  # If a line of it is damaged, its chain head cannot be checked.
@@ -96,8 +96,7 @@ class _Walk(VerifyReport):
         if is_newest and not line.endswith(b"\n") and len(line) < LINE_BYTES_MAX:
             self.unfinished = f"{self.place}: torn header of {len(line)} bytes"
             return
-        layout = layout_of(path, line)
-        self.layout = layout or self.layout  # Most likely a file is like the one before it.
+        self.layout = layout = layout_of(path, line)
         fields = parse_line(line)
         prev_head = None if fields is None else head_of(fields, "prev_head")
         if fields is None or prev_head is None or layout is None:
@@ -145,8 +144,9 @@ class _Walk(VerifyReport):
             self.damaged("number, index or head is not one")
             return
         self.in_order(number, index)
-        event = self.layout.event_of(fields)
-        if event is None or event_line(event, stated_head, self.layout) != line:
+        layout = self.layout or layout_of_shown(fields)
+        event = layout.event_of(fields)
+        if event is None or event_line(event, stated_head, layout) != line:
             self.damaged("the line is not what was written")
         elif len(self.batch) < BATCH_EVENTS_MAX:
             self.batch.append(event)

@@ -12,7 +12,7 @@ from raftstore.compat import config as compat
 from raftstore.config.reading import ConfigReader, NodeConfig, read_toml
 from raftstore.config.tables import SHARED_CHOICES, SHARED_KEYS, TABLES, Tables, WireguardTable
 from raftstore.errors import ConfigError
-from raftstore.members import LEARNER, ClusterMap, Member
+from raftstore.members import LATER_SETTINGS, LEARNER, ClusterMap, Member, known_at, settings_in_force
 
 
 @compat.accepts_old_order
@@ -102,8 +102,18 @@ class ClusterConfig(Tables):
     def settings(self) -> dict[str, int | str]:
         """Return every setting that all nodes share, by names such as "timing.lease_ttl_ms".
 
-        They go into the first cluster map. From then on the map counts, and not this file.
+        They go into the first cluster map. From then on the map counts, and not this file. A setting of a later
+        protocol level is left out while it has its default.
         """
+        defaults = {name: later.default for name, later in LATER_SETTINGS.items()}
+        return {name: value for name, value in self._shared_values().items() if value != defaults.get(name)}
+
+    def changes_of(self, cluster_map: ClusterMap) -> dict[str, int | str]:
+        """Return the settings to which this file gives other values than those in force by a cluster map."""
+        found = settings_in_force(cluster_map)
+        return {name: value for name, value in self._shared_values().items() if found.get(name, value) != value}
+
+    def _shared_values(self) -> dict[str, int | str]:
         shared: dict[str, int | str] = {key: getattr(self, key) for key in SHARED_CHOICES}
         return shared | {f"{table}.{key}": getattr(getattr(self, table), key) for table, key in SHARED_KEYS}
 
@@ -114,7 +124,7 @@ class ClusterConfig(Tables):
             for node in sorted(self.nodes, key=lambda node: node.id)
             if node.id in store_ids
         ]
-        return ClusterMap(1, cluster_id, level, tuple(members), tuple(sorted(self.settings().items())))
+        return ClusterMap(1, cluster_id, level, tuple(members), tuple(sorted(known_at(level, self.settings()).items())))
 
     def with_settings(self, settings: Mapping[str, int | str]) -> Self:
         """Return this configuration with the settings of a cluster map in place of the file's.
@@ -129,11 +139,8 @@ class ClusterConfig(Tables):
 
     def differences(self, cluster_map: ClusterMap) -> list[str]:
         """Say where this file differs from the cluster map. The map counts, so the difference does no harm."""
-        mine = self.settings()
-        found = dict(cluster_map.settings)
-        differing = [
-            f"{key} is {found[key]}, and not {mine[key]}" for key in mine if found.get(key, mine[key]) != mine[key]
-        ]
+        found = settings_in_force(cluster_map)
+        differing = [f"{key} is {found[key]}, and not {mine}" for key, mine in self.changes_of(cluster_map).items()]
         if not self.is_sticky:
             here = set(self.node_ids)
             there = set(cluster_map.node_ids)
@@ -144,7 +151,7 @@ class ClusterConfig(Tables):
     def check_settings(self, settings: Mapping[str, int | str]) -> None:
         """Raise ConfigError unless these are shared settings, with values that are allowed and fit together."""
         reader = ConfigReader("settings", self.base_dir)
-        shared = self.settings()
+        shared = self._shared_values()
         for name in settings:
             table, _, key = name.partition(".")
             if name not in shared and table in TABLES and key in (f.name for f in fields(TABLES[table])):

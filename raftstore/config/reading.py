@@ -174,6 +174,8 @@ class ConfigReader:
             elif default is False:
                 if type(value) is not bool:
                     raise self.refuse(f"{name}.{key}", value, "Write true or false, without quotes.")
+            elif "choices" in meta:
+                self.choice(data, key, meta["choices"], f"{name}.")
             elif "low" not in meta:
                 self.text(f"{name}.{key}", value, empty=default == "")
             elif type(value) is not int or not meta["low"] <= value <= meta["high"]:

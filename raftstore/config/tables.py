@@ -12,6 +12,7 @@ from typing import Any, get_type_hints
 
 from raftstore.compat import config as compat
 from raftstore.config.addresses import Address
+from raftstore.members import ADDRESS_CHOICES
 from raftstore.types import POLICIES
 
 STRATEGIES = ("shared", "sticky")
@@ -89,13 +90,14 @@ class StorageTable:
 
 @dataclass(frozen=True, slots=True)
 class AuditTable:
-    """[audit]: where a node writes its audit files, and how many it keeps."""
+    """[audit]: where a node writes its audit files, how many it keeps, and whether they name addresses."""
 
     dir: str = ""
     archive: str = "archive"
     file_bytes_max: int = _num(67_108_864, 65_536, 1_099_511_627_776)
     files_max: int = _num(16, 2, 100_000)
     backlog_events_max: int = _num(1_000_000, 1_000, 100_000_000)
+    client_addresses: str = field(default=ADDRESS_CHOICES[0], metadata={"choices": ADDRESS_CHOICES, "shared": True})
 
 
 @dataclass(frozen=True, slots=True)

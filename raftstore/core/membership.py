@@ -164,7 +164,7 @@ class Membership:
         now = self._core.raft.journal.map
         if not config.is_sticky or now is None:
             return None
-        wanted = now.with_settings(config.settings())
+        wanted = now.with_settings(config.changes_of(now))
         return None if wanted.settings == now.settings else wanted
 
     def _change(self, wanted: ClusterMap, asked_by: str) -> str | None:

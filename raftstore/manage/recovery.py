@@ -30,7 +30,7 @@ from raftstore.founding import write_founder
 from raftstore.manage.backup import DISK, SavedState, load_backup, stopped_node
 from raftstore.manage.errors import ProcedureError
 from raftstore.manage.progress import Progress, silent
-from raftstore.members import Member
+from raftstore.members import CLIENT_ADDRESSES, Member
 from raftstore.ops import NUMBER_MAX
 from raftstore.ownership import Machine
 from raftstore.ownership.recovery import begin_again
@@ -80,7 +80,7 @@ def restore_cluster(
     saved = load_backup(file)
     if not config.is_sticky:
         _refuse_if_others_answer(config, node, saved.cluster_map.members)
-    changed_settings = list(config.differences(saved.cluster_map))
+    changed_settings = _keeping_privacy(config, saved).differences(saved.cluster_map)
     _replace_directory(config, node, saved, above, end_sessions)
     others = [] if config.is_sticky else [other for other in config.node_ids if other != node.id]
     return Restored(changed_settings, others)
@@ -123,7 +123,7 @@ def recover_cluster(
             trail.close(0)
         for kind, detail in troubles.items():
             progress(f"{kind}: {detail}")
-        changed_settings = list(config.differences(found.cluster_map))
+        changed_settings = _keeping_privacy(config, found).differences(found.cluster_map)
         aside = f"{node.data_dir}.before-{datetime.now(UTC):%Y%m%dT%H%M%S}"
         _replace_directory(config, node, found, above, end_sessions, aside)
     return Recovered(changed_settings, Path(aside))
@@ -188,7 +188,7 @@ def make_directory(
     cluster_id = entropy(16).hex()
     if is_converted(found.cluster_map.cluster_id):
         cluster_id = as_converted(cluster_id)
-    seatless = config.first_map(cluster_id, found.cluster_map.level, dict.fromkeys(members, 0))
+    seatless = _keeping_privacy(config, found).first_map(cluster_id, found.cluster_map.level, dict.fromkeys(members, 0))
     machine = begin_again(found.machine, seatless, wall_ms=wall_ms, above=above, end_sessions=end_sessions)
     source = f"entry {machine.index} with chain head {machine.head.hex()} of cluster {found.cluster_map.cluster_id}"
     index, term = found.end
@@ -213,6 +213,17 @@ def make_directory(
         entropy=entropy,
     )
     return machine
+
+
+def _keeping_privacy(config: ClusterConfig, found: SavedState) -> ClusterConfig:
+    """Return the configuration of the new cluster: the file's, but it omits addresses if the former cluster did.
+
+    The file may never have heard of that setting, and an address cannot be taken out of the trail again. A sticky node
+    always follows its file.
+    """
+    omitting = {CLIENT_ADDRESSES: "omit"}
+    has_omitted = omitting.items() <= set(found.cluster_map.settings)
+    return config.with_settings(omitting) if has_omitted and not config.is_sticky else config
 
 
 def _refuse_if_others_answer(config: ClusterConfig, node: NodeConfig, members: tuple[Member, ...]) -> None:

@@ -8,12 +8,12 @@ from typing import cast
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.cluster_map import change_map
 from raftstore.manage.progress import Progress, silent
-from raftstore.members import ClusterMap
+from raftstore.members import LATER_SETTINGS, ClusterMap, known_at, settings_in_force
 
 
 def settings_of(cluster_map: ClusterMap) -> dict[str, int | str]:
     """Return all that `change_settings` can change, by its key: the shared settings, and the protocol "level"."""
-    return {"level": cluster_map.level, **dict(cluster_map.settings)}
+    return {"level": cluster_map.level, **settings_in_force(cluster_map)}
 
 
 async def change_settings(
@@ -23,15 +23,19 @@ async def change_settings(
 
     The keys are those of cluster.conf, such as "timing.lease_ttl_ms". All change at the same moment, because some must
     fit together. If they do not, nothing changes. After "level" is raised, no node can go back to the release before.
+    A setting that comes with the new level has the value of cluster.conf from that moment on, unless `changes` has one.
     """
 
     def edit(now: ClusterMap) -> ClusterMap | None:
-        before = settings_of(now)
-        values = {**before, **changes}
-        level = cast(int, values.pop("level"))  # It is checked with the rest of the map.
+        values = dict(changes)
+        level = cast(int, values.pop("level", now.level))  # It is checked with the rest of the map.
+        if type(level) is int:
+            in_file = known_at(level, cluster.config.settings())
+            new = (in_file.keys() & LATER_SETTINGS.keys()) - settings_in_force(now).keys()
+            values = {name: in_file[name] for name in new} | values
         wanted = now._replace(level=level).with_settings(values)
         cluster.config.check_settings(dict(wanted.settings))
-        return None if settings_of(wanted) == before else wanted
+        return None if changes.items() <= settings_of(now).items() else wanted
 
     async with cluster.connect() as client:
         return await change_map(client, edit, progress)

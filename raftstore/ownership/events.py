@@ -8,6 +8,9 @@ Audit files and the HTTP API show events as JSON. Nothing is lost by that, and `
 back. So an auditor can compute the chain again from the JSON alone, by packing all events with the same index as one
 list, in their order.
 
+From protocol level 2 on, every event has one more field, `remote`. The chain covers an event as it was made, so older
+events never get that field.
+
 A successful renewal of a lease has no event. It changes no session, and several of them a second would fill the trail.
 """
 
@@ -70,7 +73,9 @@ FIELDS = (
     "reason",
     "detail",
     "asked_by",  # for whom the node asked, or null if it did so by itself or for the program that embeds it
+    "remote",  # the client's address after the event (`addresses.py`). Events of protocol level 1 end before this.
 )
+REMOTE_AT: Final = FIELDS.index("remote")
 
 Event = tuple[Any, ...]
 
@@ -110,7 +115,7 @@ def rows_of(events: Sequence[Event]) -> list[tuple[Any, ...]]:
         (
             number, index, at_ms, wall_ms, kind, session_id, node, op, incarnation, seq, from_state, to_state, owner,
             epoch, version, reason, detail, asked_by,
-        ) = event  # fmt: skip
+        ) = event[:REMOTE_AT]  # fmt: skip
         if wall_ms != text_of_ms:  # All events of a batch have the same time.
             text_of_ms = wall_ms
             time_text = time_of(wall_ms)
@@ -121,7 +126,7 @@ def rows_of(events: Sequence[Event]) -> list[tuple[Any, ...]]:
             (
                 number, index, at_ms, wall_ms, EVENT_NAMES[kind], session_id, node, OP_NAMES.get(op), incarnation_text,
                 seq, STATE_NAMES[from_state], STATE_NAMES[to_state], owner, epoch, version, reason, detail, asked_by,
-                time_text,
+                *event[REMOTE_AT:], time_text,
             )
         )  # fmt: skip
     return rows
@@ -140,7 +145,7 @@ def time_of(wall_ms: object) -> str:
 
 def event_as_dict(event: Event) -> dict[str, Any]:
     """Return an event for JSON, with the values of `rows_of`."""
-    return dict(zip(FIELDS, rows_of((event,))[0], strict=False))
+    return dict(zip(FIELDS[: len(event)], rows_of((event,))[0], strict=False))
 
 
 class RecentEvents:

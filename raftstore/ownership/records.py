@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
 
-from raftstore.members import ClusterMap
+from raftstore.members import ADDRESS_CHOICES, ClusterMap
 from raftstore.ops import Choice, Field, Number
 from raftstore.types import POLICIES, Binding, Reason, Session, SessionState
 
@@ -19,6 +19,7 @@ _CENTURY_MS: Final = 3_153_600_000_000
 # The settings of the cluster map that the machine obeys: what each may hold, and its value as long as no map has one.
 # All numbers are integers, because two machines could round a fraction differently.
 PARAMS: Final[tuple[tuple[Field, int | str], ...]] = (
+    (Choice("client_addresses", ADDRESS_CHOICES), ADDRESS_CHOICES[0]),
     (Number("clock_resume_max_ms", 0, _CENTURY_MS), 86_400_000),
     (Number("freeze_timeout_ms", 1, _CENTURY_MS), 10_000),
     (Number("lease_ttl_ms", 1, 86_400_000), 3_000),

@@ -5,7 +5,7 @@ import zlib
 
 import pytest
 
-from raftstore.audit.layouts import DATA_FORMAT_1, PRESENT
+from raftstore.audit.layouts import DATA_FORMAT_1, LEVEL_1
 from raftstore.audit.lines import event_line, header_line
 from raftstore.audit.read import read_events
 from raftstore.audit.trail import AuditTrail
@@ -43,10 +43,11 @@ def write_format_1(rig, log):
 @pytest.mark.parametrize(
     ("changes", "said"),
     [
-        ({"audit": 3}, "format version 3"),
+        ({"audit": 4}, "format version 4"),
+        ({"audit": 3}, "format version 3 with columns that this raftstore does not know"),
         ({"audit": 1}, "format version 1"),
-        ({"audit": 3, "seal": False, "crc": "another kind"}, "format version 3"),
-        ({"columns": ["remote", *PRESENT.columns]}, "columns that this raftstore does not know"),
+        ({"audit": 4, "seal": False, "crc": "another kind"}, "format version 4"),
+        ({"columns": ["remote", *LEVEL_1.columns]}, "columns that this raftstore does not know"),
     ],
 )
 @pytest.mark.parametrize("which", [0, -1], ids=["oldest", "newest"])
@@ -63,11 +64,12 @@ def test_an_unknown_format_is_refused_by_name_and_stays(changes, said, which):
     assert everything(rig) == before
 
 
-def test_a_flipped_version_is_damage():
+@pytest.mark.parametrize("version", [3, 4])
+def test_a_flipped_version_is_damage(version):
     rig = Rig()
     rig.write(history(3))
     (path,) = rig.files()
-    rig.put(path, with_header(rig.content(path), seal=False, audit=3))
+    rig.put(path, with_header(rig.content(path), seal=False, audit=version))
     assert rig.verify().problems[0].endswith("the header is damaged")
 
 
@@ -127,3 +129,75 @@ def test_what_cannot_be_read_is_kept(damage):
         assert [left + kept for kept in files.values()] == [damaged] * count
         rig.write(log)
         rig.assert_holds(log)
+
+
+def raised_after(count, batches=9):
+    """A history in which all but the first `count` batches are of protocol level 2."""
+    log, head = [], GENESIS_HEAD
+    for at, (index, first, events, _) in enumerate(history(batches)):
+        raised = events if at < count else [(*event, 'Z"]') for event in events]
+        head = chain_next(head, index, pack_events(raised))
+        log.append((index, first, raised, head))
+    return log
+
+
+def headers(rig):
+    return [rig.lines(path)[0] for path in rig.files()]
+
+
+@pytest.mark.parametrize("restart_after", range(9))
+def test_a_raised_level_begins_a_new_file(restart_after):
+    """The node replays its whole log after the restart, and writes both levels in one group."""
+    log, rig, never_raised = raised_after(4), Rig(), Rig()
+    rig.write(log[:restart_after])
+    trail = rig.trail()
+    for batch in log:
+        trail.append(*batch)
+    trail.close(1.0)
+
+    rig.assert_holds(log)
+    assert [(header["audit"], header["first"]) for header in headers(rig)] == [(2, 1), (3, log[4][1])]
+    never_raised.write(log[:4])
+    assert everything(never_raised).items() < everything(rig).items()
+    remotes = [line.get("remote", "no such key") for line in rig.trail().read(0)]
+    assert remotes == ["no such key" if len(event) == 18 else event[18] for batch in log for event in batch[2]]
+
+
+def test_a_gap_goes_into_the_file_that_is_there():
+    log, rig = raised_after(0), Rig()
+    rig.write(log[:3])
+    rig.write(log[5:])
+    report = rig.verify()
+    assert ([header["audit"] for header in headers(rig)], report.problems, len(report.gaps)) == ([3], [], 1)
+
+
+@pytest.mark.parametrize("fault", ["write", "sync", "sync_dir"])
+def test_the_disk_may_fail_when_the_level_is_raised(fault):
+    log, rig = raised_after(4), Rig()
+    rig.write(log[:4])
+    trail = rig.trail()
+    rig.disk.fault = fault
+    for batch in log[4:]:
+        trail.append(*batch)
+    trail.turn()
+    rig.disk.fault = ""
+    trail.close(1.0)
+    assert rig.troubles[-1] == "AUDIT_DISK_RECOVERED"
+    rig.assert_holds(log)
+
+
+def test_the_chain_covers_the_address():
+    rig = Rig()
+    rig.write(raised_after(0))
+    (path,) = rig.files()
+    rig.put(path, rig.content(path).replace(b'"Z\\"]"', b'"elsewhere"', 1))
+    assert "the chain head does not follow" in rig.verify().problems[0]
+
+
+def test_a_damaged_header_hides_no_event_of_level_2():
+    log, rig = raised_after(0), Rig()
+    rig.write(log)
+    (path,) = rig.files()
+    rig.put(path, with_header(rig.content(path), seal=False, node="vpn-9"))
+    assert [line["number"] for line in read_events(rig.directory, 0, 10**6, rig.disk)] == rig.numbers()
+    assert [problem.partition(": ")[2] for problem in rig.verify().problems] == ["the header is damaged"]

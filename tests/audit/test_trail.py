@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from raftstore.audit.layouts import LEVEL_1, LEVEL_2, Layout
 from raftstore.audit.lines import batch_lines, event_line
 from raftstore.audit.verify import verify_files
 from raftstore.errors import StorageError
@@ -32,7 +33,8 @@ def test_every_event_is_one_line_and_the_chain_verifies(tmp_path: Path) -> None:
     assert rig.troubles == []
 
 
-def test_the_fast_encoder_writes_the_same_bytes_as_the_plain_one() -> None:
+@pytest.mark.parametrize("layout", [LEVEL_1, LEVEL_2], ids=["level 1", "level 2"])
+def test_the_fast_encoder_writes_the_same_bytes_as_the_plain_one(layout: Layout) -> None:
     """An auditor encodes the events with plain JSON and must get the same bytes as the writer."""
     rng = random.Random(7)
     texts = [None, "", "vpn-1", 'a"b\\c},{', "\x7f~", "],[", '["', "caf\u00e9 \u2028 \U0001f600", "x" * 300]
@@ -42,9 +44,10 @@ def test_the_fast_encoder_writes_the_same_bytes_as_the_plain_one() -> None:
         events = [
             (n(), n(), n(), n(), rng.randrange(1, len(EVENT_NAMES)), t(), t(), rng.randrange(30), n(), n())
             + (rng.randrange(5), rng.randrange(5), t(), n(), n(), t(), t(), t())
+            + ((t(),) if layout is LEVEL_2 else ())
             for _ in range(3)
         ]
-        plain = b"".join(event_line(event, None) for event in events[:-1]) + event_line(events[-1], GENESIS_HEAD)
+        plain = b"".join(event_line(event, GENESIS_HEAD if event is events[-1] else None, layout) for event in events)
         assert batch_lines(events, GENESIS_HEAD) == plain
 
 

@@ -15,6 +15,7 @@ from raftstore.compat.config import SHORT_STALLS_MS
 from raftstore.config import ClusterConfig, WireguardTable
 from raftstore.core.core import TICK_NS
 from raftstore.errors import ConfigError
+from raftstore.members import CLIENT_ADDRESSES
 from tests.config.scenes import KeySpec, config, key_table, nodes_of, problem_of, three_nodes
 
 EXAMPLE = Path(__file__).parents[2] / "cluster.conf.example"
@@ -340,16 +341,21 @@ def other_value(spec: KeySpec) -> int | str:
     """Another value that is allowed for the key."""
     if isinstance(spec.default, int):
         return spec.default + 1
-    return {"strategy": "sticky", "partition_policy": "terminate", "takeover": "auto"}.get(spec.name, "elsewhere")
+    words = {"strategy": "sticky", "partition_policy": "terminate", "takeover": "auto", CLIENT_ADDRESSES: "omit"}
+    return words.get(spec.name, "elsewhere")
 
 
 def test_the_settings_of_the_cluster_are_the_shared_keys() -> None:
-    """The first cluster map gets them. The strategy is not among them, because it never changes."""
+    """The first cluster map gets them. The strategy is not among them, because it never changes.
+
+    A setting that earlier releases do not know is there only if somebody has chosen it.
+    """
     shared = {spec.name: spec.default for spec in key_table() if spec.shared and spec.name != "strategy"}
-    assert config().settings() == shared
+    usual = {name: value for name, value in shared.items() if name != CLIENT_ADDRESSES}
+    assert config().settings() == usual
     for spec in key_table():
         changed_file = ClusterConfig.from_dict(changed(three_nodes(), spec.name, other_value(spec)))
-        expected = shared | ({spec.name: other_value(spec)} if spec.name in shared else {})
+        expected = usual | ({spec.name: other_value(spec)} if spec.name in shared else {})
         assert changed_file.settings() == expected, spec.name
 
 
@@ -377,6 +383,7 @@ BAD_SETTINGS = [
     ),
     ({"lease_ttl_ms": 1}, "lease_ttl_ms: this key is unknown here. Did you mean 'timing.lease_ttl_ms'?"),
     ({"timing.lease_tll_ms": 1}, "timing.lease_tll_ms: this key is unknown here. Did you mean 'timing.lease_ttl_ms'?"),
+    ({CLIENT_ADDRESSES: "off"}, """audit.client_addresses: the value 'off' is not allowed. Use "record" or "omit"."""),
     ({"timing": 1}, "timing: this key is unknown here"),
     ({"strategy": "sticky"}, "strategy: this key is unknown here"),
     (

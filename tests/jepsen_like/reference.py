@@ -14,7 +14,7 @@ from itertools import groupby
 from random import Random
 from typing import Any, NamedTuple
 
-from raftstore.audit.layouts import PRESENT
+from raftstore.audit.layouts import LEVEL_1
 from raftstore.ownership.events import GENESIS_HEAD, chain_next, pack_events
 
 MS = 1_000_000
@@ -421,7 +421,7 @@ def seal(events: list[dict[str, Any]]) -> None:
         batch = list(found)
         for event in batch:
             event.pop("head", None)
-        head = chain_next(head, index, pack_events([PRESENT.event_of(event) for event in batch]))
+        head = chain_next(head, index, pack_events([LEVEL_1.event_of(event) for event in batch]))
         batch[-1]["head"] = head.hex()
 
 

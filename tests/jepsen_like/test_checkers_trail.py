@@ -11,7 +11,7 @@ import pytest
 from jepsen_like.checkers import acknowledged, audit_chain, trail, versions
 from jepsen_like.history import HistoryError
 from raftstore import ops
-from raftstore.audit.layouts import PRESENT
+from raftstore.audit.layouts import LEVEL_1, LEVEL_2
 from raftstore.ownership import events, records
 from tests.jepsen_like import reference
 from tests.jepsen_like.damage import answers, copied, everywhere, gapped, is_change, place_of
@@ -36,7 +36,7 @@ def run(made: Run) -> Run:
 
 def test_the_second_copy_of_the_format_agrees_with_the_first() -> None:
     """If a number changed in the production code, auditors could not read their old files any more."""
-    assert trail.FIELDS == events.FIELDS
+    assert (*trail.FIELDS, *trail.LATER_FIELDS) == events.FIELDS
     assert {name: code for code, name in enumerate(events.EVENT_NAMES) if code} == trail.EVENTS
     assert {None: 0} | {name: code for code, name in ops.OP_NAMES.items()} == trail.OPS
     assert {name: code for code, name in enumerate(records.STATE_NAMES)} == trail.STATES
@@ -45,7 +45,9 @@ def test_the_second_copy_of_the_format_agrees_with_the_first() -> None:
 def test_the_second_spelling_of_an_event_agrees_with_the_first(made: Run) -> None:
     """Both give the same bytes, so the heads of the chains are equal."""
     for event in made.finals["n1"]["events"]:
-        assert trail.fields(event) == PRESENT.event_of(event)
+        assert trail.fields(event) == LEVEL_1.event_of(event)
+        with_address = event | {"remote": "198.51.100.7:1"}
+        assert trail.fields(with_address) == LEVEL_2.event_of(with_address)
 
 
 # -- the chain ---------------------------------------------------------------------------------------------------------

@@ -52,11 +52,11 @@ class Driver:
     def batch(self, *groups: tuple[str, int, int, list[bytes]], jump: int | None = None, wall_ms: int = 0) -> Step:
         return self.raw(encode_batch(self.now_ms, wall_ms, jump, groups))
 
-    def change_map(self, members: str | Iterable[Member] = "abc", **settings: Setting) -> Step:
+    def change_map(self, members: str | Iterable[Member] = "abc", level: int = 1, **settings: Setting) -> Step:
         """Put a cluster map into the log. It has no other members and settings than these."""
         self.map_version += 1
         all_members = [member if isinstance(member, Member) else Member(member, "h:1") for member in members]
-        return self.raw(encode_map(self.map_version, all_members, settings, stamp_ms=self.now_ms))
+        return self.raw(encode_map(self.map_version, all_members, settings, level=level, stamp_ms=self.now_ms))
 
     def send(
         self, node: str, op: ops.Operation, *args: Any, inc: int | None = None, deadline: int = FAR_MS

@@ -9,7 +9,7 @@ import msgpack
 import pytest
 
 from raftstore import ops
-from raftstore.audit.layouts import PRESENT
+from raftstore.audit.layouts import LEVEL_1, LEVEL_2
 from raftstore.ownership.batches import pack_op
 from raftstore.ownership.events import (
     EVENT_NAMES,
@@ -80,7 +80,7 @@ def test_events_survive_json_exactly(driver):
     """An event read back from its JSON line equals the original. Other keys in the line are ignored."""
     for event in story(driver):
         line = json.loads(json.dumps({**event_as_dict(event), "head": "00", "time": "2030-01-01"}))
-        assert PRESENT.event_of(line) == event
+        assert LEVEL_1.event_of(line) == event
 
 
 def test_an_auditor_recomputes_the_chain_from_json_lines_alone(new_driver):
@@ -93,7 +93,7 @@ def test_an_auditor_recomputes_the_chain_from_json_lines_alone(new_driver):
     events.extend(story(driver))
     lines = [json.dumps(event_as_dict(event)) for event in events]
     head = GENESIS_HEAD
-    for index, batch in groupby((PRESENT.event_of(json.loads(line)) for line in lines), key=lambda event: event[1]):
+    for index, batch in groupby((LEVEL_1.event_of(json.loads(line)) for line in lines), key=lambda event: event[1]):
         head = chain_next(head, index, pack_events(list(batch)))
     assert head == driver.machine.head
 
@@ -220,13 +220,15 @@ def test_a_malformed_op_is_refused_alone(driver):
 
 @pytest.mark.parametrize("field", FIELDS)
 def test_nonsense_is_no_event(driver, field):
-    """`PRESENT.event_of` refuses a line in which a field is missing or has another type."""
+    """`event_of` refuses a line in which a field is missing or has another type."""
+    driver.change_map(level=2)
     driver.session("attached")
     shown = event_as_dict(driver.applied.events[0])
+    assert LEVEL_2.event_of(shown) == driver.applied.events[0]
     for bad in (2.5, [], {}, True):
-        assert PRESENT.event_of({**shown, field: bad}) is None
+        assert LEVEL_2.event_of({**shown, field: bad}) is None
     del shown[field]
-    assert PRESENT.event_of(shown) is None
+    assert LEVEL_2.event_of(shown) is None
 
 
 def test_a_record_says_since_which_entry_its_owner_owns_it(driver):

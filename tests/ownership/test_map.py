@@ -145,6 +145,7 @@ def test_the_machine_takes_its_parameters_from_the_settings_of_cluster_conf():
     machine = Machine()
     machine.apply(1, 1, encode_map(1, [A], ClusterConfig.from_dict(config).settings()))
     assert machine.params == {
+        "client_addresses": "record",
         "clock_resume_max_ms": 6,
         "freeze_timeout_ms": 8,
         "lease_ttl_ms": 4_000,

@@ -1,0 +1,94 @@
+"""`audit.client_addresses` came with protocol level 2. Earlier releases must never meet it unless somebody chose it."""
+
+import asyncio
+
+import pytest
+
+from raftstore import Binding, manage
+from raftstore.config import ClusterConfig
+from raftstore.local import local_cluster
+from raftstore.manage import recovery
+from raftstore.manage.backup import stopped_node
+from raftstore.members import CLIENT_ADDRESSES, Member
+from raftstore.ownership import Machine
+from raftstore.ownership.snapshot import FrozenState
+from raftstore.storage.snapshot_format import SnapshotHeader, encode_file
+from raftstore.storage.wal_format import digest16
+from tests.support.fake_cluster import CONFIG, FakeCluster
+from tests.support.fake_node import first_map
+from tests.support.machines import encode_map
+
+OMITTING = '\n[audit]\nclient_addresses = "omit"\n'
+
+
+def load(path, more=""):
+    path.write_text(CONFIG + "\n[storage]\nwal_segment_bytes = 4194304\n" + more)
+    return ClusterConfig.load(path)
+
+
+@pytest.mark.parametrize(("more", "level", "held"), [("", 2, None), (OMITTING, 1, None), (OMITTING, 2, "omit")])
+def test_the_first_map_holds_it_only_if_it_was_chosen_and_the_level_has_it(tmp_path, more, level, held):
+    config = load(tmp_path / "cluster.conf", more)
+    made = config.first_map("c1", level, dict.fromkeys(config.node_ids, 1))
+    assert dict(made.settings).get(CLIENT_ADDRESSES) == held
+    assert (config.differences(made), config.changes_of(made)) == ([], {})
+    assert manage.settings_of(made).get(CLIENT_ADDRESSES) == (None if level == 1 else held or "record")
+
+
+def test_a_file_that_differs_from_the_default_in_force_is_told(tmp_path):
+    usual = load(tmp_path / "cluster.conf")
+    made = usual.first_map("c1", 2, dict.fromkeys(usual.node_ids, 1))
+    assert load(tmp_path / "cluster.conf", OMITTING).differences(made) == [
+        f"{CLIENT_ADDRESSES} is record, and not omit"
+    ]
+    assert usual.changes_of(made.with_settings({CLIENT_ADDRESSES: "omit"})) == {CLIENT_ADDRESSES: "record"}
+
+
+@pytest.mark.parametrize(
+    ("more", "level", "changes", "held"),
+    [
+        ("", 1, {"level": 2}, None),
+        (OMITTING, 1, {"level": 2}, "omit"),
+        (OMITTING, 1, {"level": 2, CLIENT_ADDRESSES: "record"}, "record"),
+        (OMITTING, 1, {"takeover": "auto"}, None),
+        (OMITTING, 2, {"takeover": "auto"}, None),
+        ("", 2, {CLIENT_ADDRESSES: "omit"}, "omit"),
+    ],
+)
+def test_the_file_counts_for_it_at_the_moment_that_the_level_is_raised(tmp_path, more, level, changes, held):
+    nodes = FakeCluster(tmp_path)
+    nodes.maps.append(first_map()._replace(level=level))
+    nodes.path.write_text(nodes.path.read_text() + more)
+    nodes.start()
+    try:
+        changed = asyncio.run(manage.change_settings(manage.Cluster(nodes.path), changes))
+    finally:
+        nodes.close()
+    assert changes.items() <= manage.settings_of(changed).items()
+    assert dict(changed.settings).get(CLIENT_ADDRESSES) == held
+
+
+def test_a_restored_cluster_goes_on_omitting_although_the_file_does_not_say_so(tmp_path, monkeypatch):
+    monkeypatch.setattr(recovery, "_accepts_connections", lambda address: False)  # Others may use these ports.
+    config = load(tmp_path / "cluster.conf")
+    machine = Machine()
+    members = [Member(node_id, f"{node_id}:1") for node_id in config.node_ids]
+    machine.apply(1, 1, encode_map(1, members, {CLIENT_ADDRESSES: "omit"}, level=2))
+    saved = tmp_path / "saved.snap"
+    saved.write_bytes(b"".join(encode_file(SnapshotHeader(1, 1, digest16("test")), FrozenState(machine).chunks())))
+
+    assert manage.restore_cluster(config, "vpn-1", saved).changed_settings == []
+    with stopped_node(config.node("vpn-1").data_dir) as restored:
+        assert restored.machine.params["client_addresses"] == "omit"
+
+
+@pytest.mark.parametrize("strategy", ["shared", "sticky"])
+@pytest.mark.parametrize(("choice", "remote"), [("record", "198.51.100.7:1"), ("omit", "")])
+def test_a_program_finds_the_address_in_the_events_of_its_node(strategy, choice, remote):
+    async def run():
+        async with local_cluster(1, strategy=strategy, audit={"client_addresses": choice}) as nodes:
+            (node,) = nodes.values()
+            await node.create(binding=Binding("t1", "udp", "198.51.100.7:1"))
+            return await anext(event["remote"] async for event in node.events() if event["session_id"])
+
+    assert asyncio.run(run()) == remote
