@@ -15,6 +15,7 @@ from typing import Any
 
 import click
 
+from raftstore.audit.addresses import about_address, quoted
 from raftstore.audit.files import archive_files
 from raftstore.audit.lines import GAP_EVENT, first_of
 from raftstore.audit.read import list_files
@@ -55,7 +56,7 @@ def audit() -> None:
 @click.option("--at", "at_ms", type=PastTime(), default="now", help='Such as "2026-12-17 03:12" or "2h ago".')
 @common_options(node_option("Search only the files of this node. [default: of all]"), output_option)
 def owner(target: Target, session_id: str, files: tuple[Path, ...], at_ms: int) -> None:
-    """Tell which node owned a session at a moment, since when and why.
+    """Tell which node owned a session at a moment, since when and why, and the address of its client.
 
     The command searches the audit files on this machine, as `audit verify` does, and needs no running node. The exit
     status is 1 if the files cannot tell, or if their hash chain does not fit the events of the answer.
@@ -74,6 +75,7 @@ def owner(target: Target, session_id: str, files: tuple[Path, ...], at_ms: int) 
     answer = _answer(session_id, at_ms, found, format_time)
     in_seconds = partial(format_time, timespec="seconds")  # Programs find the milliseconds in the events.
     body = {"answer": _answer(session_id, at_ms, found, in_seconds), **found._asdict()}
+    body["remote"] = (found.last or {}).get("remote") or None
     if found.last is None:
         raise Failure(answer, body=body)
     show(target.output, body, answer)
@@ -102,6 +104,7 @@ def _answer(session_id: str, at_ms: int, found: OwnerFound, when: Callable[[int]
         text = f"{whom} owned {session_id} at {at}, since {when(event['wall_ms'])}, because {why.format_map(event)}"
         asked = f", asked by {_who(event)}" if _who(event) else ""
         notes = [f"{text}{asked} (event {event['number']}, chain head {event['head']})"]
+        notes.append(about_address(last))
         if last["to_state"] == "FROZEN":
             notes.append("It was being moved at that moment, so no node could act for it")
         elif later and "FAILOVER" in str(later["reason"]):
@@ -204,6 +207,8 @@ def line_of(event: dict[str, Any]) -> str:
         parts.append(f"({event['reason']})")
     if event.get("detail") and not event.get("session_id"):
         parts.append(str(event["detail"]))  # an event about a node has no other fields that say what happened
+    if event.get("remote"):
+        parts.append(f"from {quoted(event['remote'])}")
     return "  ".join(parts)
 
 

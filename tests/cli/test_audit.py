@@ -136,7 +136,8 @@ def test_the_owner_at_a_moment_is_one_sentence(config: Path) -> None:
     heads = [head.hex() for head in write(config.parent / "data/vpn-1/audit")]
     assert owner(config, "21:05") == (
         "vpn-1 owned alice at 2025-12-17 21:05:00 CET, since 2025-12-17 21:00:00 CET, because it was created there, "
-        f"asked by vpn-1 (event 1, chain head {heads[1]})."
+        f"asked by vpn-1 (event 1, chain head {heads[1]}). "
+        "No address of its client is recorded for that moment, because its gateway did not hear the client."
     )
     moved = (
         "since 2025-12-17 21:12:00 CET, because vpn-1 handed it over, asked by bob through vpn-1 "
