@@ -222,7 +222,7 @@ def test_a_client_moves_from_its_present_gateway(gateways: FakeCluster) -> None:
     assert gateways.run("wireguard", "move", "alice", "--to", "vpn-2").stdout == "vpn-2 serves alice from now on.\n"
     assert [call[0] for call in gateways.nodes["vpn-3"].calls][-1] == "migrate"
     result = gateways.run("wireguard", "move", "alice", "--to", "vpn-3")
-    assert (result.exit_code, "vpn-3 serves alice already" in result.stderr) == (1, True)
+    assert (result.exit_code, "vpn-3 serves alice already" in result.stderr) == (0, True)
 
 
 def test_a_client_is_not_moved_to_a_witness(gateways: FakeCluster) -> None:
@@ -277,6 +277,8 @@ def test_a_removed_client_is_served_no_more(gateways: FakeCluster, monkeypatch: 
     assert (node.sessions["alice"].state, node.sessions["alice"].reason) == (SessionState.TERMINATED, "REMOVED")
     assert (clients_then, list(entries(gateways))) == (["bob"], ["bob"])
     assert node.sessions["bob"].state is SessionState.ATTACHED
+    again = gateways.run("wireguard", "remove", "alice")
+    assert (again.exit_code, again.stderr) == (0, "alice was removed already.\n")
     gateways.run("wireguard", "add", "new")
     assert gateways.json("wireguard", "remove", "new") == {"removed": "new"}
 
@@ -322,7 +324,10 @@ def test_a_witness_needs_no_wireguard(tmp_path: Path) -> None:
         (["--wireguard"], "Use --wireguard, --address and --clients together, or none of them."),
         (["--address", "1.2.3.4", "--clients", "10.0.0.0/24"], "Use --wireguard, --address and --clients together"),
         (["--wireguard", "--address", "x", "--clients", "10.0.0.0/24"], "wireguard.address: 'x' cannot be used"),
-        (["--host", "a", "--host", "b", "--host", "c", "--witness", "d"], "3 hosts for 2 nodes beside the witness"),
+        (
+            ["--host", "a", "--host", "b", "--host", "c", "--witness", "d", "--nodes", "3"],
+            "3 hosts for 2 nodes beside the witness",
+        ),
         (["--strategy", "sticky", "--witness", "d"], 'it is "witness", but with the strategy "sticky"'),
     ],
 )
