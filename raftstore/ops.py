@@ -20,8 +20,11 @@ Whether an operation is allowed for a session in its present state is decided in
 
 from __future__ import annotations
 
+import string
+import unicodedata
 from abc import ABC, abstractmethod
 from typing import Any, Final
+from urllib.parse import quote
 
 from raftstore.errors import InvalidArgument
 from raftstore.types import POLICIES
@@ -85,7 +88,11 @@ class Field(ABC):
     def validate(self, value: object) -> None:
         """Raise InvalidArgument unless the field may hold the value."""
         if not self.allows(value):
-            raise InvalidArgument(self.name, self.problem)
+            raise InvalidArgument(self.name, self._problem_with(value))
+
+    def _problem_with(self, value: object) -> str:
+        """What to tell a caller about this value, which is not allowed."""
+        return self.problem
 
     @abstractmethod
     def _is_valid(self, value: object) -> bool:
@@ -101,6 +108,19 @@ class Word(Field):
     def _is_valid(self, value: object) -> bool:
         return is_id(value)
 
+    def _problem_with(self, value: object) -> str:
+        if isinstance(value, bytes):
+            return f"{self.problem}, as str and not as bytes"
+        if isinstance(value, str) and len(value) <= ID_CHARS_MAX and is_id(similar := _in_ascii(value)):
+            return f"{self.problem}, such as {similar!r}"
+        return self.problem
+
+
+def _in_ascii(text: str) -> str:
+    """Return a similar text with underscores for spaces, without accents, and with all else percent-encoded."""
+    plain = "".join([char for char in unicodedata.normalize("NFKD", text) if not unicodedata.combining(char)])
+    return quote("_".join(plain.split()), safe=string.punctuation, errors="replace")
+
 
 class Number(Field):
     """An integer from `low` to `high`."""
@@ -112,6 +132,18 @@ class Number(Field):
 
     def _is_valid(self, value: object) -> bool:
         return type(value) is int and self.low <= value <= self.high
+
+
+class Nonce(Number):
+    """A number that grows with each request of a client. Many take a clock for it."""
+
+    def __init__(self) -> None:
+        super().__init__("nonce", optional=True)
+
+    def _problem_with(self, value: object) -> str:
+        is_time = type(value) is float or (type(value) is int and value > self.high)
+        clock = "a time fits in microseconds, such as time.time_ns() // 1000 or `date +%s%6N`"
+        return f"{self.problem}; {clock}" if is_time else self.problem
 
 
 class Choice(Field):
@@ -196,6 +228,20 @@ class TableChanges(Field):
             return False
         return sum(len(name) + len(new or b"") for name, new in value) <= self.bytes_max
 
+    def _problem_with(self, value: object) -> str:
+        for pair in value if isinstance(value, (list, tuple)) else ():
+            if isinstance(pair, (list, tuple)) and len(pair) == 2 and is_id(pair[0]):
+                name, new = pair
+                if new is not None and type(new) is not bytes:
+                    return not_bytes(name, new)
+        return self.problem
+
+
+def not_bytes(name: str, value: object) -> str:
+    """Return what to tell a caller whose value for this name of the table has another type than bytes."""
+    advice = "; use its encode()" if isinstance(value, str) else ""
+    return f"the value of {name!r} has the type {type(value).__name__}, but must be bytes or None{advice}"
+
 
 # -- operations ------------------------------------------------------------------------------------------------------
 
@@ -264,7 +310,7 @@ sweep: Final = Operation(20, "sweep", Candidates("candidates"))  # end or releas
 # `revive` has none, because callers ask for it with the `expected_version` of `create`.
 create: Final = Operation(10, "create", SESSION_ID, _MAYBE_BINDING, _TTL_MS, Choice("policy", POLICIES, optional=True))
 revive: Final = Operation(21, "revive", *create.fields, _VERSION)
-reattach: Final = Operation(11, "reattach", SESSION_ID, _VERSION, _BINDING, Number("nonce", optional=True))
+reattach: Final = Operation(11, "reattach", SESSION_ID, _VERSION, _BINDING, Nonce())
 detach: Final = Operation(12, "detach", SESSION_ID, _VERSION, _REASON, gives_up=True)
 renew: Final = Operation(13, "renew", SESSION_ID, _VERSION, _TTL_MS)
 resume: Final = Operation(16, "resume", SESSION_ID, _VERSION, _MAYBE_BINDING)
@@ -272,7 +318,7 @@ failover: Final = Operation(18, "failover", SESSION_ID, _VERSION, _MAYBE_BINDING
 terminate: Final = Operation(19, "terminate", SESSION_ID, _VERSION, _REASON, Flag("operator"), gives_up=True)
 # The log does not hold these two, but the operations of which they consist.
 migrate: Final = Operation(0, "migrate", SESSION_ID, _VERSION, Word("to"))
-attach: Final = Operation(0, "attach", SESSION_ID, _BINDING, Number("nonce", optional=True))
+attach: Final = Operation(0, "attach", SESSION_ID, _BINDING, Nonce())
 
 # `Node.change_table` takes the first of these that has room for the changes.
 FEW_CHANGES: Final = TableChanges("changes", TABLE_CHANGES_MAX, TABLE_CHANGE_BYTES_MAX)

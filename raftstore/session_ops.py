@@ -98,7 +98,7 @@ class SessionOps(ABC):
 
         A `nonce` protects against replayed requests. It must be greater than every nonce that the session has seen
         before. If the client signs its request, the signature must cover the session's epoch too, because an id that
-        the cluster has forgotten begins with nonce 0 again.
+        the cluster has forgotten begins with nonce 0 again. A nonce is below 2**53, so a clock fits in microseconds.
         """
         return await self._do(ops.reattach, (session_id, expected_version, binding, nonce), timeout_ms)
 

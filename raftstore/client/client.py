@@ -39,7 +39,7 @@ from raftstore.compat import client as compat
 from raftstore.compat.loopback import accepts_plain
 from raftstore.errors import InvalidArgument
 from raftstore.members import ClusterMap, map_as_dict, map_from_dict
-from raftstore.ops import Operation, revive
+from raftstore.ops import Operation, not_bytes, revive
 from raftstore.session_ops import SessionOps
 from raftstore.status import DrainAnswer, Explanation, FailoverAnswer, IsolateAnswer, Outcome, Status, TransferAnswer
 from raftstore.types import Binding, OpId, Session, SessionState, Table
@@ -256,6 +256,9 @@ class Client(SessionOps):
 
     async def change_table(self, expected_version: int, changes: Mapping[str, bytes | None]) -> int:
         """Change some entries of the table at once, and return its new version. `Node.change_table` says more."""
+        for name, value in changes.items():
+            if not isinstance(value, bytes | bytearray | memoryview | None):
+                raise InvalidArgument("changes", not_bytes(name, value))
         shown = {name: None if value is None else b64encode(value).decode() for name, value in changes.items()}
         body = {"expected_version": expected_version, "changes": shown}
         return int((await self._json("POST", "/v1/table", body))["version"])

@@ -1,0 +1,49 @@
+"""A value that no operation takes is refused with its cause, and with a form that works."""
+
+import asyncio
+import re
+import time
+
+import pytest
+
+from raftstore import InvalidArgument, ops
+from raftstore.client import Client
+from raftstore.system.plurals import counted
+
+BINDING = ("t1", "udp", "h:1")
+
+
+@pytest.mark.parametrize(
+    ("given", "offered"), [("José", "Jose"), ("Alice Smith", "Alice_Smith"), ("李", "%E6%9D%8E"), ("a\udcff", "a?")]
+)
+def test_an_id_is_offered_in_ascii(given, offered):
+    with pytest.raises(InvalidArgument, match=re.escape(f"such as '{offered}'")):
+        ops.SESSION_ID.validate(given)
+    ops.SESSION_ID.validate(offered)
+
+
+@pytest.mark.parametrize("given", ["", " ", "x" * 65, "李" * 30, None])
+def test_no_id_is_offered_that_would_be_refused(given):
+    with pytest.raises(InvalidArgument, match=r"without spaces$"):
+        ops.SESSION_ID.validate(given)
+
+
+@pytest.mark.parametrize("nonce", [time.time_ns(), time.time()], ids=["time_ns", "time"])
+def test_a_clock_fits_into_a_nonce_in_microseconds(nonce):
+    for op, before in ((ops.attach, ("s", BINDING)), (ops.reattach, ("s", 1, BINDING))):
+        with pytest.raises(InvalidArgument, match=re.escape("time.time_ns() // 1000")):
+            op.validate((*before, nonce))
+        op.validate((*before, time.time_ns() // 1000))
+
+
+def test_a_value_of_the_table_that_is_no_bytes_is_named_with_its_type():
+    problem = "the value of 'client/alice' has the type str, but must be bytes or None"
+    with pytest.raises(InvalidArgument, match=problem):
+        ops.change_table.validate((0, [("bob", None), ("client/alice", "10.0.0.7")]))
+    with pytest.raises(InvalidArgument, match=problem):
+        asyncio.run(Client("unix:unused.sock").change_table(0, {"client/alice": "10.0.0.7"}))
+
+
+def test_one_is_singular():
+    assert [counted(count, "session") for count in range(3)] == ["0 sessions", "1 session", "2 sessions"]
+    assert [counted(count, "entry is", "entries are") for count in (1, 2)] == ["1 entry is", "2 entries are"]
