@@ -96,10 +96,21 @@ def _http_problem(request: web.Request, error: web.HTTPException) -> web.Respons
         case web.HTTPRequestEntityTooLarge():
             return invalid("body", "is longer than limits.api_body_bytes_max of cluster.conf allows", 413)
         case web.HTTPMethodNotAllowed():
-            response = invalid("method", f"use {', '.join(sorted(error.allowed_methods))}", 405)
+            response = invalid("method", f"use {', '.join(sorted(error.allowed_methods))}{_slashes(request)}", 405)
             response.headers["Allow"] = error.headers["Allow"]
             return response
         case web.HTTPNotFound():
-            return invalid("path", "does not exist; docs/http.md lists all paths", 404)
+            return invalid("path", f"does not exist{_slashes(request)}; docs/http.md lists all paths", 404)
         case _:
             return invalid("request", error.reason, error.status)
+
+
+def _slashes(request: web.Request) -> str:
+    """Name the slashes that may have led a request astray. None is forgiven, because an id may end in one."""
+    path = request.rel_url.raw_path
+    hints = []
+    if path.endswith("/") and path != "/":
+        hints.append("; leave out the trailing slash")
+    if path.startswith("/v1/sessions/") and "/" in path.removeprefix("/v1/sessions/"):
+        hints.append("; write %2F for each '/' in the id of a session")
+    return "".join(hints)

@@ -210,6 +210,14 @@ def number_text(low: int, high: int) -> Reader:
     return read
 
 
+def id_text(name: str, value: str) -> str:
+    """The id of a session. In a query a "+" stands for a space, and keys in Base64 have many."""
+    if " " in value:
+        raise InvalidArgument(name, "has a space or a '+'; no id has a space, and a '+' is written as %2B in a query")
+    ops.Word(name).validate(value)
+    return value
+
+
 def flag_text(field: str, value: object) -> bool:
     """True for `?follow`, `?follow=1` and `?follow=true`. False for 0 and false."""
     if value in ("", "1", "true"):
@@ -223,7 +231,7 @@ SESSIONS_QUERY: Mapping[str, Argument] = {
     "owner": Argument(node_id),
     "state": Argument(lambda _, value: state_of(value.upper())),
     "limit": Argument(number_text(1, LIST_LIMIT_MAX)),
-    "after": Argument(checked(ops.Word("after"))),
+    "after": Argument(id_text),
 }
 SESSION_QUERY: Mapping[str, Argument] = {
     "consistency": Argument(checked(CONSISTENCY)),

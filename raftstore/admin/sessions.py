@@ -134,6 +134,10 @@ class SessionHandlers:
 def _session_id(request: web.Request) -> str:
     """The id from the path as the caller sent it. There "%2F" stands for a "/" in the id."""
     quoted = request.rel_url.raw_path.split("/")[3]
+    if not quoted:
+        raise InvalidArgument(
+            "session_id", "must be given; in a path, leave out a trailing slash, and write %2F for '/'"
+        )
     if _BROKEN_ESCAPE.search(quoted):
         raise InvalidArgument("session_id", "has a '%' without two hexadecimal digits behind it; write %25 for '%'")
     session_id = unquote(quoted, errors="replace")

@@ -412,3 +412,24 @@ def test_a_caller_who_hangs_up_does_no_harm(tmp_path: Path, caplog: pytest.LogCa
     with caplog.at_level(logging.WARNING):
         asyncio.run(main())
     assert caplog.text == ""
+
+
+def test_a_slash_or_a_plus_that_was_not_encoded_is_named(tmp_path: Path) -> None:
+    """A public key in Base64 is a good id, and has both."""
+
+    async def main() -> None:
+        async with serving(tmp_path) as served:
+            for method, path, status, hint in [
+                ("POST", "/v1/sessions/ab/cd=/create", 404, "write %2F"),
+                ("GET", "/v1/sessions/ab/cd=", 404, "write %2F"),
+                ("GET", "/v1/sessions//abcd=", 404, "write %2F"),
+                ("GET", "/v1/status/", 404, "leave out the trailing slash"),
+                ("POST", "/v1/sessions/", 405, "leave out the trailing slash"),
+                ("GET", "/v1/sessions/", 400, "leave out a trailing slash"),
+                ("GET", "/v1/sessions?after=ab+cd", 400, "%2B"),
+            ]:
+                got, answer = await served.call(method, path)
+                assert (got, hint in answer["problem"]) == (status, True), path
+            assert served.node.calls == []
+
+    asyncio.run(main())
