@@ -52,9 +52,13 @@ from raftstore.ownership.records import FROZEN
 from raftstore.status import SecurityEvent
 from raftstore.storage.worker import CLOSE_MAX_S
 from raftstore.system.clock import Clock
+from raftstore.system.plurals import counted
 from raftstore.transport.links import PeerLinks
 from raftstore.transport.tls import is_authority_of_format_1
 from raftstore.types import Reason
+
+# Any other loss is a move, an end or a stop that somebody wants, or a failure of the node, which has its own line.
+_UNWANTED_LOSSES = ("LEASE_LAPSED", "LOOP_STALLED", "SNAPSHOT_INSTALLED", "OWNER_CHANGED", LATE_COMMIT)
 
 log = logging.getLogger("raftstore.node")
 
@@ -279,7 +283,9 @@ class Runtime(Admission):
             self.report("DRAIN_INCOMPLETE", str(problem))
             return
         if progress["failed"]:
-            self.report("DRAIN_INCOMPLETE", f"{progress['failed']} sessions did not move: {progress['last_problem']}")
+            self.report(
+                "DRAIN_INCOMPLETE", f"{counted(progress['failed'], 'session')} did not move: {progress['last_problem']}"
+            )
 
     async def _close_files(self) -> None:
         loop = asyncio.get_running_loop()
@@ -345,8 +351,8 @@ class Runtime(Admission):
         """Do the same from any thread."""
         if lost:
             self.counters["fenced_sessions"] += len(lost)
-            level = logging.INFO if reason == Reason.NODE_STOPPING else logging.WARNING  # Somebody wants the stop.
-            log.log(level, "%s may not act for %d sessions any more: %s", self.node_id, len(lost), reason)
+            level = logging.WARNING if reason in _UNWANTED_LOSSES else logging.INFO
+            log.log(level, "%s may not act for %s any more: %s", self.node_id, counted(len(lost), "session"), reason)
             self.dispatcher.fenced(lost, reason)
 
     def _stalled(self, stalled_ms: int) -> None:

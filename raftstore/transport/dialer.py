@@ -25,6 +25,7 @@ from raftstore.transport.sockets import Resolved, connect, handshake_failure, ha
 if TYPE_CHECKING:
     from raftstore.transport.links import PeerLinks
 
+QUIET_BACKOFFS = 3  # Failures are no news until there has been no connection for so many of the longest backoffs.
 INSECURE = "without certificates, nodes may use loopback addresses only (do not set insecure, and use certificates)"
 
 
@@ -41,6 +42,7 @@ class Dialer:
         self._addresses = addresses
         self._patience_ms = 0 if dials_first(links.node_id, peer_id) else links.limits.patience_ms
         self._backoff_ms = links.limits.backoff_min_ms
+        self._alone_since_ns = links.clock.now_ns()
         self._woken = asyncio.Event()
         self.task = asyncio.get_running_loop().create_task(self._run())  # ends soon after `stop`
 
@@ -54,6 +56,11 @@ class Dialer:
     def wake(self) -> None:
         """Begin the next attempt at once, because it may succeed now."""
         self._woken.set()
+
+    def has_failed_for_long(self) -> bool:
+        """Return whether a failure is worth a warning. Nodes that start or stop together miss each other at first."""
+        alone_ms = (self._links.clock.now_ns() - self._alone_since_ns) // 1_000_000
+        return alone_ms >= QUIET_BACKOFFS * self._limits.backoff_max_ms
 
     def stop(self) -> None:
         """Open no more connections. This does not end a connection that is open."""
@@ -69,7 +76,8 @@ class Dialer:
                 continue
             # Awaiting `ended` itself would cancel it when the dialer is cancelled, and others wait for it too.
             await asyncio.wait([connection.ended])
-            lasted_ms = (self._links.clock.now_ns() - connection.opened_ns) // 1_000_000
+            self._alone_since_ns = self._links.clock.now_ns()
+            lasted_ms = (self._alone_since_ns - connection.opened_ns) // 1_000_000
             delay_ms = max(self._patience_ms, self.backoff_ms(lasted_ms))
 
     def backoff_ms(self, lasted_ms: int | None) -> float:
@@ -145,7 +153,6 @@ class Dialer:
             links.count(handshake_failure(problem))
         if problem.errno in SHORTAGE:
             links.count(LinkEvent.FD_EXHAUSTED)
-        # Nodes that start together cannot reach each other for a moment. So the first failures are no news.
-        if self._backoff_ms == self._limits.backoff_max_ms:
+        if self.has_failed_for_long():
             text = f"this node cannot reach {address} and keeps trying: {in_words(problem)}"
             links.notices.say(f"link to {self._peer_id}", text)

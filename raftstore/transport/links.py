@@ -371,6 +371,9 @@ class PeerLinks:
         quiet = (LinkEvent.HELLO_REFUSED, LinkEvent.REFUSED_BY_PEER, LinkEvent.UNAUTHENTICATED_PEER)
         if reason in (*quiet, *_ORDINARY_ENDS) or connection.dialed is None or connection.dialed in self.current:
             return  # It has been logged already, nothing is wrong, or a stranger has connected and left.
+        dialer = self._dialers.get(connection.dialed)
+        if dialer is None or not dialer.has_failed_for_long():
+            return  # A node that is starting closes connections, for example to greet again when it knows its cluster.
         why = f" ({in_words(connection.lost)})" if connection.lost is not None else ""
         text = f"the connection to {connection.address} ended before the first message, {reason}{why}"
         self.notices.say(_subject(connection.dialed), f"{text}; the log over there may say why")
