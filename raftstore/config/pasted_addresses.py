@@ -19,7 +19,7 @@ _WRAPPED = re.compile(r"(?P<scheme>[A-Za-z][A-Za-z0-9+-]*://|tcp:(?=.*:))?(?:[^@
 _NUMBERS = re.compile(r"[0-9.]+")
 _SHORT_LOOPBACK = re.compile(r"127(?:\.0)?\.(?P<last>[1-9][0-9]?)")
 _NAME = re.compile(r"(?:[a-z0-9_-]{1,63}\.)*[a-z0-9_-]{1,63}\.?")
-_ZONE = re.compile(r"[a-z0-9_.-]*")
+_ZONE = re.compile(r"([a-z0-9_-]{1,15}(\.[0-9]{1,4}){0,2})?")  # a device, which may be one of a VLAN
 
 
 def read_address(text: str) -> Address:

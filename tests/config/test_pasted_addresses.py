@@ -36,6 +36,8 @@ def test_a_host_is_read(text, host):
         (read_host, "vpn..example", "1 to 63 characters between its dots"),
         (read_host, "a" * 64, "1 to 63 characters between its dots"),
         (read_host, 'fe80::1%a"b', "the name of a network device"),
+        (read_host, "fe80::1%" + "e" * 70, "the name of a network device"),
+        (read_address, "[fe80::1%e...]:1", "the name of a network device"),
         (read_host, "10.0.0.1/24", "more than a host. Write 10.0.0.1."),
         (read_host, "root@vpn-1", "more than a host. Write vpn-1."),
         (read_host, "https://[::1]:7500/v1/status", "it is a URL. Write ::1."),
