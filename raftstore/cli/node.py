@@ -12,6 +12,7 @@ from raftstore.cli.target import Target, api_command, slow_command
 from raftstore.manage.maintenance import drain_node, fail_over, transfer_leadership
 from raftstore.ops import NUMBER_MAX
 from raftstore.system.durations import format_duration
+from raftstore.system.plurals import counted
 from raftstore.system.time_options import Duration
 from raftstore.types import OpId
 
@@ -49,7 +50,7 @@ def drain(target: Target, end_in: int | None) -> None:
         pairs = [("moved", done.get("moved")), ("failed", done.get("failed"))]
     show(target.output, done, table_of_one([("node", target.node_id), *pairs]))
     if done.get("failed"):
-        stayed = f"{target.node_id} still has {done['failed']} sessions that could not be moved"
+        stayed = f"{target.node_id} still has {counted(done['failed'], 'session')} that could not be moved"
         raise Failure(f"{stayed}. The last problem was {shown(done['last_problem'])}")
 
 

@@ -184,7 +184,7 @@ def move(target: Target, name: str | None, address: bool, to: str) -> None:
         moved = asyncio.run(move_wireguard_address(target, to, progress=print_progress))
         text = f"{moved.owner} holds the virtual IP, and has announced it. The clients follow."
     else:
-        moved = asyncio.run(move_wireguard_client(target, name, to))
+        moved = asyncio.run(move_wireguard_client(target, name, to, progress=print_progress))
         text = f"{moved.owner} serves {name} from now on."
     show(target.output, {"session": moved.as_dict()}, text)
 
@@ -218,7 +218,7 @@ def remove(target: Target, name: str) -> None:
 
     A gateway that is cut off serves it until its lease expires.
     """
-    asyncio.run(remove_wireguard_client(target, name))
+    asyncio.run(remove_wireguard_client(target, name, progress=print_progress))
     show(target.output, {"removed": name}, f"{name} is removed.")
 
 

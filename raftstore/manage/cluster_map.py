@@ -59,6 +59,7 @@ async def change_map(client: Client, edit: Edit, progress: Progress) -> ClusterM
     while True:
         wanted = edit(now)
         if wanted is None:
+            progress("The cluster map says so already, so it was not changed.")
             return now
         try:
             async with reporting(progress, lambda: why_waiting(client)):

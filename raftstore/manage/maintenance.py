@@ -3,15 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import time
 
 from raftstore.client import Client
+from raftstore.errors import InvalidArgument, Rejected
 from raftstore.manage.cluster import Cluster
+from raftstore.manage.cluster_map import present_map
 from raftstore.manage.errors import RefusedError
+from raftstore.manage.former_members import was_removed
 from raftstore.manage.progress import Progress, reporting, silent
 from raftstore.manage.views import best_of, lease_of
+from raftstore.manage.wording import sessions_wait
 from raftstore.status import DrainAnswer, FailoverAnswer, TransferAnswer
+from raftstore.system.plurals import counted
+from raftstore.types import Reason
 
 POLL_S = 0.2
+OTHER_DRAIN_MAX_S = 600.0  # how long a drain waits for one of the same node that is under way already
 
 
 async def drain_node(
@@ -21,15 +29,30 @@ async def drain_node(
 
     A session that cannot be moved raises no error, so look at "failed" in the answer. Sticky sessions cannot move. Then
     the answer comes at once and says when the node will be empty, which is after `end_in_ms` at the latest.
+
+    If an earlier call was interrupted, the node goes on with its drain. Then this waits for that, and moves the rest.
     """
     async with cluster.client(cluster.config.node(node_id)) as client:
 
         async def remaining() -> str | None:
             drain = (await client.status()).get("drain")
-            return f"{drain['remaining']} sessions still have to move" if drain and drain.get("running") else None
+            if not drain or not drain.get("running"):
+                return None
+            return f"{counted(drain['remaining'], 'session still has', 'sessions still have')} to move"
 
         async with reporting(progress, remaining):
+            return await _drain_in_turn(client, end_in_ms)
+
+
+async def _drain_in_turn(client: Client, end_in_ms: int | None) -> DrainAnswer:
+    deadline = time.monotonic() + OTHER_DRAIN_MAX_S
+    while True:
+        try:
             return await client.drain(end_in_ms=end_in_ms)
+        except Rejected as refusal:
+            if refusal.reason is not Reason.NODE_DRAINING or time.monotonic() >= deadline:
+                raise
+        await asyncio.sleep(POLL_S)
 
 
 async def fail_over(cluster: Cluster, owner: str, *, progress: Progress = silent) -> FailoverAnswer:
@@ -37,7 +60,7 @@ async def fail_over(cluster: Cluster, owner: str, *, progress: Progress = silent
 
     This waits until the node's lease has expired, because it may act for its sessions until then. If it renews its
     lease meanwhile, it is not lost, and RefusedError is raised. A session that cannot be taken over raises no error, so
-    look at "refused" in the answer.
+    look at "refused" in the answer. The call may be repeated, also for a node that was removed.
     """
     if cluster.config.is_sticky:
         raise RefusedError(
@@ -47,12 +70,19 @@ async def fail_over(cluster: Cluster, owner: str, *, progress: Progress = silent
 
         async def remaining() -> str:
             lease = lease_of(await client.status(), owner)
-            return f"{lease['sessions'] if lease else 0} sessions still wait for a new owner"
+            return f"{sessions_wait(lease['sessions'] if lease else 0)} for a new owner"
 
         async with reporting(progress, f"{owner} may still act for its sessions, until its lease has expired"):
             await _wait_for_lease_expiry(client, owner)
-        async with reporting(progress, remaining):
-            return await client.failover_all(owner)
+        try:
+            async with reporting(progress, remaining):
+                return await client.failover_all(owner)
+        except InvalidArgument:
+            # The cluster forgets a removed node when nothing of it is left, and then it does not know its id.
+            if not await was_removed(cluster, client, await present_map(client, progress), owner):
+                raise
+        progress(f"{owner} is no member, and nothing of it is left to take over. This is done already.")
+        return {"outcome": "taken over", "taken": {}, "refused": 0, "last_problem": None}
 
 
 async def _wait_for_lease_expiry(client: Client, owner: str) -> None:

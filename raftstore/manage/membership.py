@@ -228,8 +228,10 @@ async def _replace(
     now = await present_map(client, progress)
     former = now.member(old)
     if former is None:  # An earlier try has removed it already, or there never was such a node.
-        if now.member(wanted.node_id) is None:
+        successor = now.member(wanted.node_id)
+        if successor is None or successor.address != wanted.address:
             member_in(now, old)
+        progress(f"{old} is no member, and {wanted.node_id} is one already.")
         return await _wait_for_vote(client, wanted.node_id, progress)
     await probe(cluster, await client.status(), old, lost=lost)
     wanted = wanted._replace(role=former.role, weight=former.weight)

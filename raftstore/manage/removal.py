@@ -2,30 +2,25 @@
 
 from __future__ import annotations
 
-import asyncio
-import time
-
 from raftstore.client import Client
-from raftstore.errors import Rejected
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.cluster_map import change_map, member_in, present_map
 from raftstore.manage.errors import RefusedError
+from raftstore.manage.former_members import was_removed
 from raftstore.manage.maintenance import drain_node
 from raftstore.manage.progress import Progress
 from raftstore.manage.views import Unanswered, lease_of
 from raftstore.members import ClusterMap, Member
 from raftstore.status import Status
-from raftstore.types import Reason
-
-POLL_S = 0.2
-OTHER_DRAIN_MAX_S = 600.0  # how long a removal waits for a drain of the node that is under way already
+from raftstore.system.plurals import counted
 
 
 async def take_out(cluster: Cluster, client: Client, node_id: str, *, lost: bool, progress: Progress) -> ClusterMap:
     """Drain the member unless it is lost, remove it from the cluster map, and return the map."""
     now = await present_map(client, progress)
-    if now.member(node_id) is None and node_id in cluster.config.node_ids:
-        return now  # An earlier try has removed it already.
+    if await was_removed(cluster, client, now, node_id):
+        progress(f"{node_id} is no member, so its removal is done already.")
+        return now
     member = member_in(now, node_id)
     status = await client.status()
     _check_majority(now, node_id, connected_to(status))
@@ -90,19 +85,11 @@ def _check_drained(status: Status, node_id: str) -> None:
 async def _hand_over(cluster: Cluster, member: Member, progress: Progress) -> None:
     """Let a node that runs give away its sessions and the leadership."""
     if member.owns:
-        deadline = time.monotonic() + OTHER_DRAIN_MAX_S
-        while True:
-            try:
-                done = await drain_node(cluster, member.node_id, progress=progress)
-                break
-            except Rejected as refusal:
-                if refusal.reason is not Reason.NODE_DRAINING or time.monotonic() >= deadline:
-                    raise
-                await asyncio.sleep(POLL_S)  # An earlier try, which was interrupted, still drains it.
+        done = await drain_node(cluster, member.node_id, progress=progress)
         if done.get("failed"):
             raise RefusedError(
-                f"{done['failed']} sessions of {member.node_id} did not move, so it stays in the cluster. The last "
-                f"problem was {done['last_problem']}. Try again."
+                f"{counted(done['failed'], 'session')} of {member.node_id} did not move, so it stays in the cluster. "
+                f"The last problem was {done['last_problem']}. Try again."
             )
     async with cluster.client(cluster.config.node(member.node_id)) as node:
         if (await node.status())["leader"] == member.node_id:

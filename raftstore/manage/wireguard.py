@@ -14,6 +14,7 @@ from raftstore.config import WireguardTable
 from raftstore.errors import ConfigError, InvalidArgument, RaftstoreError, Rejected
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
+from raftstore.manage.progress import Progress, silent
 from raftstore.types import Reason, Session, SessionState
 from raftstore.wireguard import clients
 from raftstore.wireguard.client_file import client_file
@@ -164,20 +165,35 @@ async def enable_wireguard_client(cluster: Cluster, name: str) -> None:
         await change_table(client, edit)
 
 
-async def remove_wireguard_client(cluster: Cluster, name: str) -> None:
+async def remove_wireguard_client(cluster: Cluster, name: str, *, progress: Progress = silent) -> None:
     """Remove a client from all gateways, and end its session. It may be a disabled one.
 
     A gateway that is cut off serves it until its lease expires. If the session does not end in time, RefusedError says
     so. The client is removed nevertheless, and its gateway ends the session when it can.
+
+    This may be repeated for as long as the cluster remembers the ended session, by which it tells the name from a typo.
     """
+    async with cluster.connect() as client:
+        has_ended = await _has_ended_as_client(client, name)
 
     def edit(entries: Mapping[str, bytes]) -> dict[str, bytes | None]:
         present = [prefix + name for prefix in (CLIENTS, DISABLED) if prefix + name in entries]
         if not present:
-            raise unknown_client(name)
+            if not has_ended:
+                raise unknown_client(name)
+            progress(f"{name} was removed already.")
         return dict.fromkeys(present)
 
     await _withdraw(cluster, name, edit, reason="REMOVED", outcome="no client any more")
+
+
+async def _has_ended_as_client(client: Client, name: str) -> bool:
+    """Return whether there is a session with this id that has ended because its client was removed or disabled."""
+    try:
+        session = await client.get(name, consistency="local")
+    except (Rejected, InvalidArgument):
+        return False
+    return session.state is SessionState.TERMINATED and session.reason in ("REMOVED", "DISABLED")
 
 
 async def change_table(client: Client, edit: Edit) -> dict[str, bytes]:
@@ -237,7 +253,7 @@ async def _withdraw(cluster: Cluster, name: str, edit: Edit, *, reason: str, out
         if problem is not None:
             raise RefusedError(
                 f"{name} is {outcome}, but its session has not ended yet: {problem}. Its gateway ends it when it can. "
-                f"`raftstore session show {name}` tells whether it has."
+                f"`raftstore session get {name}` tells whether it has."
             )
 
 

@@ -25,11 +25,11 @@ _WHY_CLIENTS_STAY = {
 }
 
 
-async def move_wireguard_client(cluster: Cluster, name: str, to: str) -> Session:
+async def move_wireguard_client(cluster: Cluster, name: str, to: str, *, progress: Progress = silent) -> Session:
     """Let the gateway `to` serve a client, whose connections go on. Returns its session after the move.
 
-    Raises RefusedError if the mode is not "shared", if no gateway serves the client now, if `to` serves it already, or
-    if `to` is a witness.
+    Raises RefusedError if the mode is not "shared", if no gateway serves the client now, or if `to` is a witness. If
+    `to` serves the client already, this only tells `progress` so.
     """
     cluster.config.node(to)  # This raises ConfigError if there is no such node.
     gateways = cluster.config.wireguard
@@ -46,7 +46,8 @@ async def move_wireguard_client(cluster: Cluster, name: str, to: str) -> Session
         if session is None:
             raise RefusedError(f"no gateway serves {name} now. `raftstore status` shows which nodes run.")
         if session.owner == to:
-            raise RefusedError(f"{to} serves {name} already.")
+            progress(f"{to} serves {name} already, so nothing was moved.")
+            return session
         return await _migrate(cluster, client, session, to)
 
 

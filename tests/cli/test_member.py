@@ -283,6 +283,7 @@ def test_a_replacement_that_makes_no_sense_is_refused(begun: FakeCluster) -> Non
     assert "vpn-1 cannot take its own place" in said(begun, "member", "replace", "vpn-1", "vpn-1", NEW)
     assert "vpn-9 does not belong to the cluster" in said(begun, "member", "replace", "vpn-9", "vpn-8", NEW)
     assert "vpn-2 belongs to the cluster already" in said(begun, "member", "replace", "vpn-1", "vpn-2", NEW)
+    assert "vpn-9 does not belong to the cluster" in said(begun, "member", "replace", "vpn-9", "vpn-2", NEW)
 
 
 # --- several changes at once, and answers that do not come

@@ -95,7 +95,7 @@ def test_a_removal_does_not_wait_for_ever_for_another_drain(nodes, monkeypatch):
         raise Rejected(Reason.NODE_DRAINING)
 
     monkeypatch.setattr(nodes.nodes["vpn-3"], "drain", refuse)
-    monkeypatch.setattr("raftstore.manage.removal.OTHER_DRAIN_MAX_S", 0.3)
+    monkeypatch.setattr("raftstore.manage.maintenance.OTHER_DRAIN_MAX_S", 0.3)
     with pytest.raises(Rejected, match="NODE_DRAINING"):
         asyncio.run(manage.remove_member(manage.Cluster(nodes.path), "vpn-3"))
     assert "vpn-3" in nodes.maps[-1].node_ids
