@@ -12,11 +12,20 @@ import click
 from rich.table import Table
 
 from raftstore.cli.exits import USAGE, Failure
-from raftstore.cli.output import SESSION_HEADINGS, session_pairs, session_row, show, table_of, table_of_one
+from raftstore.cli.output import (
+    SESSION_HEADINGS,
+    print_progress,
+    session_pairs,
+    session_row,
+    show,
+    table_of,
+    table_of_one,
+)
+from raftstore.cli.owner import ask_owner
 from raftstore.cli.target import Option, Target, api_command
 from raftstore.client import Placed
 from raftstore.errors import InvalidArgument, Rejected
-from raftstore.ops import NUMBER_MAX
+from raftstore.ops import NUMBER_MAX, is_id
 from raftstore.status import Explanation, SessionJson
 from raftstore.system.durations import format_exact_duration
 from raftstore.system.time_options import Duration
@@ -32,6 +41,8 @@ def session() -> None:
 
     Every change names the version that it expects. If somebody else has changed the session in the meantime, the
     cluster rejects the change, so nobody overwrites what they have not seen.
+
+    What only the owner can do is sent to the owner, unless you name a node with --node.
 
     \b
       raftstore session create alice --binding t1 udp 198.51.100.7:51820
@@ -50,7 +61,9 @@ def _version_option(required: bool, text: str) -> Option:
 
 
 _version = _version_option(True, "The version that the session must have now. `session get` shows it.")
-_nonce = click.option("--nonce", type=click.IntRange(0, 2**53 - 1), help="A number greater than every nonce before it.")
+_nonce = click.option(
+    "--nonce", type=click.IntRange(0), help="A number greater than every nonce before it, and below 2**53."
+)
 _ttl = click.option(
     "--ttl",
     "ttl_ms",
@@ -60,8 +73,17 @@ _ttl = click.option(
 
 
 def _reason_option(default: str) -> Option:
-    help_text = "One word for the audit trail that says why."
-    return click.option("--reason", default=default, help=help_text)
+    help_text = "Why, for the audit trail: up to 64 ASCII characters. Spaces become underscores."
+    return click.option("--reason", default=default, callback=_one_word, help=help_text)
+
+
+def _one_word(ctx: click.Context, param: click.Parameter, reason: str) -> str:
+    """Join the words of a reason, because the cluster takes only one. Other faults are left to the node's message."""
+    joined = "_".join(reason.split())
+    if joined == reason or not is_id(joined):
+        return reason
+    print_progress(f"A reason has no spaces, so it is written as {joined}.")
+    return joined
 
 
 def _binding_option(required: bool = False) -> Option:
@@ -76,11 +98,11 @@ def _binding_option(required: bool = False) -> Option:
     )
 
 
-def _operation(*options: Option) -> Callable[[Callable[[], None]], click.Command]:
+def _operation(*options: Option, at_owner: bool = False) -> Callable[[Callable[[], None]], click.Command]:
     """Make a command for an operation on sessions, from a function with the name of the operation and the help text.
 
     The options are the arguments of the operation. The command sends them to the node, and shows the session as the
-    operation left it.
+    operation left it. `at_owner` says that only the session's owner can do it.
     """
 
     def command(described: Callable[[], None]) -> click.Command:
@@ -92,7 +114,10 @@ def _operation(*options: Option) -> Callable[[Callable[[], None]], click.Command
                 return found, max(now_ms, found.session.created_at_ms)
 
             with _ttl_bounds_in_units(arguments.get("ttl_ms")):
-                _show(target, *target.ask(change))
+                if at_owner and (target.config.is_sticky or not arguments.get("operator")):
+                    _show(target, *ask_owner(target, arguments["session_id"], change, avoid=arguments.get("to")))
+                else:
+                    _show(target, *target.ask(change))
 
         function = api_command(run)
         for option in reversed(options):
@@ -158,7 +183,8 @@ def get(target: Target, session_id: str, local: bool) -> None:
         found = await client.look(session_id, consistency=consistency, timeout_ms=target.timeout_ms)
         return found, (await client.status())["cluster_time_ms"]
 
-    _show(target, *target.ask(look))
+    needs_owner = target.config.is_sticky and not local  # No other sticky node knows the session.
+    _show(target, *(ask_owner(target, session_id, look) if needs_owner else target.ask(look)))
 
 
 @_operation(
@@ -187,12 +213,12 @@ def attach() -> None:
     """
 
 
-@_operation(_id, _version, _binding_option(required=True), _nonce)
+@_operation(_id, _version, _binding_option(required=True), _nonce, at_owner=True)
 def reattach() -> None:
     """Bind another transport in place of the old one. Only the owner can do this."""
 
 
-@_operation(_id, _version, _reason_option("DETACHED"))
+@_operation(_id, _version, _reason_option("DETACHED"), at_owner=True)
 def detach() -> None:
     """Release the transport. The client can reattach for a while.
 
@@ -200,13 +226,16 @@ def detach() -> None:
     """
 
 
-@_operation(_id, _version, _ttl)
+@_operation(_id, _version, _ttl, at_owner=True)
 def renew() -> None:
     """Give the session a new time to live, which begins now."""
 
 
 @_operation(
-    _id, _version, click.option("--to", required=True, metavar="NODE", help="The node that becomes the new owner.")
+    _id,
+    _version,
+    click.option("--to", required=True, metavar="NODE", help="The node that becomes the new owner."),
+    at_owner=True,
 )
 def migrate() -> None:
     """Move the session to another node. Only the owner can do this.
@@ -216,9 +245,9 @@ def migrate() -> None:
     """
 
 
-@_operation(_id, _version, _binding_option())
+@_operation(_id, _version, _binding_option(), at_owner=True)
 def resume() -> None:
-    """Take up a session that was handed over to the asked node.
+    """Take up a session that was handed over, at its new owner.
 
     Nodes that were started with `raftstore run` do this by themselves.
     """
@@ -238,6 +267,7 @@ def failover() -> None:
     _version,
     _reason_option("POLICY"),
     click.option("--operator", is_flag=True, help="Allow this at any node, and not only at the owner."),
+    at_owner=True,
 )
 def terminate() -> None:
     """End the session. `session create ID` can begin it again if it names the version."""
@@ -256,7 +286,7 @@ def explain(target: Target, session_id: str) -> None:
             found = await client.explain(session_id)
         return found
 
-    found = target.ask(look)
+    found = ask_owner(target, session_id, look) if target.config.is_sticky else target.ask(look)
     if found["session"] is None:  # The cluster has forgotten it between the two questions.
         raise Rejected(Reason.SESSION_NOT_FOUND)
     show(target.output, found, _explanation(found, found["session"]))

@@ -192,6 +192,8 @@ def explain(runtime: Runtime, session_id: str) -> Explanation:
         now_ms = core.cluster_clock.now_ms()
         reason = machine.explain(session_id, runtime.node_id, runtime.incarnation, now_ms)
         detail = "" if reason is None else EXPLANATIONS.get(reason, "")
+        if reason is Reason.OWNERSHIP_CONFLICT and owner is not None and runtime.takeovers.is_gone(owner):
+            detail = f"its owner {owner} is gone and has no lease; start it, or type: raftstore failover --from {owner}"
     return {
         "session": None if record is None else to_session(record).as_dict(),
         "owner": owner,

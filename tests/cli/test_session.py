@@ -254,3 +254,22 @@ def test_mistakes_are_usage_errors(cluster: FakeCluster, arguments: list[str], p
     assert result.exit_code == 2, result.output
     assert problem in " ".join(result.stderr.split())
     assert not any(node.sessions for node in cluster.nodes.values())
+
+
+def test_the_words_of_a_reason_are_joined(cluster: FakeCluster) -> None:
+    """The cluster takes one word. What cannot be joined without a loss is refused with a form that works."""
+    cluster.run("session", "create", "s")
+    refused = cluster.run("session", "terminate", "s", "-e", "1", "--reason", "José left")
+    assert (refused.exit_code, "such as 'Jose_left'" in refused.stderr) == (2, True)
+    ended = cluster.run("session", "terminate", "s", "-e", "1", "--reason", "lost laptop")
+    assert ended.stderr == "A reason has no spaces, so it is written as lost_laptop.\n"
+    assert cluster.nodes["vpn-1"].sessions["s"].reason == "lost_laptop"
+
+
+def test_a_refused_id_or_nonce_comes_with_a_form_that_works(cluster: FakeCluster) -> None:
+    for arguments, offer in (
+        (["create", "Alice Smith"], "such as 'Alice_Smith'"),
+        (["attach", "s", "-b", "t", "udp", "h:1", "--nonce", str(2**60)], "date +%s%6N"),
+    ):
+        refused = cluster.run("session", *arguments)
+        assert (refused.exit_code, offer in refused.stderr) == (2, True)

@@ -1,0 +1,58 @@
+"""The steps of the manual at real nodes, typed without naming a node."""
+
+import asyncio
+import json
+
+from raftstore import Binding, Node
+from raftstore.config import ClusterConfig
+from raftstore.local import free_ports
+from tests.support.fake_cluster import cli
+from tests.support.waiting import until
+
+
+def test_commands_find_the_owner_and_say_when_it_is_gone(tmp_path):
+    directory = tmp_path / ("deep" * 30)
+    assert cli("init", str(directory)).exit_code == 0
+    file = directory / "cluster.conf"
+    text = file.read_text()
+    for usual, free in zip((7400, 7401, 7402), free_ports(3), strict=True):
+        text = text.replace(f':{usual}"', f':{free}"')
+    file.write_text(text)
+    config = ClusterConfig.load(file)
+
+    async def typed(command):
+        return await asyncio.to_thread(cli, *command.split(), "--config", str(file))
+
+    async def main():
+        nodes = [Node(config, node_id, api=True) for node_id in config.node_ids]
+        first, second, third = nodes
+        try:
+            await asyncio.gather(*(node.start() for node in nodes))
+            await second.create("alice", binding=Binding("t1", "udp", "198.51.100.7:51820"))
+            await first.get("alice")
+            assert (await typed("session renew alice -e 1 --node vpn-1")).exit_code == 4, "a named node is obeyed"
+            assert (await typed("session renew alice -e 1")).exit_code == 0
+            moved = await typed("session migrate alice -e 2 --to vpn-3 -o json")
+            session = json.loads(moved.stdout)["session"]
+            assert session["owner"] == "vpn-3"
+            await first.get("alice")
+            assert (await typed("session migrate alice -e 2 --to vpn-3")).exit_code == 4
+            assert (await typed(f"session resume alice -e {session['state_version']}")).exit_code == 0
+            assert "is gone" not in first.explain("alice")["detail"]
+
+            await third.stop()
+            await until(lambda: "its owner vpn-3 is gone" in first.explain("alice")["detail"])
+            refused = await typed(f"session renew alice -e {(await first.get('alice')).state_version}")
+            assert (refused.exit_code, "The owner vpn-3 does not answer" in refused.stderr) == (4, True)
+
+            assert (await typed("member remove vpn-3 --lost")).exit_code == 0
+            assert (await typed("failover --from vpn-3")).stdout.startswith("1 taken over")
+            await until(lambda: "vpn-3" not in [lease["node"] for lease in first.status()["nodes"]])
+            for command in ("failover --from vpn-3", "member remove vpn-3 --lost"):
+                again = await typed(command)
+                assert (again.exit_code, "done already" in again.stderr) == (0, True), again.output
+            assert (await typed("failover --from vpn3")).exit_code == 2
+        finally:
+            await asyncio.gather(*(node.stop() for node in nodes))
+
+    asyncio.run(main())
