@@ -29,6 +29,7 @@ from raftstore.audit.read import OS_DISK, read_events
 from raftstore.config.tables import AuditTable
 from raftstore.ownership.events import GENESIS_HEAD, Event
 from raftstore.system.disk import Disk
+from raftstore.system.plurals import counted
 
 GROUP_EVENTS_MAX = 8192  # how many events the writer turns into lines at a time, and keeps until they are on disk
 GROUP_EVENTS = 2048  # When so many are queued, the writer begins without waiting for `write_soon`.
@@ -190,7 +191,7 @@ class AuditTrail:
     def _has_room(self, count: int, troubles: list[Trouble]) -> bool:
         if self._leaving_out and self.backlog <= self._backlog_events_max // 2:
             self._leaving_out = False
-            troubles.append(("AUDIT_BACKLOG_RECOVERED", f"{self.backlog} events queued"))
+            troubles.append(("AUDIT_BACKLOG_RECOVERED", f"{counted(self.backlog, 'event')} queued"))
         elif not self._leaving_out and self.backlog + count > self._backlog_events_max:
             self._leaving_out = True
             detail = f"{self.backlog} events wait for the disk; those from {self.last_number + 1} on are left out"

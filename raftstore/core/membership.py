@@ -25,6 +25,7 @@ from raftstore.members import (
     why_not_change,
 )
 from raftstore.raft.seams import LEADER
+from raftstore.system.plurals import counted
 
 if TYPE_CHECKING:
     from raftstore.core.core import Core
@@ -225,7 +226,8 @@ class Membership:
         living = sum(machine.tally.owned.values())
         if most < int(machine.params["sessions_max"]) and most <= living:
             return (
-                f"{living} sessions live, so with {SESSIONS_MAX} {most} no new one could begin; choose a larger number"
+                f"{counted(living, 'session lives', 'sessions live')}, so with {SESSIONS_MAX} {most} no new one could "
+                "begin; choose a larger number"
             )
         return None
 

@@ -20,6 +20,7 @@ from raftstore.manage.views import (
 )
 from raftstore.status import Status
 from raftstore.system.durations import format_duration
+from raftstore.system.plurals import counted
 
 ORDINARY = {"SNAPSHOT_INSTALLED", "AUDIT_GAP"}  # Every node that starts with an empty directory reports these events.
 CROWD = 0.7  # `raftstore status` warns when living sessions take more than this part of sessions.sessions_max
@@ -83,7 +84,7 @@ def _about_node(name: str, status: Status) -> Iterator[str]:
     drain = status.get("drain")
     if drain and "empty_in_ms" in drain:  # The sessions of a sticky node cannot move.
         empty_in = format_duration(drain["empty_in_ms"])
-        yield f"{name} is draining: {drain['remaining']} sessions left, empty in {empty_in} at the latest"
+        yield f"{name} is draining: {counted(drain['remaining'], 'session')} left, empty in {empty_in} at the latest"
 
 
 def _about_former_gateways(status: Status) -> str:

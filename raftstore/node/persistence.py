@@ -39,6 +39,7 @@ from raftstore.storage.store import Store
 from raftstore.storage.values import Entry, HardState, Limits, Recovered, SnapshotInfo
 from raftstore.storage.worker import CLOSE_MAX_S, Worker
 from raftstore.system.descriptors import ADVICE, RESERVE
+from raftstore.system.plurals import counted
 
 if TYPE_CHECKING:
     from raftstore.node.runtime import Runtime
@@ -345,7 +346,8 @@ class DiskWatch:
         if worker.failure is not None:
             return False, f"failed: {worker.failure}"
         if self._idle_looks >= STALLED_AFTER_S * LOOKS_PER_S:
-            return False, f"{worker.submitted - worker.durable} writes wait for more than {STALLED_AFTER_S} s"
+            waiting = counted(worker.submitted - worker.durable, "write waits", "writes wait")
+            return False, f"{waiting} for more than {STALLED_AFTER_S} s"
         return True, "ok"
 
     def on_space(self, free_bytes: int) -> None:

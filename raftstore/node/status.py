@@ -16,6 +16,7 @@ from raftstore.ownership import to_session
 from raftstore.ownership.records import acts_until_ms
 from raftstore.raft.seams import CANDIDATE, LEADER
 from raftstore.status import Explanation, LeaseStatus, Outcome, OutcomeKind, PeerStatus, Role, Status
+from raftstore.system.plurals import counted
 from raftstore.types import OpId, Reason, Session
 
 if TYPE_CHECKING:
@@ -231,12 +232,13 @@ def ready(runtime: Runtime, why_not_serving: str | None = None) -> list[tuple[st
     raft = runtime.core.raft
     refusal = runtime.core.why_refused()
     lag = raft.commit_index - raft.last_applied
+    behind = counted(lag, "committed entry", "committed entries")
     certificates = runtime.links.certificates
     return [
         ("serving", core.stopped is None and not core.is_stopping, core.stopped or "ok"),
         ("quorum", raft.has_quorum, f"leader {raft.leader_id}" if raft.has_quorum else "no leader with a majority"),
         ("lease", core.lease.is_held, f"{core.lease.remaining_ms()} ms left"),
-        ("caught_up", lag <= runtime.config.limits.inflight_entries_max, f"{lag} committed entries not applied"),
+        ("caught_up", lag <= runtime.config.limits.inflight_entries_max, f"{behind} not applied"),
         ("accepting", refusal is None, "ok" if refusal is None else str(refusal)),
         (
             "certificate",
