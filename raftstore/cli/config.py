@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from dataclasses import replace
 from pathlib import Path
 
@@ -25,6 +26,7 @@ from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.errors import TransportError
 from raftstore.manage.cluster_map import read_cluster_map
 from raftstore.manage.settings import change_settings, settings_of
+from raftstore.system.text_files import QUOTES, with_plain_spaces
 from raftstore.transport.revocations import read_revocations, revoked_path
 from raftstore.transport.tls import TlsFiles, check_files
 
@@ -99,13 +101,17 @@ def set_settings(target: Target, pairs: tuple[str, ...]) -> None:
     """
     if len(pairs) % 2:
         raise click.UsageError(f"{pairs[-1]} has no value. Write KEY VALUE, and more pairs if you like.")
-    changed = {
-        key: int(value) if value.isdecimal() else value for key, value in zip(pairs[::2], pairs[1::2], strict=True)
-    }
+    words = [with_plain_spaces(word).strip() for word in pairs]
+    changed = {key: _typed_value(value) for key, value in zip(words[::2], words[1::2], strict=True)}
     now = asyncio.run(change_settings(target, changed, progress=print_progress))
     values = settings_of(now)
     news = table_of_one((key, values[key]) for key in changed)
     show(target.output, {"version": now.version, "settings": values}, news)
+
+
+def _typed_value(text: str) -> int | str:
+    """Read a value, which may be pasted from cluster.conf with its quotes. No setting has 100 digits."""
+    return int(text) if re.fullmatch(r"\d(_?\d){0,99}", text) else text.strip(QUOTES)
 
 
 def _certificate(config: ClusterConfig, node: NodeConfig, *, required: bool) -> str:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import functools
 import hashlib
 import json
+import os
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from raftstore.compat.notices import warn
@@ -68,6 +70,16 @@ def modernize(data: Mapping[str, Any]) -> tuple[Mapping[str, Any], tuple[Depreca
     if isinstance(nodes, list) and any(map(_has_plain_api, nodes)):
         found.append(PLAIN_API)
     return modern, tuple(found)
+
+
+def literal_tilde(key: str, path: Path) -> Deprecated | None:
+    """Return a notice if the path exists with `~` as the name of a directory, which is how earlier releases read it.
+
+    Then it keeps that meaning, or the node would start without its data.
+    """
+    if not os.path.exists(path):
+        return None
+    return Deprecated(f"A directory named ~ in {key}", f'It means {path}, because that exists. Write "./" before it.')
 
 
 def _is_in(table: object, key: str, allowed: range) -> bool:

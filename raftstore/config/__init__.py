@@ -1,8 +1,8 @@
 """Reads `cluster.conf`, the file from which a cluster begins and each node takes its own settings.
 
 `ClusterConfig.load` returns its content as values that never change, with defaults filled in and paths made absolute. A
-file that cannot work is refused with one line that names the file, the key, the problem and what to do. The check reads
-that file and nothing else. It opens no socket, no certificate and no data directory, so anybody can run it anywhere.
+file that cannot work is refused with one line that names the file, the line, the key, the problem and what to do. The
+check reads that file and no other. It opens no socket, no certificate and no data directory, so anybody can run it.
 """
 
 from raftstore.config.addresses import Address, ApiEndpoint

@@ -9,10 +9,12 @@ from pathlib import Path
 from typing import Any, Self
 
 from raftstore.compat import config as compat
-from raftstore.config.reading import ConfigReader, NodeConfig, read_toml
+from raftstore.config.file import ConfigFile
+from raftstore.config.reading import ConfigReader, NodeConfig
 from raftstore.config.tables import SHARED_CHOICES, SHARED_KEYS, TABLES, Tables, WireguardTable
 from raftstore.errors import ConfigError
 from raftstore.members import LATER_SETTINGS, LEARNER, ClusterMap, Member, known_at, settings_in_force
+from raftstore.system.text_files import expanded
 
 
 @compat.accepts_old_order
@@ -42,13 +44,19 @@ class ClusterConfig(Tables):
     @classmethod
     def load(cls, path: str | Path) -> Self:
         """Read and check the file. Raises ConfigError, which names the file, the key, the problem and what to do."""
-        return cls.from_dict(read_toml(Path(path)), base_dir=Path(path).parent, source=str(path))
+        file = ConfigFile.read(path)
+        return cls._checked(file.values, ConfigReader(str(path), expanded(path).parent.absolute(), file))
 
     @classmethod
     def from_dict(cls, data: Mapping[str, object], *, base_dir: str | Path = ".", source: str = "<dict>") -> Self:
         """Do what `load` does, but with values that are in memory already. Relative paths start at `base_dir`."""
+        return cls._checked(data, ConfigReader(source, Path(base_dir).absolute()))
+
+    @classmethod
+    def _checked(cls, data: Mapping[str, object], reader: ConfigReader) -> Self:
         data, deprecated = compat.modernize(data)
-        return cls(**ConfigReader(source, Path(base_dir).absolute()).read(data), deprecated=deprecated)
+        values = reader.read(data)
+        return cls(**values, deprecated=(*deprecated, *reader.deprecated))
 
     @property
     def node_ids(self) -> tuple[str, ...]:

@@ -1,8 +1,8 @@
 """Checks the content of a `cluster.conf`, and stops at the first problem with a message of one line.
 
-The message has the form "FILE: KEY: problem. What to do." `tables.py` says which values each key may have. This file
-adds the rules that concern several keys, such as "a lease must last longer than an election". It also fills in the
-defaults of the nodes and makes relative paths absolute.
+The message has the form "FILE: line N: KEY: problem. What to do." `tables.py` says which values each key may have. This
+file adds the rules that concern several keys, such as "a lease must last longer than an election". It also fills in the
+defaults of the nodes and makes paths absolute.
 """
 
 from __future__ import annotations
@@ -10,13 +10,14 @@ from __future__ import annotations
 import difflib
 import hashlib
 import re
-import tomllib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
+from raftstore.compat import config as compat
 from raftstore.config.addresses import Address, ApiEndpoint
+from raftstore.config.file import ConfigFile
 from raftstore.config.tables import (
     SHARED_CHOICES,
     STRATEGIES,
@@ -26,17 +27,21 @@ from raftstore.config.tables import (
     SessionsTable,
     StorageTable,
     TimingTable,
+    WireguardTable,
 )
 from raftstore.config.wireguard import read_wireguard
 from raftstore.errors import ConfigError
 from raftstore.members import LEARNER, MEMBERS_MAX, ROLES, VOTER, WITNESS
+from raftstore.system.text_files import character_name, expanded
 
-CONFIG_BYTES_MAX = 1 << 20  # a larger file was named by mistake
+SHOWN_VALUE_CHARS_MAX = 200  # in a message
 
 NODE_ID = re.compile(r"[a-z0-9-]{1,32}\Z")
 CLUSTER_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}\Z")
-_TOP_KEYS = ("cluster", "strategy", *SHARED_CHOICES, "node", "wireguard", *TABLES)
+_PLAIN_TOP_KEYS = ("cluster", "strategy", *SHARED_CHOICES)
+_TOP_KEYS = (*_PLAIN_TOP_KEYS, "node", "wireguard", *TABLES)
 _NODE_KEYS = ("id", "peer", "bind", "api", "role", "weight", "data_dir", "cert", "key")
+_PATH_KEYS = ("data_dir", "dir", "archive", "ca", "cert", "key")  # in whichever table
 _T = TypeVar("_T")
 
 
@@ -61,41 +66,26 @@ def node_tag(node_id: str) -> str:
     return hashlib.sha256(b"node\0" + node_id.encode("ascii")).hexdigest()[:8]
 
 
-def read_toml(path: Path) -> dict[str, object]:
-    """Return the content of the file. Raises ConfigError if it cannot be read or is not valid TOML."""
-    try:
-        with path.open("rb") as file:
-            raw = file.read(CONFIG_BYTES_MAX + 1)
-    except FileNotFoundError:
-        raise ConfigError(f"{path}: there is no such file. To make one, use: raftstore init DIR") from None
-    except OSError as error:
-        problem = f"the file cannot be read: {error.strerror}"
-        raise ConfigError(f"{path}: {problem}. Check the path and the permissions.") from None
-    if len(raw) > CONFIG_BYTES_MAX:
-        raise ConfigError(f"{path}: the file is longer than {CONFIG_BYTES_MAX} bytes. Is it really a cluster.conf?")
-    try:
-        return tomllib.loads(raw.decode("utf-8"))
-    except UnicodeDecodeError as error:
-        line = raw.count(b"\n", 0, error.start) + 1
-        raise ConfigError(f"{path}: line {line} is not UTF-8. Save the file as UTF-8.") from None
-    except (tomllib.TOMLDecodeError, RecursionError) as error:
-        problem = " ".join(str(error).split())
-        raise ConfigError(f"{path}: the file is not valid TOML: {problem}. Correct that line.") from None
-
-
 class ConfigReader:
     """Checks plain data and turns them into the arguments of ClusterConfig.
 
-    `source` is the file's name for messages. Relative paths start at `base_dir`.
+    `source` is the file's name for messages. Relative paths start at `base_dir`. `file` tells the lines of keys.
     """
 
-    def __init__(self, source: str, base_dir: Path) -> None:
+    def __init__(self, source: str, base_dir: Path, file: ConfigFile | None = None) -> None:
         self.source = source
         self.base_dir = base_dir
+        self.deprecated: list[compat.Deprecated] = []
+        self._file = file
 
     def fail(self, key: str, problem: str, remedy: str) -> ConfigError:
         """Return the error for one key. `remedy` says what to do, and ends with a full stop or a question mark."""
-        return ConfigError(f"{self.source}: {key}: {problem}. {remedy}")
+        line = self._line_of(key) or self._line_of(key.rpartition(".")[0])  # A missing key has only its table.
+        place = f"{self.source}: line {line}" if line else self.source
+        return ConfigError(f"{place}: {key if key.isprintable() else repr(key)}: {problem}. {remedy}")
+
+    def _line_of(self, key: str) -> int | None:
+        return None if self._file is None else self._file.line_of(key)
 
     def refuse(self, key: str, value: object, remedy: str) -> ConfigError:
         """Return the error for a key whose value is not allowed, or is missing (None)."""
@@ -126,15 +116,43 @@ class ConfigReader:
         A misspelled key would otherwise be ignored, and its default would count without anybody noticing.
         """
         for name in data:
-            if name in keys:
-                continue
-            near = difflib.get_close_matches(str(name), keys, n=1)
-            home = next((t for t, kind in TABLES.items() if name in (f.name for f in fields(kind))), None)
-            if home is not None and home != where and f"{home}.{name}" not in keys:
-                remedy = f"It belongs in [{home}]."
-            else:
-                remedy = f"Did you mean {near[0]!r}?" if near else f"Remove it. The known keys are {', '.join(keys)}."
-            raise self.fail(f"{where}.{name}" if where else str(name), "this key is unknown here", remedy)
+            if name not in keys:
+                remedy = self._proper_place(where, name, keys) or _spelling_advice(str(name), keys)
+                raise self.fail(f"{where}.{name}" if where else str(name), "this key is unknown here", remedy)
+
+    def _proper_place(self, where: str, name: str, keys: tuple[str, ...]) -> str | None:
+        """Say where a key of another table belongs. People add keys at the end, which is in the last node's table."""
+        if where and name in _PLAIN_TOP_KEYS:
+            if line := self._line_of(name):
+                return f"It belongs at the top of the file, where line {line} has it already. Change it there."
+            first = self._file and self._file.first_heading
+            return f"It belongs at the top of the file, above the first table{f' in line {first}' if first else ''}."
+        if where and name in (*TABLES, "wireguard"):
+            return f"Write [{name}] on a line of its own, and its keys below that."
+        tables = (TABLES | {"wireguard": WireguardTable}) if self._line_of("wireguard") else TABLES
+        home = next((table for table, kind in tables.items() if name in (f.name for f in fields(kind))), None)
+        if home is not None and f"{home}.{name}" not in keys:
+            line = self._line_of(home)
+            return f"It belongs in [{home}]{f', which begins in line {line}' if line else ''}."
+        return "It belongs in the [[node]] table of a node." if self._file and name in _NODE_KEYS else None
+
+    def with_homes(self, where: str, table: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a table whose values are checked, with `~` expanded in its paths."""
+        paths = {key: self._with_home(f"{where}.{key}", table[key]) for key in _PATH_KEYS if key in table}
+        if table.get("api", "").startswith("unix:"):
+            paths["api"] = "unix:" + self._with_home(f"{where}.api", table["api"].removeprefix("unix:"))
+        return {**table, **paths}
+
+    def _with_home(self, key: str, path: str) -> str:
+        if not path.startswith("~"):
+            return path
+        if former := compat.literal_tilde(key, self.base_dir / path):
+            self.deprecated.append(former)
+            return path
+        if not (whole := expanded(path)).is_absolute():
+            problem = f"this machine knows no home directory for {path.partition('/')[0]!r}"
+            raise self.fail(key, problem, "Write the whole path.")
+        return str(whole)
 
     def cluster_name(self, data: Mapping[str, object]) -> str:
         """Return the name of the cluster, which has no default."""
@@ -181,7 +199,7 @@ class ConfigReader:
             elif type(value) is not int or not meta["low"] <= value <= meta["high"]:
                 remedy = f"Use a whole number from {meta['low']} to {meta['high']}."
                 raise self.refuse(f"{name}.{key}", value, remedy)
-        return kind(**data)
+        return kind(**self.with_homes(name, data))
 
     def text(self, key: str, value: object, *, empty: bool = False) -> str:
         """Check that a value is a text on one line. `empty` allows the empty text."""
@@ -255,6 +273,7 @@ class ConfigReader:
         for key, value in table.items():
             if key not in ("role", "weight"):
                 self.text(f"{where}.{key}", value)
+        table = self.with_homes(where, table)
         form = '"host:port" or "[IPv6]:port"'
         peer = self.parsed(f"{where}.peer", table.get("peer", ""), Address.parse, form)
         data_dir = self.base_dir / (table.get("data_dir") or Path(values["storage"].data_dir) / node_id)
@@ -327,6 +346,18 @@ def _with_fitting_heartbeat(timing: TimingTable) -> TimingTable:
     return replace(timing, heartbeat_interval_ms=fitting_ms)
 
 
+def _spelling_advice(name: str, keys: tuple[str, ...]) -> str:
+    near = difflib.get_close_matches(name.lower(), keys, n=1)
+    return f"Did you mean {near[0]!r}?" if near else f"Remove it. The known keys are {', '.join(keys)}."
+
+
 def _problem_with(value: object) -> str:
     """Say that a key is missing (None) or has a value that is not allowed."""
-    return "this key is missing" if value is None else f"the value {value!r} is not allowed"
+    if value is None:
+        return "this key is missing"
+    shown = repr(value)
+    if len(shown) > SHOWN_VALUE_CHARS_MAX:
+        shown = f"{shown[:SHOWN_VALUE_CHARS_MAX]}..."
+    invisible = [each for each in value if not (each.isascii() or each.isprintable())] if isinstance(value, str) else []
+    why = f", because it holds the invisible character {character_name(invisible[0])}" if invisible else ""
+    return f"the value {shown} is not allowed{why}"

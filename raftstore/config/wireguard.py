@@ -98,8 +98,8 @@ def _check_ranges_are_free(reader: ConfigReader, table: WireguardTable, nodes: t
         used[ip_address(table.address)] = "all gateways"
     if table.health_address:
         used[ip_address(table.health_address)] = "the host in health_address"
-    for host, whose in used.items():
-        for clients_range in table.clients:
-            if host in ip_network(clients_range):
+    for clients_range in map(ip_network, table.clients):
+        for host, whose in used.items():
+            if host in clients_range:
                 problem = f"{clients_range} contains {host}, which is the address of {whose}"
                 raise reader.fail("wireguard.clients", problem, "Use a free part of the inner network.")

@@ -7,18 +7,17 @@ with the nodes of cluster.conf and waits for all of them.
 
 from __future__ import annotations
 
-import re
 import tomllib
 from contextlib import suppress
+from pathlib import Path
 
 from raftstore.config import Address, ApiEndpoint, ClusterConfig
-from raftstore.errors import RaftstoreError
+from raftstore.config.file import ConfigFile
+from raftstore.errors import ConfigError, RaftstoreError
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.progress import Progress, silent
 from raftstore.members import VOTER, WITNESS, Member
-
-# A [[node]] table with its keys. Comments above the next table stay, because they most likely belong to that one.
-_TABLE = re.compile(r"^\[\[node\]\].*\n(?:(?:[ \t]*(?:#.*)?\n)*[ \t]*[^\s#\[].*(?:\n|\Z))*\n?", re.MULTILINE)
+from raftstore.system.text_files import expanded
 
 
 def node_table(node_id: str, peer: Address, api: ApiEndpoint, role: str = VOTER, weight: int = 1) -> list[str]:
@@ -39,8 +38,9 @@ def check_new(cluster: Cluster, wanted: Member) -> None:
     No node could start with such a file, so ask this before the cluster takes the member.
     """
     if wanted.node_id not in cluster.config.node_ids:
-        text = "\n".join([cluster.config_path.read_text(encoding="utf-8"), *_new_table(cluster.config, wanted)])
-        ClusterConfig.from_dict(tomllib.loads(text), base_dir=cluster.config.base_dir, source=cluster.config.source)
+        values = ConfigFile.read(cluster.config_path).values
+        values["node"] += tomllib.loads("\n".join(_new_table(cluster.config, wanted)))["node"]
+        ClusterConfig.from_dict(values, base_dir=cluster.config.base_dir, source=cluster.config.source)
 
 
 def _new_table(config: ClusterConfig, wanted: Member) -> list[str]:
@@ -65,10 +65,9 @@ def prepare(cluster: Cluster, wanted: Member, *, progress: Progress = silent) ->
     if node_id not in config.node_ids:
         lines = _new_table(config, wanted)
         try:
-            with file.open("a", encoding="utf-8") as output:
-                output.write("\n" + "\n".join(lines) + "\n")
-        except OSError:
-            steps.append("\n       ".join([f"Add these lines to {file}:", *lines]))
+            _append(file, lines)
+        except (ConfigError, OSError):
+            steps.append("\n       ".join([f"Add this node to {file}:", *lines]))
     if not (config.tls_dir / f"{node_id}.pem").exists():
         try:
             config = ClusterConfig.load(file)  # which names the node now
@@ -83,17 +82,23 @@ def prepare(cluster: Cluster, wanted: Member, *, progress: Progress = silent) ->
     return "\n".join(["Start it with an empty data directory:", *(f"  {n}. {step}" for n, step in enumerate(steps, 1))])
 
 
+def _append(file: Path, lines: list[str]) -> None:
+    saved = ConfigFile.read(file).saved
+    changed = saved.with_lines(["", *lines])
+    ConfigFile(changed, str(file))  # This fails if the file has its nodes in one list, to which no table can add.
+    saved.overwrite(expanded(file), changed)
+
+
 def forget(cluster: Cluster, node_id: str) -> str:
     """Delete the [[node]] table of a removed member, and say what is left to do about it."""
     file = cluster.config_path
     if node_id not in cluster.config.node_ids:
         return ""
-    with suppress(OSError, tomllib.TOMLDecodeError):
-        text = file.read_text(encoding="utf-8")
-        for table in _TABLE.findall(text):
-            if tomllib.loads(table)["node"][0]["id"] == node_id:
-                file.write_text(text.replace(table, "", 1), encoding="utf-8")
-                return f"{file} does not name {node_id} any more."
+    with suppress(ConfigError, OSError):
+        found = ConfigFile.read(file)
+        if changed := found.without_node(node_id):
+            found.saved.overwrite(expanded(file), changed)
+            return f"{file} does not name {node_id} any more."
     return f"Delete its [[node]] table in {file}."
 
 

@@ -3,22 +3,31 @@
 from __future__ import annotations
 
 import codecs
+import io
 import os
+import re
+import unicodedata
 from pathlib import Path
 from typing import IO
 
 from raftstore.errors import ConfigError
 
+# The straight quotes, and those that web pages and word processors make of them.
+DOUBLE_QUOTES = '"\u201c\u201d\u201e\u201f\xab\xbb'
+SINGLE_QUOTES = "'\u2018\u2019\u201a\u201b"
+QUOTES = DOUBLE_QUOTES + SINGLE_QUOTES
+
 # The mark of UTF-32 begins like that of UTF-16, so it comes first.
 _MARKS = {
-    codecs.BOM_UTF32_LE: "utf-32",
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
+    codecs.BOM_UTF32_LE: "utf-32-le",
+    codecs.BOM_UTF32_BE: "utf-32-be",
+    codecs.BOM_UTF16_LE: "utf-16-le",
+    codecs.BOM_UTF16_BE: "utf-16-be",
 }
-_END_OF_FILE = "\x1a"  # `copy` of Windows appends it.
+END_OF_FILE = "\x1a"  # `copy` of Windows appends it.
+_RETURNS_AT_END = re.compile(r"(?<!\r)\r+(?=\n|\Z)")  # A file that was converted twice has two.
 _OTHER_SPACES = [0xA0, 0x1680, *range(0x2000, 0x200B), 0x202F, 0x205F, 0x3000]
-_WITHOUT_WIDTH = [0xAD, 0x200B, 0x200E, 0x200F, *range(0x202A, 0x202F), 0x2060, 0xFEFF]
+_WITHOUT_WIDTH = [0xAD, 0x200B, 0x200E, 0x200F, *range(0x202A, 0x202F), 0x2060, *range(0x2066, 0x206A), 0xFEFF]
 _PLAIN_SPACES = dict.fromkeys(_OTHER_SPACES, " ") | dict.fromkeys(_WITHOUT_WIDTH, "")
 
 
@@ -36,27 +45,41 @@ def read_file(path: str | Path, bytes_max: int) -> str:
         return read_text(file, str(path), bytes_max)
 
 
+def read_named(file: str | Path | IO[bytes], bytes_max: int) -> tuple[str, str]:
+    """Return the name for messages and the text of a path, or of an open file such as standard input."""
+    if isinstance(file, (str, Path)):
+        return str(file), read_file(file, bytes_max)
+    name = getattr(file, "name", None)
+    source = name if isinstance(name, str) and name != "<stdin>" else "standard input"
+    return source, read_text(file, source, bytes_max)
+
+
 def read_text(file: IO[bytes], source: str, bytes_max: int) -> str:
     """Return the text of an open file, as `decode` does. Raises ConfigError if it is too large or no text.
 
     `source` is the name of the file in messages.
     """
+    return decode(read_bytes(file, source, bytes_max), source)
+
+
+def read_bytes(file: IO[bytes], source: str, bytes_max: int) -> bytes:
+    """Return the bytes of an open file. Raises ConfigError if they are too many, also if they have no end."""
     data = file.read(bytes_max + 1)
     if len(data) > bytes_max:
         raise ConfigError(f"{source}: the file has more than {bytes_max:,} bytes. Is it the right one?")
-    return decode(data, source)
+    return data
 
 
 def decode(data: bytes, source: str) -> str:
     """Return the text without a byte order mark, and with LF at the end of lines. Raises ConfigError if it is none."""
-    encoding = _wide_encoding(data)
+    encoding = wide_encoding(data)
     try:
-        text = data.decode(encoding) if encoding else _narrow_text(data.removeprefix(codecs.BOM_UTF8))
+        text = data.decode(encoding).removeprefix("\ufeff") if encoding else _narrow_text(data)
     except UnicodeDecodeError:
         raise ConfigError(f"{source}: the file begins as {encoding}, but is damaged. Save it as UTF-8.") from None
     if "\n" not in text:
         text = text.replace("\r", "\n")
-    text = text.replace("\r\n", "\n").removesuffix(_END_OF_FILE)
+    text = _RETURNS_AT_END.sub("", text.removesuffix(END_OF_FILE).replace("\r\n", "\n"))
     if "\0" in text:
         line = text.count("\n", 0, text.index("\0")) + 1
         raise ConfigError(f"{source}: line {line}: the file holds a NUL byte, so it is no text. Is it the right one?")
@@ -68,7 +91,12 @@ def with_plain_spaces(text: str) -> str:
     return text.translate(_PLAIN_SPACES)
 
 
-def _wide_encoding(data: bytes) -> str | None:
+def character_name(character: str) -> str:
+    """Return how a message names a character that people cannot see, or take for another one."""
+    return f"U+{ord(character):04X} ({unicodedata.name(character, 'a control character').lower()})"
+
+
+def wide_encoding(data: bytes) -> str | None:
     """Recognise UTF-16 and UTF-32 by their mark, and UTF-16 also by the zeros in a first character of ASCII."""
     for mark, encoding in _MARKS.items():
         if data.startswith(mark):
@@ -82,8 +110,14 @@ def _wide_encoding(data: bytes) -> str | None:
 
 
 def _narrow_text(data: bytes) -> str:
-    """Decode each line by itself, because several editors may have written one file."""
-    return "".join(map(_narrow_line, data.splitlines(keepends=True)))
+    """Decode each line by itself if need be, because several editors may have written one file."""
+    data = data.removeprefix(codecs.BOM_UTF8)
+    try:
+        return data.decode("utf-8")
+    except UnicodeDecodeError:
+        text = io.StringIO()  # A list of all lines could be many times larger than the file.
+        text.writelines(map(_narrow_line, io.BytesIO(data if b"\n" in data else data.replace(b"\r", b"\n"))))
+        return text.getvalue()
 
 
 def _narrow_line(line: bytes) -> str:

@@ -144,7 +144,8 @@ def test_config_check_shows_the_strategy(tmp_path: Path, strategy: str) -> None:
     assert json.loads(cli("config", "check", str(path), "-o", "json").stdout)["strategy"] == strategy
     path.write_text(path.read_text().replace(f'strategy = "{strategy}"', 'strategy = "stick"'))
     result = cli("config", "check", str(path))
-    assert (result.exit_code, f"{path}: strategy: the value 'stick' is not allowed" in result.stderr) == (2, True)
+    assert result.exit_code == 2
+    assert f"{path}: line 9: strategy: the value 'stick' is not allowed" in result.stderr
 
 
 def test_init_overwrites_nothing(tmp_path: Path) -> None:

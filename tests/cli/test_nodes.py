@@ -311,7 +311,7 @@ def test_a_bad_configuration_is_one_line_and_status_2(tmp_path: Path, command: s
     path = tmp_path / "cluster.conf"
     path.write_text('cluster = "c"\n[timing]\nlease_tll_ms = 1\n')
     for file, problem in (
-        (path, "timing.lease_tll_ms: this key is unknown"),
+        (path, "line 3: timing.lease_tll_ms: this key is unknown"),
         (tmp_path / "none", "there is no such file"),
     ):
         result = cli(*command.split(), "-c", str(file))

@@ -460,10 +460,10 @@ def test_an_unknown_node_is_refused_with_the_known_ones() -> None:
     ("content", "expected"),
     [
         (None, "there is no such file. To make one, use: raftstore init DIR"),
-        (b"cluster = \n", "the file is not valid TOML: Invalid value (at line 1, column 11). Correct that line."),
-        (b"a = 1\nb = \xff\n", "line 2 is not UTF-8"),
-        (b"#" * (1 << 20) + b"\n", "the file is longer than 1048576 bytes"),
-        (b"a = " + b"[" * 100_000, "the file is not valid TOML"),
+        (b"cluster = \n", "line 1: this is not valid TOML: Invalid value (column 11). Write text in quotes"),
+        (b'a = 1\nb = "\xff"\n', "line 2: a text in quotes is not UTF-8"),
+        (b"#" * (1 << 20) + b"\n", "the file has more than 1,048,576 bytes"),
+        (b"a = " + b"[" * 100_000, "line 1: more than 16 brackets are open"),
         (b"", "cluster: this key is missing"),
     ],
 )

@@ -1,0 +1,118 @@
+"""`ConfigFile`: a `cluster.conf` as an editor has saved it, with its values and the lines in which they stand."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from collections.abc import Iterator, Mapping
+from functools import cached_property
+from pathlib import Path
+from typing import Any, Self
+
+from raftstore.config.toml_text import plain_toml
+from raftstore.errors import ConfigError
+from raftstore.system.saved_text import SavedText
+from raftstore.system.text_files import character_name, decode, expanded, read_bytes
+
+CONFIG_BYTES_MAX = 1 << 20  # a larger file was named by mistake
+
+_PLACE = re.compile(r"(.*) \(at (?:line (\d+), column (\d+)|end of document)\)")
+_ADVICE = {  # by the beginnings of tomllib's messages
+    "Cannot overwrite": "The key stands twice in its table. Keep one.",
+    "Cannot declare": "The table stands twice in the file. Put all its keys under one heading.",
+    "Invalid value": 'Write text in quotes, as in takeover = "auto", and true and false in small letters.',
+    "Expected newline": "Write text in quotes, and numbers without a unit or commas.",
+    "Expected '='": "Write KEY = VALUE.",
+}
+
+
+class ConfigFile:
+    """Raises ConfigError if the bytes are not TOML. `source` is the name of the file in messages."""
+
+    def __init__(self, data: bytes, source: str) -> None:
+        text = decode(data, source)
+        self.saved = SavedText(data)
+        self._plain, self._statements = plain_toml(text, source, self.saved.is_guessed)
+        try:
+            self.values: dict[str, Any] = tomllib.loads(self._plain)
+        except tomllib.TOMLDecodeError as error:
+            raise ConfigError(f"{source}: {self._explained(error)}") from None
+
+    @classmethod
+    def read(cls, path: str | Path) -> Self:
+        """Read the file. Raises ConfigError if that is not possible, too."""
+        try:
+            with expanded(path).open("rb") as file:
+                data = read_bytes(file, str(path), CONFIG_BYTES_MAX)
+        except FileNotFoundError:
+            raise ConfigError(f"{path}: there is no such file. To make one, use: raftstore init DIR") from None
+        except OSError as error:
+            problem = f"the file cannot be read: {error.strerror}"
+            raise ConfigError(f"{path}: {problem}. Check the path and the permissions.") from None
+        return cls(data, str(path))
+
+    def line_of(self, key: str) -> int | None:
+        """Return the line of a key or table by its name in messages, such as "timing" or "node vpn-1.peer"."""
+        return self._lines.get(key)
+
+    @property
+    def first_heading(self) -> int | None:
+        """The line in which the first table begins."""
+        return next((each.first_line for each in self._statements if each.is_heading), None)
+
+    def without_node(self, node_id: str) -> bytes | None:
+        """Return the file without the node's [[node]] table, or None if it has none of that form.
+
+        Comments above the next table stay, because they most likely belong to that one.
+        """
+        first = self.line_of(f"node {node_id}")
+        if first is None:
+            return None
+        last = first
+        for statement in (each for each in self._statements if each.first_line > first):
+            if statement.is_heading:
+                break
+            last = statement.last_line
+        is_blank_below = not self._plain.split("\n")[last].strip()
+        return self.saved.without_lines(first, last + is_blank_below)
+
+    @cached_property  # Only a message or a change needs them.
+    def _lines(self) -> dict[str, int]:
+        lines: dict[str, int] = {}
+        prefixes = [""]
+        place = 0
+        for statement in self._statements:
+            content = tomllib.loads(statement.text)
+            if content == {"node": [{}]} and statement.is_heading:
+                node = self.values["node"][place]
+                place += 1
+                names = [f"node[{place}]", f"node {node.get('id')}"]
+            elif statement.is_heading:
+                names = list(_dotted_names(content))[-1:]
+            else:
+                names = [prefix + name for prefix in prefixes for name in _dotted_names(content)]
+            if statement.is_heading:
+                prefixes = [f"{name}." for name in names]
+            lines |= dict.fromkeys(names, statement.first_line)
+        return lines
+
+    def _explained(self, error: tomllib.TOMLDecodeError) -> str:
+        found = _PLACE.fullmatch(" ".join(str(error).split()))
+        if found is None or found[2] is None:
+            return f"the file is not valid TOML: {error}. Is it complete?"
+        problem, line, column = found[1], int(found[2]), int(found[3])
+        rest = self._plain.split("\n")[line - 1][column - 1 :]
+        if rest.startswith((";", "//")):
+            advice = 'A comment begins with "#".'
+        elif rest and not (rest[0].isascii() and rest[0].isprintable()):
+            advice = f"The character there is {character_name(rest[0])}. Type the line again."
+        else:
+            advice = next((text for start, text in _ADVICE.items() if problem.startswith(start)), "Correct that line.")
+        return f"line {line}: this is not valid TOML: {problem} (column {column}). {advice}"
+
+
+def _dotted_names(table: Mapping[str, Any]) -> Iterator[str]:
+    for key, value in table.items():
+        yield key
+        if isinstance(value, dict):
+            yield from (f"{key}.{name}" for name in _dotted_names(value))

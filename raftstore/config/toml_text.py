@@ -1,0 +1,146 @@
+"""Prepares the text of a `cluster.conf` for `tomllib`, which is strict, has no limits, and tells no lines of keys.
+
+Outside of quotes and comments, this undoes what a web page or a word processor does to text. All that it changes is
+an error in TOML, so a valid file keeps its meaning.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import NamedTuple
+
+from raftstore.errors import ConfigError
+from raftstore.system.text_files import DOUBLE_QUOTES, QUOTES, SINGLE_QUOTES, with_plain_spaces
+
+# tomllib needs time and memory that grow with the square of a key's parts, and Python converts no very long number.
+CONFIG_WORDS_MAX = 50_000  # keys, values and signs
+CONFIG_DEPTH_MAX = 16  # parts of one dotted key, and brackets inside each other
+CONFIG_WORD_CHARS_MAX = 200  # of a key or number without quotes
+CONFIG_TEXT_CHARS_MAX = 4_096  # of a text in quotes; Linux allows no longer path
+
+_TOKEN = re.compile(
+    rf"""
+      (?P<comment> \#[^\n]* )
+    | (?P<quoted> "{{3}} [^"\\]* (?: (?: \\. | "(?!"") ) [^"\\]* )* "{{3,5}}
+                | '{{3}} .*? '{{3,5}}
+                | "(?!"") [^"\\\n]* (?: \\[^\n] [^"\\\n]* )* "
+                | '(?!'') [^'\n]* ' )
+    | (?P<typographic> [{DOUBLE_QUOTES}](?!"") [^{DOUBLE_QUOTES}\\\n]* [{DOUBLE_QUOTES}]
+                     | [{SINGLE_QUOTES}](?!'') [^{SINGLE_QUOTES}\n]* [{SINGLE_QUOTES}] )
+    | (?P<unclosed> [{QUOTES}] )
+    | (?P<sign> [\[\]{{}}=,\n] )
+    | (?P<bare> [^\#{QUOTES}\[\]{{}}=,\n]+ )
+    """,
+    re.VERBOSE | re.DOTALL,
+)
+
+
+class Statement(NamedTuple):
+    """The heading of a table, or a key with its value. `text` has no comments."""
+
+    first_line: int
+    last_line: int
+    text: str
+
+    @property
+    def is_heading(self) -> bool:
+        """Whether a table begins here."""
+        return self.text.startswith("[")
+
+
+def plain_toml(text: str, source: str, is_guessed: Callable[[int], bool]) -> tuple[str, list[Statement]]:
+    """Return the text for `tomllib`, with the same lines, and its statements. Raises ConfigError beyond a limit.
+
+    `is_guessed` tells whether the encoding of a line was guessed. That will do for a comment, but not for a path.
+    """
+    scanner = _Scanner(source, is_guessed)
+    plain = "".join(map(scanner.take, _TOKEN.finditer(f"{text}\n")))
+    scanner.finish()
+    return plain, scanner.statements
+
+
+class _Scanner:
+    def __init__(self, source: str, is_guessed: Callable[[int], bool]) -> None:
+        self.statements: list[Statement] = []
+        self._source = source
+        self._is_guessed = is_guessed
+        self._line = 1
+        self._words = 0
+        self._dots = 0  # since the last sign
+        self._brackets: list[int] = []  # the lines of those that are open
+        self._pieces: list[str] = []  # of the statement that is under way
+        self._first_line = 1
+
+    def take(self, token: re.Match[str]) -> str:
+        """Return what stands for the token in the plain text."""
+        text = token[0]
+        match token.lastgroup:
+            case "comment":
+                return text
+            case "unclosed":
+                raise self._error("a quote is not closed. Write text between two straight quotes.")
+            case "quoted":
+                self._check_quoted(text)
+            case "typographic":
+                quote = '"' if text[0] in DOUBLE_QUOTES else "'"
+                text = f"{quote}{text[1:-1]}{quote}"
+                self._check_quoted(text)
+            case "bare":
+                text = with_plain_spaces(text)
+                self._check_bare(text.strip())
+            case _:
+                self._follow_sign(text)
+        self._add(text)
+        return text
+
+    def finish(self) -> None:
+        if self._brackets:
+            self._line = self._brackets[0]
+            raise self._error("a bracket is not closed. Add the one that is missing.")
+
+    def _check_quoted(self, text: str) -> None:
+        if self._pieces and self._pieces[-1][-1] in QUOTES:
+            raise self._error("two texts in quotes follow each other. Is a comma missing, or a quote too many?")
+        if len(text) > CONFIG_TEXT_CHARS_MAX + len('""'):
+            raise self._beyond(f"a text has more than {CONFIG_TEXT_CHARS_MAX:,} characters")
+        for line, part in enumerate(text.split("\n"), self._line):
+            if not part.isascii() and self._is_guessed(line):
+                self._line = line
+                raise self._error("a text in quotes is not UTF-8, so its letters are unclear. Save the file as UTF-8.")
+
+    def _check_bare(self, text: str) -> None:
+        self._dots += text.count(".")
+        self._words += text.count(".")
+        if self._dots >= CONFIG_DEPTH_MAX:
+            raise self._beyond(f"a key has more than {CONFIG_DEPTH_MAX} parts")
+        if len(text) > CONFIG_WORD_CHARS_MAX:
+            raise self._beyond(f"a key or a number has more than {CONFIG_WORD_CHARS_MAX} characters")
+
+    def _follow_sign(self, sign: str) -> None:
+        self._dots = 0
+        if sign in "[{":
+            self._brackets.append(self._line)
+            if len(self._brackets) > CONFIG_DEPTH_MAX:
+                raise self._beyond(f"more than {CONFIG_DEPTH_MAX} brackets are open")
+        elif sign in "]}" and self._brackets:
+            self._brackets.pop()
+
+    def _add(self, text: str) -> None:
+        if text.strip():
+            self._words += 1
+            if self._words > CONFIG_WORDS_MAX:
+                raise self._beyond(f"the file has more than {CONFIG_WORDS_MAX:,} words and signs")
+            if not self._pieces:
+                self._first_line = self._line
+            self._pieces.append(text)
+        elif text == "\n" and self._pieces and not self._brackets:
+            self.statements.append(Statement(self._first_line, self._line, "".join(self._pieces).strip()))
+            self._pieces = []
+        self._line += text.count("\n")
+
+    def _beyond(self, limit: str) -> ConfigError:
+        return self._error(f"{limit}. Is it really a cluster.conf?")
+
+    def _error(self, text: str) -> ConfigError:
+        return ConfigError(f"{self._source}: line {self._line}: {text}")

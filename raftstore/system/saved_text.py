@@ -1,0 +1,69 @@
+"""Changes whole lines of a person's text file, and leaves all its other bytes as their editor has saved them."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable
+from pathlib import Path
+
+from raftstore.system.text_files import END_OF_FILE, wide_encoding
+
+_BYTE_BY_BYTE = "latin-1"  # gives every byte back, whichever encoding the line really has
+_MARK = re.compile("\ufeff|\xef\xbb\xbf|")
+
+
+class SavedText:
+    """The bytes of a file that `text_files.decode` accepts. Lines count from 1, as in the decoded text."""
+
+    def __init__(self, data: bytes) -> None:
+        self.data = data
+        self._encoding = wide_encoding(data) or _BYTE_BY_BYTE
+        text = data.decode(self._encoding)
+        self._mark = _MARK.findall(text[:3])[0]
+        self._ending = END_OF_FILE if text.endswith(END_OF_FILE) else ""
+        text = text.removeprefix(self._mark).removesuffix(self._ending)
+        self._separator = "\r" if "\r" in text and "\n" not in text else "\n"
+        self._newline = "\r\n" if "\r\n" in text else self._separator
+        self._lines = text.split(self._separator)
+
+    def is_guessed(self, line: int) -> bool:
+        """Return whether the line is in none of Unicode's encodings, so that `decode` had to guess its letters."""
+        if self._encoding != _BYTE_BY_BYTE:
+            return False
+        try:
+            self._lines[line - 1].encode(_BYTE_BY_BYTE).decode("utf-8")
+        except UnicodeDecodeError:
+            return True
+        return False
+
+    def with_lines(self, lines: Iterable[str]) -> bytes:
+        """Return the file with these lines of ASCII at its end."""
+        unfinished = [""] if self._lines[-1] else []
+        added = "".join(line + self._newline for line in [*unfinished, *lines])
+        return self._encoded(self._separator.join(self._lines) + added)
+
+    def without_lines(self, first: int, last: int) -> bytes:
+        """Return the file without these lines and those between them."""
+        return self._encoded(self._separator.join(self._lines[: first - 1] + (self._lines[last:] or [""])))
+
+    def overwrite(self, path: Path, data: bytes) -> None:
+        """Put the changed bytes into the file. If that raises OSError, as on a full disk, it has its former ones.
+
+        A new file in its place would not do, because the file may be a link or a mount, or have another owner.
+        """
+        try:
+            _write_in_place(path, data)
+        except OSError:
+            _write_in_place(path, self.data)
+            raise
+
+    def _encoded(self, text: str) -> bytes:
+        return f"{self._mark}{text}{self._ending}".encode(self._encoding)
+
+
+def _write_in_place(path: Path, data: bytes) -> None:
+    with path.open("r+b") as file:
+        file.write(data)
+        file.truncate()
+        os.fsync(file)

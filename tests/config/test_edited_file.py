@@ -1,0 +1,210 @@
+"""cluster.conf as people save it: harmless changes alter nothing, and messages name the line and the cause."""
+
+import errno
+import os
+import random
+import re
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from raftstore.config import ClusterConfig
+from raftstore.config.file import ConfigFile
+from raftstore.errors import ConfigError
+from raftstore.manage.cluster import Cluster
+from raftstore.manage.node_files import check_new, forget, prepare
+from raftstore.members import Member
+from tests.support.editors import ENCODINGS, as_edited
+
+CLEAN = """\
+cluster = "vpn"  # Z\xfcrich's "office"
+[timing]
+lease_ttl_ms = 2_000
+[wireguard]
+address = "198.51.100.10"
+clients = [
+  "10.0.0.128/25",
+]
+[[node]]
+id = "vpn-1"
+peer = "127.0.0.1:7401"
+api = "unix:/run/a b#1"
+[[node]]
+id = "vpn-2"
+peer = "127.0.0.1:7402"
+api = "unix:/run/2"
+"""
+QUOTE_PAIRS = ('""', "''", "\u201c\u201d", "\u201e\u201c", "\u2018\u2019", '"\u201d', "\xab\xbb")
+REMARKS = ("", "", "\n", "\n# [[node]] isn't \u201chere", "  # x = [")
+NEW = Member("vpn-3", "127.0.0.1:7403")
+
+
+@pytest.fixture
+def file(tmp_path):
+    return tmp_path / "cluster.conf"
+
+
+def load(file, content):
+    file.write_bytes(content.encode() if isinstance(content, str) else content)
+    return ClusterConfig.load(file)
+
+
+def problem_of(file, content):
+    with pytest.raises(ConfigError) as caught:
+        load(file, content)
+    assert str(caught.value).isprintable()
+    return str(caught.value).removeprefix(f"{file}: ")
+
+
+def edited(encoding, chance):
+    text = re.sub(r"\n", lambda _: chance.choice(REMARKS) + "\n", CLEAN)
+    text = re.sub(r'"([^" \n]*)"', lambda found: found[1].join(chance.choice(QUOTE_PAIRS)), text)
+    return as_edited(text, encoding, chance)
+
+
+@pytest.mark.parametrize("encoding", ENCODINGS)
+def test_harmless_changes_alter_nothing(file, encoding):
+    clean = load(file, CLEAN)
+    for seed in range(20):
+        assert load(file, edited(encoding, random.Random(seed))) == clean, seed
+
+
+@pytest.mark.parametrize("encoding", ENCODINGS)
+def test_members_come_and_go_and_the_rest_of_the_file_stays(file, encoding):
+    for seed in range(8):
+        before = edited(encoding, random.Random(seed))
+        first, second = load(file, before).nodes
+        check_new(Cluster(file), NEW)
+        assert "Add this node" not in prepare(Cluster(file), NEW)
+        assert file.read_bytes().startswith(before.removesuffix(b"\x1a")), seed
+        with_new = ClusterConfig.load(file)
+        assert with_new.node_ids == ("vpn-1", "vpn-2", "vpn-3"), seed
+
+        assert "does not name vpn-3" in forget(Cluster(file), "vpn-3")
+        assert file.read_bytes().startswith(before.removesuffix(b"\x1a")), seed
+        assert ClusterConfig.load(file).nodes == (first, second), seed
+        assert "does not name vpn-1" in forget(Cluster(file), "vpn-1")
+        left = ClusterConfig.load(file)
+        assert (left.nodes, left.wireguard, left.timing) == ((second,), with_new.wireguard, with_new.timing), seed
+
+
+def test_new_lines_end_as_the_others_do(file):
+    load(file, CLEAN.replace("\n", "\r\n"))
+    prepare(Cluster(file), NEW)
+    assert file.read_bytes().endswith(b'\r\n\r\n[[node]]\r\nid = "vpn-3"\r\npeer = "127.0.0.1:7403"\r\n')
+
+
+def test_a_list_of_nodes_is_left_to_the_operator(file):
+    inline = 'cluster = "c"\nnode = [{id = "vpn-1", peer = "a:1"}]\n'
+    load(file, inline)
+    check_new(Cluster(file), NEW)
+    assert "Add this node" in prepare(Cluster(file), NEW)
+    assert file.read_text() == inline
+
+
+def test_a_change_that_fails_leaves_the_file_as_it_was(file, monkeypatch):
+    def full(_file):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    load(file, CLEAN)
+    monkeypatch.setattr(os, "fsync", full)
+    assert "Delete its [[node]] table" in forget(Cluster(file), "vpn-1")
+    assert file.read_bytes() == CLEAN.encode()
+
+
+@pytest.mark.parametrize("quote", ['"', "'", '"""', "'''"])
+def test_valid_toml_keeps_its_meaning(quote):
+    chance = random.Random(quote)
+    compared = 0
+    for _ in range(500):
+        inside = "".join(chance.choices("\"'\\#[].=\n a\xa0\u200b\u201c\u201d\u2019", k=chance.randrange(8)))
+        text = f"a = {quote}{inside}{quote}\nb = 1\n"
+        try:
+            strict = tomllib.loads(text)
+        except tomllib.TOMLDecodeError:
+            continue
+        found = ConfigFile(text.encode(), "file")
+        assert (found.values, found.line_of("b")) == (strict, text.count("\n")), text
+        compared += 1
+    assert compared > 200
+
+
+@pytest.mark.parametrize(
+    ("added", "problem"),
+    [
+        ('takeover = "auto"', "node vpn-2.takeover: .* at the top of the file, above the first table in line 2"),
+        ('cluster = "other"', "at the top of the file, where line 1 has it already"),
+        ("lease_ttl_ms = 900", r"belongs in \[timing\], which begins in line 2"),
+        ('dns = ["10.0.0.53"]', r"belongs in \[wireguard\], which begins in line 4"),
+        ("sessions.ttl_max_ms = 9", r"Write \[sessions\] on a line of its own"),
+        ("Weight = 2", "Did you mean 'weight'"),
+        ('"a\\nb" = 1', "this key is unknown"),
+        ("weight = -1", "node vpn-2.weight: the value -1"),
+        ("[[node]]", r"node\[3\].id: this key is missing"),
+        ("[timing]", "The table stands twice"),
+        ('id = "vpn-3"', "The key stands twice"),
+        ("role = witness", "Write text in quotes"),
+        ("weight = 1,000", "numbers without a unit or commas"),
+        ("; remark", 'A comment begins with "#"'),
+        ("weight \uff1d 1", r"U\+FF1D \(fullwidth equals sign\)"),
+        ('role = "witness\xa0"', r"invisible character U\+00A0 \(no-break space\)"),
+        ('data_dir = "/srv/\u200bdata"', r"invisible character U\+200B"),
+        ('data_dir = "~no-such-user/data"', "knows no home directory for '~no-such-user'"),
+        ('role = "witness', "a quote is not closed"),
+        ('role = ""\u200b"a"', "two texts in quotes follow each other"),
+        ("[audit\n\n", "a bracket is not closed"),
+        ("# one\rweight = 2", "invalid character"),
+    ],
+)
+def test_a_mistake_is_named_with_its_line(file, added, problem):
+    assert re.match(f"line 17: .*{problem}", problem_of(file, CLEAN + added))
+
+
+def test_a_path_in_an_unknown_encoding_is_not_guessed(file):
+    assert "line 17: a text in quotes is not UTF-8" in problem_of(file, CLEAN.encode() + b'data_dir = "caf\xe9"')
+    both = CLEAN.encode("cp1252") + 'data_dir = "/\u201ccaf\xe9\u201d"'.encode()
+    assert load(file, both).nodes[1].data_dir == Path("/\u201ccaf\xe9\u201d")
+
+
+@pytest.mark.parametrize(
+    ("text", "problem"),
+    [
+        ("a." * 20_000 + "a = 1", "a key has more than 16 parts"),
+        ('"a".' * 20_000 + "a = 1", "a key has more than 16 parts"),
+        ("a = " + "9" * 5_000, "a key or a number has more than 200 characters"),
+        ("a = " + "{a = " * 5_000, "more than 16 brackets are open"),
+        ("a = [" + "1," * 30_000 + "]", "the file has more than 50,000 words and signs"),
+        (f'a = "{"x" * 5_000}"', "a text has more than 4,096 characters"),
+    ],
+    ids=len,
+)
+def test_input_beyond_a_limit_gets_one_line(file, text, problem):
+    assert problem_of(file, text) == f"line 1: {problem}. Is it really a cluster.conf?"
+
+
+def test_a_file_without_an_end_is_refused():
+    with pytest.raises(ConfigError, match="has more than 1,048,576 bytes"):
+        ClusterConfig.load("/dev/zero")
+
+
+def test_every_path_may_begin_at_the_home(file, monkeypatch):
+    monkeypatch.setenv("HOME", "/h")
+    text = CLEAN.replace("[wireguard]", '[wireguard]\nkey = "~/w"').replace("unix:/run/2", "unix:~/s")
+    text += 'data_dir = "~/d"\ncert = "~/c"\nkey = "~/k"\n[storage]\ndata_dir = "~"\n'
+    found = load(file, text + '[audit]\ndir = "~/a"\narchive = "~/old"\n[tls]\nca = "~/ca"\ndir = "~/t"\n')
+    first, second = found.nodes
+    paths = [found.wireguard.key, found.ca_path, found.audit.archive, first.data_dir, first.cert, first.audit_dir]
+    paths += [second.api.path, second.data_dir, second.cert, second.key]
+    expected = ["w", "ca", "old", "vpn-1", "t/vpn-1.pem", "a/vpn-1", "s", "d", "c", "k"]
+    assert list(map(str, paths)) == [f"/h/{name}" for name in expected]
+
+
+def test_data_that_an_earlier_release_put_below_a_directory_named_tilde_is_still_found(file):
+    former = file.parent / "~" / "raftstore"
+    former.mkdir(parents=True)
+    found = load(file, CLEAN + '[storage]\ndata_dir = "~/raftstore"')
+    assert found.nodes[0].data_dir == former / "vpn-1"
+    assert [each.name for each in found.deprecated] == ["A directory named ~ in storage.data_dir"]
+    found = load(file, CLEAN + '[storage]\ndata_dir = "./~/raftstore"')
+    assert (found.nodes[0].data_dir, found.deprecated) == (former / "vpn-1", ())

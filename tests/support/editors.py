@@ -1,0 +1,25 @@
+"""Saves a text again as editors, web pages and other systems do, without changing what it means to people."""
+
+import codecs
+import re
+
+ENCODINGS = {
+    "utf-8": lambda text: text.encode(),
+    "utf-8 with a mark": lambda text: text.encode("utf-8-sig"),
+    "utf-16": lambda text: text.encode("utf-16"),
+    "utf-16-be": lambda text: codecs.BOM_UTF16_BE + text.encode("utf-16-be"),
+    "utf-16 without a mark": lambda text: f"  {text}".encode("utf-16-be"),
+    "utf-32": lambda text: text.encode("utf-32"),
+    "windows": lambda text: text.replace("\u200b", "").replace("\u202f", " ").encode("cp1252") + b"\x1a",
+}
+NEWLINES = ("\n", "\r\n", "\r", "\r\r\n")
+MARGINS = ("", "", "  ", "\t", "\xa0", "\u200b")
+SPACES = (" ", "\xa0", "\u202f")
+
+
+def as_edited(text, encoding, chance):
+    """Return the bytes with other margins, spaces outside of quotes, and line endings. The last one may be missing."""
+    space, newline = chance.choice(SPACES), chance.choice(NEWLINES)
+    text = re.sub(r'"[^"\n]*"| ', lambda found: space if found[0] == " " else found[0], text)
+    lines = [chance.choice(MARGINS) + line + chance.choice(MARGINS) for line in text.removesuffix("\n").split("\n")]
+    return ENCODINGS[encoding](newline.join(lines) + chance.choice([newline, ""]))
