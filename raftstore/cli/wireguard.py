@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 import shutil
 import sys
-from typing import BinaryIO
 
 import click
 
 from raftstore.cli.output import console, print_progress, show
-from raftstore.cli.target import Target, api_command
+from raftstore.cli.target import Target, api_command, file_or_stdin
 from raftstore.cli.wireguard_files import export, import_
 from raftstore.cli.wireguard_table import client_table
 from raftstore.manage.wireguard import (
@@ -24,8 +23,8 @@ from raftstore.manage.wireguard_list import list_wireguard_clients
 from raftstore.manage.wireguard_move import move_wireguard_address, move_wireguard_client
 from raftstore.system.programs import CommandError
 from raftstore.wireguard.clients import qr_code
+from raftstore.wireguard.server_files.reading import read_key_file
 
-KEY_FILE_BYTES_MAX = 1_024
 WHITE, BLACK = 231, 232  # of the 256 colours, because a terminal's theme may give the first 16 any look
 
 
@@ -52,7 +51,6 @@ _name = click.argument("name", metavar="CLIENT")
 @click.option("--preshared-key", is_flag=True, help="Give the client a new preshared key.")
 @click.option(
     "--preshared-key-file",
-    type=click.File("rb"),
     metavar="FILE",
     help="Read its preshared key from this file, or from stdin with -.",
 )
@@ -71,7 +69,7 @@ def add(
     label: str | None,
     public_key: str | None,
     preshared_key: bool,
-    preshared_key_file: BinaryIO | None,
+    preshared_key_file: str | None,
     wanted: tuple[str, ...],
     networks: tuple[str, ...],
     endpoint: str | None,
@@ -88,13 +86,14 @@ def add(
         raise click.UsageError("Use either --preshared-key, which makes a new key, or --preshared-key-file.")
     if qr:
         qr_code("")  # Complain about a missing library before the client exists.
+    secret = read_key_file(file_or_stdin(preshared_key_file), "preshared") if preshared_key_file else preshared_key
     adding = add_wireguard_client(
         target,
         name,
         public_key=public_key,
         addresses=_items(wanted),
         label=label,
-        preshared_key=_key_in(preshared_key_file) if preshared_key_file else preshared_key,
+        preshared_key=secret,
         networks=_items(networks),
         endpoint=endpoint,
         keepalive=keepalive,
@@ -109,10 +108,6 @@ def add(
 def _items(values: tuple[str, ...]) -> list[str]:
     """Each value may be a list with commas, as in the files of WireGuard."""
     return [item for value in values for item in value.split(",")]
-
-
-def _key_in(file: BinaryIO) -> str:
-    return file.read(KEY_FILE_BYTES_MAX).decode("utf-8-sig", errors="replace").strip()
 
 
 def _print_qr_code(configuration: str) -> None:

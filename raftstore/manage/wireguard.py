@@ -65,7 +65,7 @@ async def add_wireguard_client(
     gateways = gateways_of(cluster)
     clients.check_name(name)
     private_key = None if public_key else clients.new_key()
-    key = clients.check_key(public_key) if public_key else clients.public_key(str(private_key))
+    key = clients.pasted_key(public_key, "public") if public_key else clients.public_key(str(private_key))
     gateways_key = clients.read_key(gateways.key)
     secret = _preshared_key(preshared_key)
     wanted = ClientEntry(
@@ -228,7 +228,7 @@ def _preshared_key(wanted: str | bool) -> str | None:
     if isinstance(wanted, bool):
         return clients.new_preshared_key() if wanted else None
     try:
-        return clients.check_key(wanted)
+        return clients.pasted_key(wanted, "preshared")
     except InvalidArgument:
         raise InvalidArgument("preshared_key", "it must have 44 characters, as `wg genpsk` prints them") from None
 

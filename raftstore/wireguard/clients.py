@@ -9,7 +9,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Collection, Iterable, Mapping
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_interface, ip_network
 from pathlib import Path
-from typing import NamedTuple
+from typing import IO, Literal, NamedTuple
 
 import orjson
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from raftstore.errors import ConfigError, InvalidArgument
 from raftstore.members import LEVEL_MIN
 from raftstore.system.programs import CommandError
+from raftstore.system.text_files import QUOTES, read_named, with_plain_spaces
 
 KEEPALIVE_S = 25  # Most NATs forget a client that is silent for longer than 30 seconds.
 
@@ -24,9 +25,16 @@ CLIENTS = "wireguard/"  # The names of the clients' entries in the shared table 
 DISABLED = "wireguard-off/"  # The entry of a disabled client stands under this name instead, which no gateway reads.
 FULL_ENTRY_LEVEL = 2  # A gateway that speaks only protocol level 1 reads no more than the first three fields.
 
+KEY_LENGTH = 44  # characters of base64
+KEY_FILE_BYTES_MAX = 65_536  # room for comments beside the key
+
 Network = IPv4Network | IPv6Network
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,47}")
+_KEY_LABEL = re.compile(r"(private|public|preshared) ?key ?[=:]", re.IGNORECASE)  # as in wg0.conf and in `wg show`
+_KEY_PRINTERS = {"private": "wg genkey", "public": "wg pubkey", "preshared": "wg genpsk"}
+
+KeyKind = Literal["private", "public", "preshared"]
 
 
 class ClientEntry(NamedTuple):
@@ -127,12 +135,43 @@ def public_key(private_key: str) -> str:
     return b64encode(X25519PrivateKey.from_private_bytes(raw).public_key().public_bytes_raw()).decode()
 
 
-def read_key(path: str) -> str:
-    """Return the private key in this file. Raises ConfigError if the file holds something else."""
+def read_key(file: str | Path | IO[bytes], kind: KeyKind = "private") -> str:
+    """Return the key in this file, which may have comments behind "#". Raises ConfigError if it has something else."""
+    source, text = read_named(file, KEY_FILE_BYTES_MAX)
+    lines = (line.partition("#")[0].strip() for line in with_plain_spaces(text).split("\n"))
+    filled = {number: line for number, line in enumerate(lines, 1) if line}
     try:
-        return check_key(Path(path).read_text(encoding="utf-8-sig").strip())
-    except ValueError:
-        raise ConfigError(f"{path}: this is no WireGuard key. `wg genkey` prints one.") from None
+        return pasted_key(" ".join(filled.values()), kind)
+    except InvalidArgument as error:
+        place = f"{source}: line {min(filled)}" if filled else source
+        problem = error.problem
+        if len(filled) > 1:
+            problem = f"line {list(filled)[1]} has more text, and there must be only the key"
+        raise ConfigError(
+            f"{place}: this is no WireGuard key: {problem}. `{_KEY_PRINTERS[kind]}` prints one."
+        ) from None
+
+
+def pasted_key(text: str, kind: KeyKind) -> str:
+    """Return the key without the spaces, quotes and "PublicKey =" that were copied with it.
+
+    Raises InvalidArgument, which does not show the text, if it is no key or is labelled as one of another kind.
+    """
+    text = " ".join(with_plain_spaces(text).split()).strip(QUOTES)
+    if label := _KEY_LABEL.match(text):
+        if label[1].lower() != kind:
+            raise InvalidArgument("key", f"it is labelled as a {label[1].lower()} key, but a {kind} key is needed")
+        text = text[label.end() :]
+    key = text.replace(" ", "").strip(QUOTES)
+    try:
+        return check_key(key)
+    except InvalidArgument:
+        raise InvalidArgument("key", f'it {why_no_key(key)}, and a key has 44 characters that end in "="') from None
+
+
+def why_no_key(text: str) -> str:
+    """Say what is wrong with a text that `check_key` refuses, without showing it."""
+    return "is not valid base64 for 32 bytes" if len(text) == KEY_LENGTH else f"has {len(text)} characters"
 
 
 def check_key(key: str) -> str:

@@ -133,7 +133,7 @@ def test_a_table_that_changes_all_the_time_ends_the_command(
     [
         (["add", "alice"], "alice is a client already. Choose another name, or remove the client first."),
         (["add", "a b"], "name: use 1 to 48 letters"),
-        (["add", "bob", "--public-key", "secret"], "key: a WireGuard key has 44 characters"),
+        (["add", "bob", "--public-key", "secret"], "key: it has 6 characters, and a key has 44"),
         (["add", "bob", "--public-key", OTHER_KEY], "alice has this key already. Each client needs its own."),
         (["add", "bob", "--address", "10.0.0.1"], "address: 10.0.0.1 is outside of 10.0.0.8/29"),
         (["add", "bob", "--address", "10.0.0.9"], "address: 10.0.0.9 is taken"),
@@ -171,7 +171,8 @@ def test_a_missing_part_is_named(cluster: FakeCluster, gateways: FakeCluster, tm
     cluster.path.write_text(with_table)
     (tmp_path / "server.key").write_text("secret")
     result = cluster.run("wireguard", "add", "alice")
-    assert "server.key: this is no WireGuard key. `wg genkey` prints one." in result.stderr
+    assert "server.key: line 1: this is no WireGuard key: it has 6 characters" in result.stderr
+    assert "`wg genkey` prints one." in result.stderr
     (tmp_path / "server.key").unlink()
     assert "server.key: No such file or directory" in cluster.run("wireguard", "add", "alice").stderr
 

@@ -54,7 +54,7 @@ def peers_with_loaded_keys(setting: Setting) -> list[str]:
 
 
 def _commands(setting: Setting) -> list[str]:
-    commands = (" ".join(command.split()) for command in _BETWEEN_COMMANDS.split(setting.value))
+    commands = (" ".join(command.split()) for command in dict.fromkeys(_BETWEEN_COMMANDS.split(setting.value)))
     return [command[:COMMAND_CHARS_MAX] for command in commands if any(map(str.isalnum, command))]
 
 

@@ -6,6 +6,11 @@ from dataclasses import dataclass, field
 from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network
 from typing import NamedTuple
 
+# The shared table holds 16,384 clients.
+SERVER_SECTIONS_MAX = 65_536
+SERVER_ADDRESSES_MAX = 131_072
+SERVER_NOTES_MAX = 65_536
+
 Network = IPv4Network | IPv6Network
 Interface = IPv4Interface | IPv6Interface
 
@@ -15,6 +20,11 @@ class LineError(Exception):
 
     def __init__(self, line: int | None, problem: str) -> None:
         super().__init__(problem if line is None else f"line {line}: {problem}")
+
+
+def too_many(line: int | None, most: int, things: str) -> LineError:
+    """Return the error for a file beyond one of the limits."""
+    return LineError(line, f"the file has more than {most:,} {things}. Is it the right one?")
 
 
 class Note(NamedTuple):
@@ -58,7 +68,16 @@ class Server:
     nat_device: str | None = None  # through which translated packets leave
     peers: list[Peer] = field(default_factory=list)
     notes: list[Note] = field(default_factory=list)
+    _address_count: int = field(default=0, init=False, repr=False, compare=False)
+
+    def count_addresses(self, line: int, count: int) -> None:
+        """Count the addresses of a line before they are read. Raises LineError if the file has too many."""
+        self._address_count += count
+        if self._address_count > SERVER_ADDRESSES_MAX:
+            raise too_many(line, SERVER_ADDRESSES_MAX, "addresses")
 
     def note(self, line: int, text: str) -> None:
-        """Keep a remark for people."""
+        """Keep a remark for people. Raises LineError if there are too many."""
+        if len(self.notes) == SERVER_NOTES_MAX:
+            raise too_many(line, SERVER_NOTES_MAX, "settings that need a warning")
         self.notes.append(Note(line, text))

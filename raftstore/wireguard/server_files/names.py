@@ -13,6 +13,7 @@ from collections.abc import Iterator, Sequence
 from itertools import count
 
 from raftstore.errors import InvalidArgument
+from raftstore.system.text_files import DOUBLE_QUOTES
 from raftstore.wireguard.clients import check_name
 from raftstore.wireguard.server_files.hiding import holds_key
 from raftstore.wireguard.server_files.model import Peer
@@ -23,7 +24,7 @@ BARE_WORDS_MAX = 8  # nor does a comment of more words that has none of the know
 STEM_CHARS = 39  # So much of a label fits into a name beside a suffix.
 NAME_CHARS = 48
 
-_OWN_FORM = re.compile(r'# ?raftstore client (\S+)(?: (".*"))?')
+_OWN_FORM = re.compile(rf"# ?raftstore client (\S+)(?: [{DOUBLE_QUOTES}](.*)[{DOUBLE_QUOTES}])?")
 _FORMS = [
     re.compile(form, re.IGNORECASE)
     for form in (
@@ -68,7 +69,7 @@ def read_comments(comments: Comments) -> tuple[str, str | None]:
     lines = [line for line in found if len(line) <= COMMENT_CHARS_MAX]
     for own in filter(None, map(_OWN_FORM.fullmatch, lines)):
         try:
-            return check_name(own[1]), as_label(json.loads(own[2] or '""'))
+            return check_name(own[1]), as_label(json.loads(f'"{own[2] or ""}"'))
         except ValueError:
             continue  # Somebody has edited it.
     for form in _FORMS:

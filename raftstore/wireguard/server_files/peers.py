@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from raftstore.wireguard.clients import public_key
@@ -41,8 +41,9 @@ class Draft:
             case "PersistentKeepalive":
                 self.peer.keepalive = values.number(setting, off="off")
 
-    def allow(self, server: Server, setting: Setting, items: Iterable[str]) -> None:
+    def allow(self, server: Server, setting: Setting, items: Sequence[str]) -> None:
         """Add these items of a setting to the allowed IPs."""
+        server.count_addresses(setting.line, len(items))
         for item in items:
             address = values.address(setting, item)
             if address.ip != address.network.network_address:

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from difflib import get_close_matches
 
-from raftstore.wireguard.server_files.model import LineError
+from raftstore.wireguard.server_files.model import SERVER_SECTIONS_MAX, LineError, too_many
 from raftstore.wireguard.server_files.values import Setting
 
 DISABLED_MARK = "#[disabled]"  # PiVPN puts it before each line of a disabled peer.
@@ -109,6 +109,8 @@ class _Splitter:
             self.sections[-1].comments.near += self._blocks[0]
 
     def _begin(self, section: Section, beside: str) -> None:
+        if len(self.sections) == SERVER_SECTIONS_MAX:
+            raise too_many(section.line, SERVER_SECTIONS_MAX, "sections")
         *earlier, section.comments.above = self._blocks
         if earlier and self.sections:
             self.sections[-1].comments.near += earlier.pop(0)

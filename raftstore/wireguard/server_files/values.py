@@ -8,13 +8,13 @@ from typing import NamedTuple
 
 from raftstore.config import Address
 from raftstore.errors import InvalidArgument
-from raftstore.wireguard.clients import check_key
+from raftstore.system.text_files import QUOTES
+from raftstore.wireguard.clients import check_key, why_no_key
 from raftstore.wireguard.server_files.hiding import holds_key, shown_value
 from raftstore.wireguard.server_files.model import Interface, LineError
 
 NO_KEY = "A" * 43 + "="  # To WireGuard, a key of zeros means that there is none.
 NUMBER_MAX = 65_535
-QUOTES = tuple("\"'\u201c\u201e")
 
 _NUMBER = re.compile(r"0*([0-9]{1,5})")
 _ADDRESS = re.compile(r"[0-9A-Fa-f:.]{2,45}(/[0-9]{1,3})?")  # Python alone would also take netmasks and zones.
@@ -34,7 +34,7 @@ class Setting(NamedTuple):
 
     def wrong(self, problem: str) -> LineError:
         """Return the error for this setting."""
-        if self.value.startswith(QUOTES):
+        if self.value.startswith(tuple(QUOTES)):
             problem = "the value stands in quotes, which WireGuard does not allow. Remove them."
         return LineError(self.line, f"{self.name}: {problem}")
 
@@ -44,8 +44,7 @@ def key(setting: Setting) -> str:
     try:
         return check_key(setting.compact)
     except InvalidArgument:
-        length = len(setting.compact)
-        found = "is not valid base64 for 32 bytes" if length == len(NO_KEY) else f"has {length} characters"
+        found = why_no_key(setting.compact)
         raise setting.wrong(f'the key {found}. A WireGuard key has 44, of which the last is "=".') from None
 
 

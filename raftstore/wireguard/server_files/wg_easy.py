@@ -7,18 +7,21 @@ import re
 from ipaddress import ip_interface
 from typing import Any
 
+from raftstore.system.text_files import character_name
 from raftstore.wireguard.server_files import values
 from raftstore.wireguard.server_files.hiding import shown
-from raftstore.wireguard.server_files.model import LineError, Peer, Server
+from raftstore.wireguard.server_files.model import SERVER_SECTIONS_MAX, LineError, Peer, Server, too_many
 from raftstore.wireguard.server_files.names import as_label
 from raftstore.wireguard.server_files.peers import Draft, resolve
 from raftstore.wireguard.server_files.values import Setting
 
 PREFIX_LENGTH = 24  # wg-easy gives it to the server's address, and does not store it.
+JSON_DEPTH_MAX = 16  # wg-easy needs 3.
 
 _TAKEN = ("name", "address", "publicKey", "preSharedKey", "enabled")
 _UNIMPORTANT = ("id", "privateKey", "createdAt", "updatedAt", "oneTimeLink", "oneTimeLinkExpiresAt")
-_TOKEN = re.compile(r'"(?:[^"\\]|\\.)*"|[{}\[\]:\n]')
+_TOKEN = re.compile(r'"[^"]*"|[{}\[\]:\n]')
+_TOO_DEEP = f"this JSON is nested more than {JSON_DEPTH_MAX} deep. Is it wg-easy's?"
 
 _Path = tuple[str, ...]
 
@@ -26,9 +29,11 @@ _Path = tuple[str, ...]
 def read_wg_easy(text: str) -> Server:
     """Return what the file says. Raises LineError if it is no JSON, or not wg-easy's."""
     document = _parse(text)
+    lines = _lines_of_keys(text)
     if not isinstance(document.get("server"), dict) or not isinstance(document.get("clients"), dict):
         raise LineError(None, 'this JSON lacks "server" or "clients". Name the file wg0.json or wg0.conf of wg-easy.')
-    lines = _lines_of_keys(text)
+    if len(document["clients"]) > SERVER_SECTIONS_MAX:
+        raise too_many(None, SERVER_SECTIONS_MAX, "clients")
     own = _Object(document["server"], ("server",), lines)
     server = Server(private_key=values.secret_key(own.setting("privateKey")))
     setting = own.setting("address")
@@ -84,29 +89,45 @@ def _parse(text: str) -> dict[str, Any]:
     try:
         document: dict[str, Any] = json.loads(text)
     except json.JSONDecodeError as problem:
-        raise LineError(problem.lineno, f"this is no valid JSON: {problem.msg} (column {problem.colno}).") from None
-    except (RecursionError, ValueError):
-        raise LineError(None, "this JSON is nested too deeply, or has too long a number. Is it wg-easy's?") from None
+        found = text[problem.pos : problem.pos + 1]
+        hint = "" if found.isascii() else f" The character there is {character_name(found)}."
+        cause = f"this is no valid JSON: {problem.msg} (column {problem.colno}).{hint}"
+        raise LineError(problem.lineno, cause) from None
+    except RecursionError:
+        raise LineError(None, _TOO_DEEP) from None
+    except ValueError:
+        raise LineError(None, "this JSON has a number of thousands of digits. Is it wg-easy's?") from None
     return document
 
 
 def _lines_of_keys(text: str) -> dict[_Path, int]:
-    """Return the line of each key of valid JSON, down to the fields of clients. The module json does not tell them."""
+    """Return the line of each key of valid JSON, down to the fields of clients. The module json does not tell them.
+
+    Raises LineError at a key that stands twice, because json keeps only the last, and a client would get lost.
+    """
     lines: dict[_Path, int] = {}
     path: list[str] = []
+    brackets: list[str] = []
     line = 1
-    last_text = '""'
-    for token in _TOKEN.findall(text):
-        match token:
+    last_text = slice(0)
+    without_escapes = text.replace("\\\\", "__").replace('\\"', "__")  # A pattern for them would need much memory.
+    for token in _TOKEN.finditer(without_escapes):
+        match token[0]:
             case "\n":
                 line += 1
             case "{" | "[":
                 path.append("")
+                brackets.append(token[0])
+                if len(brackets) > JSON_DEPTH_MAX:
+                    raise LineError(line, _TOO_DEEP)
             case "}" | "]":
                 path.pop()
-            case ":" if len(path) <= len(("clients", "id", "field")):
-                path[-1] = json.loads(last_text)
+                brackets.pop()
+            case ":" if len(path) <= len(("clients", "id", "field")) and "[" not in brackets:
+                path[-1] = json.loads(text[last_text])
+                if earlier := lines.get(tuple(path)):
+                    raise LineError(line, f"{shown(path[-1])} stands in line {earlier} too. Keep one of them.")
                 lines[tuple(path)] = line
             case _:
-                last_text = token
+                last_text = slice(*token.span())
     return lines

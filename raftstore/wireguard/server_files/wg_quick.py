@@ -101,7 +101,9 @@ class _Reader:
             case "MTU":
                 server.mtu = values.number(setting, off="")
             case "Address":
-                server.addresses += [values.address(setting, word) for word in values.words(setting)]
+                words = values.words(setting)
+                server.count_addresses(setting.line, len(words))
+                server.addresses += [values.address(setting, word) for word in words]
             case name if name in HOOKS:
                 read_hook(server, setting)
                 self._loaded_keys |= dict.fromkeys(peers_with_loaded_keys(setting), setting.line)
@@ -136,7 +138,7 @@ class _Reader:
         for setting in section.settings(PEER_KEYS + INTERFACE_KEYS):
             if setting.name == "AllowedIPs":
                 items = setting.compact.split(",") if setting.compact else []
-                draft.allow(self._server, setting, (item.removeprefix("+") for item in items))
+                draft.allow(self._server, setting, [item.removeprefix("+") for item in items])
             elif setting.name in PEER_KEYS:
                 draft.set(self._server, setting)
             elif setting.name in INTERFACE_KEYS:

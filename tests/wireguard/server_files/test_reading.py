@@ -1,6 +1,5 @@
 """The files of WireGuard servers are read as `wg` reads them, and no message shows a secret."""
 
-import codecs
 import json
 import random
 import re
@@ -11,6 +10,7 @@ from raftstore.errors import ConfigError
 from raftstore.wireguard.clients import check_name
 from raftstore.wireguard.server_files import reading
 from raftstore.wireguard.server_files.reading import read_server_file
+from tests.support.editors import ENCODINGS, as_edited
 from tests.wireguard.server_files.scenes import FOLDER, INTERFACE, PRIVATE, SAMPLES, SECRET, key, peer, read, result_of
 
 each_sample = pytest.mark.parametrize("sample", SAMPLES, ids=lambda path: path.stem)
@@ -52,23 +52,19 @@ def test_a_sample_gives_its_result(sample):
     assert len({check_name(each.name) for each in server.peers}) == len(server.peers)
 
 
-WAYS_TO_SAVE = {
-    "mark": lambda text: codecs.BOM_UTF8 + text.encode(),
-    "utf-16": lambda text: text.replace("\n", "\r\n").encode("utf-16"),
-    "utf-16 without a mark": lambda text: text.encode("utf-16-be"),
-    "utf-32": lambda text: text.encode("utf-32"),
-    "windows": lambda text: text.replace("\n", "\r\n").encode("cp1252") + b"\x1a",
-    "cr": lambda text: text.replace("\n", "\r").encode(),
-    "web page": lambda text: text.replace(" ", "\xa0").replace("\n", "\u200b\n").encode(),
-    "indented": lambda text: text.replace("\n", " \t\n\t ").encode(),
-}
-
-
-@pytest.mark.parametrize("way", WAYS_TO_SAVE)
-def test_it_does_not_matter_how_a_file_was_saved(way):
+@pytest.mark.parametrize("encoding", ENCODINGS)
+def test_it_does_not_matter_how_a_file_was_saved(encoding):
+    chance = random.Random(encoding)
     for sample in SAMPLES:
-        saved = WAYS_TO_SAVE[way](sample.read_text(encoding="utf-8-sig"))
-        assert values_of(read(saved)) == values_of(read_server_file(sample)), sample.name
+        clean = values_of(read_server_file(sample))
+        for _ in range(4):
+            saved = as_edited(sample.read_text(encoding="utf-8-sig"), encoding, chance)
+            assert values_of(read(saved)) == clean, saved
+
+
+def test_our_own_comment_survives_typographic_quotes():
+    [found] = read(INTERFACE + peer(2, "# raftstore client oak \u201cOld oak\u201d")).peers
+    assert (found.name, found.label) == ("oak", "Old oak")
 
 
 def test_case_spaces_and_comments_count_as_little_as_for_wg():
@@ -247,12 +243,22 @@ def test_networkd_has_rules_of_its_own():
         ('"enabled": false', '"enabled": "no"', "line 28: enabled: "),
         ('"name": "maple",', '"name": "maple"', "line 11: this is no valid JSON"),
         ('{\n  "server"', '// backup\n{\n  "server"', 'line 1: .* nothing before "{"'),
+        ('"maple"', "\u201cmaple\u201d", "line 10: this is no valid JSON: .* U.201C .left double quotation mark"),
+        ('"name": "maple",', '"name": "maple",\n"name": "oak",', "line 11: name stands in line 10 too"),
+        ('"maple"', "[" * 20 + "]" * 20, "line 10: this JSON is nested more than 16 deep"),
+        ('"maple"', "9" * 5_000, "a number of thousands of digits"),
         ('"clients"', '"peers"', 'lacks "server" or "clients"'),
     ],
 )
 def test_an_error_in_json_names_its_line_too(old, new, problem):
     with pytest.raises(ConfigError, match=problem):
         read((FOLDER / "wg-easy.wg0json").read_text().replace(old, new))
+
+
+def test_quotes_and_backslashes_in_json_are_text():
+    label = 'a": {\\"[ \\'
+    text = (FOLDER / "wg-easy.wg0json").read_text().replace('"maple"', json.dumps(label))
+    assert read(text).peers[0].label == label
 
 
 def test_json_may_be_one_line():
@@ -279,3 +285,20 @@ def test_a_file_has_a_bounded_size(monkeypatch):
     assert read(INTERFACE).port == 51820
     with pytest.raises(ConfigError, match="has more than"):
         read(INTERFACE + "\n")
+
+
+@pytest.mark.parametrize(
+    ("start", "repeated", "times", "problem"),
+    [
+        (INTERFACE, "\n", 500_001, "500,000 lines"),
+        ('{"a": [', "[],", 800_000, "1,500,000 words"),
+        (INTERFACE, "[Peer]\n", 65_536, "line 65540: .* 65,536 sections"),
+        (INTERFACE + "Address = ", "::1 ", 131_072, "line 5: .* 131,072 addresses"),
+        (INTERFACE + "[Peer]\nAllowedIPs = ", "::1,", 131_072, "line 6: .* 131,072 addresses"),
+        (INTERFACE, "#[Peer]\n", 65_537, "65,536 settings that need a warning"),
+    ],
+    ids=["lines", "words", "sections", "addresses", "allowed", "warnings"],
+)
+def test_what_a_file_holds_is_bounded_too(start, repeated, times, problem):
+    with pytest.raises(ConfigError, match=problem):
+        read(start + repeated * times)

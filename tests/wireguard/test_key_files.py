@@ -1,0 +1,49 @@
+"""WireGuard keys as people save and paste them."""
+
+import io
+import random
+
+import pytest
+
+from raftstore.errors import ConfigError, InvalidArgument
+from raftstore.wireguard.clients import pasted_key, read_key
+from tests.support.editors import ENCODINGS, as_edited
+from tests.wireguard.server_files.scenes import key
+
+KEY = key("gateways")
+FORMS = ("{}\n", "\n# the gateways' key\n{}  # don't lose it\n\n", "PrivateKey = {}\n", "\u201c{}\u201d\n")
+
+
+@pytest.mark.parametrize("encoding", ENCODINGS)
+def test_it_does_not_matter_how_a_key_was_saved(encoding):
+    chance = random.Random(encoding)
+    for number in range(40):
+        saved = as_edited(chance.choice(FORMS).format(key(number)), encoding, chance)
+        assert read_key(io.BytesIO(saved)) == key(number), saved
+
+
+@pytest.mark.parametrize(
+    ("text", "problem"),
+    [
+        ("# nothing\n", "standard input: this is no WireGuard key: it has 0 characters"),
+        (f"\n{KEY[:-1]}", "line 2: this is no WireGuard key: it has 43 characters"),
+        (f"{KEY}\n\n{key(2)}", "line 1: .* line 3 has more text"),
+        (f"PublicKey = {KEY}", "labelled as a public key, but a private key is needed"),
+        (KEY + "\n" * 70_000, "has more than 65,536 bytes"),
+    ],
+    ids=len,
+)
+def test_anything_else_is_refused_without_being_shown(text, problem):
+    with pytest.raises(ConfigError, match=problem) as caught:
+        read_key(io.BytesIO(text.encode()))
+    assert KEY[:10] not in str(caught.value)
+
+
+@pytest.mark.parametrize("form", [" {}\r\n", "\ufeff{}\xa0", "'{}'", "PublicKey={}", "  public key: {}"])
+def test_a_pasted_key_may_bring_its_surroundings(form):
+    assert pasted_key(form.format(KEY), "public") == KEY
+
+
+def test_a_private_key_is_not_taken_for_a_public_one():
+    with pytest.raises(InvalidArgument, match="labelled as a private key"):
+        pasted_key(f"PrivateKey = {KEY}", "public")
