@@ -7,6 +7,7 @@ import io
 import os
 import re
 import unicodedata
+from collections.abc import Iterator
 from pathlib import Path
 from typing import IO
 
@@ -68,6 +69,22 @@ def read_bytes(file: IO[bytes], source: str, bytes_max: int) -> bytes:
     if len(data) > bytes_max:
         raise ConfigError(f"{source}: the file has more than {bytes_max:,} bytes. Is it the right one?")
     return data
+
+
+def read_lines(path: str | Path, line_chars_max: int) -> Iterator[str]:
+    """Yield the lines of a file that may be too large to keep in memory. What cannot be decoded becomes U+FFFD.
+
+    Raises OSError as `read_file` does, and ConfigError if a line is too long or no text.
+    """
+    with expanded(path).open("rb") as file:
+        text = io.TextIOWrapper(file, wide_encoding(file.peek(4)) or "utf-8", errors="replace")
+        for number, whole in enumerate(iter(lambda: text.readline(line_chars_max + 1), ""), start=1):
+            line = whole.removeprefix("\ufeff").removesuffix("\n")
+            if "\0" in line:
+                raise ConfigError(f"{path}: line {number}: there is a NUL byte. Save the whole file as UTF-8.")
+            if len(line) > line_chars_max:
+                raise ConfigError(f"{path}: line {number}: it has more than {line_chars_max:,} characters.")
+            yield line.strip(END_OF_FILE)
 
 
 def decode(data: bytes, source: str) -> str:
