@@ -2,27 +2,34 @@
 
 A line has a name, and may have a time such as 2026-12-22T10:00:00Z. What follows a "#" does not count. Any other line
 is *unclear*: it is reported, and every name in it is refused until somebody mends it.
+
+A time begins with its day, and is in UTC unless it has a zone. "yesterday" or "2h" would move with each reading.
 """
 
 from __future__ import annotations
 
 import codecs
 import re
-from contextlib import suppress
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
 from math import inf
 from pathlib import Path
 
 from raftstore.errors import ConfigError, TransportError
-from raftstore.system.text_files import decode, with_plain_spaces
+from raftstore.system.text_files import decode, expanded, with_plain_spaces
+from raftstore.system.times import ABBREVIATIONS, parse_time
 
 REVOKED_BYTES_MAX = 4 * 1024 * 1024
 REVOKED_TOLD_MAX = 20  # how many names and unclear lines a message or the status shows
 
 _NAME = re.compile(r"[A-Za-z0-9._@-]{1,64}")
 _FILE_ENDING = re.compile(r"\.(pem|key|crt)\Z")
-_TIME_WORDS_MAX = 3  # a date, a time of day and an offset
+_TIME_WORDS_MAX = 5  # as in "2026-12-22 at 10:00 pm UTC"
+_DAY = re.compile(r"(?=.{,64}\Z)\d{4}(?:[-/.]\d\d?[-/.]\d|-?W\d|\d{4}(?!\d))")
+_ZONE = re.compile(
+    r"(?:[:T ]\d[\d:.,]{1,20} ?(?:UTC|GMT)?[-+][\d:]{1,8}|/[A-Za-z_-]{1,32}|(?P<letters>[A-Za-z]{1,5}))\Z"
+)
+_ZONES = {"Z", "UTC", "GMT", *(name for names in ABBREVIATIONS.values() for name in names)}
+_NUMBER = re.compile(r"[-+(]?\d")
 
 
 @dataclass
@@ -47,7 +54,7 @@ class Revocations:
 
 def revoked_path(ca_path: str | Path) -> Path:
     """Return where the list of revoked certificates is: beside the certificate of the CA."""
-    return Path(ca_path).with_name("revoked")
+    return expanded(ca_path).with_name("revoked")
 
 
 def read_revocations(ca_path: str | Path) -> Revocations:
@@ -111,12 +118,36 @@ def _take_line(found: Revocations, words: list[str]) -> str | None:
 
 
 def _split_time(words: list[str]) -> tuple[float, list[str]]:
-    """Return the time with which the words begin, and the other words. Without one, it is later than all."""
+    """Return the time with which the words begin, and the other words. Without one, it is later than all.
+
+    Other words may be a part of the time that was not understood, as in "2026-12-22 10.30" or "10:30 PST". Then the
+    time may be later than it seems. So it counts only if a zone has ended it, and no number follows.
+    """
+    if not words or not _DAY.match(words[0]):
+        return inf, words
     for count in range(min(len(words), _TIME_WORDS_MAX), 0, -1):
-        with suppress(ValueError, OverflowError):
-            moment = datetime.fromisoformat(" ".join(words[:count]))
-            return (moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp(), words[count:]
+        text = " ".join(words[:count])
+        rest = words[count:]
+        if _has_zone(text) and (moment := _moment(text)) is not None:
+            return inf if rest and _NUMBER.match(rest[0]) else moment, rest
+        for with_zone in (f"{text} UTC", f"{text} 00:00 UTC"):
+            if (moment := _moment(with_zone)) is not None:
+                return inf if rest else moment, rest
     return inf, words
+
+
+def _has_zone(text: str) -> bool:
+    """Whether the time ends in a zone that means the same on every machine. CST, for example, does not."""
+    zone = _ZONE.search(text)
+    return zone is not None and (zone["letters"] is None or zone["letters"].upper() in _ZONES)
+
+
+def _moment(text: str) -> float | None:
+    try:
+        moment_ms = parse_time(text, now_ms=0)
+    except ValueError:
+        return None
+    return moment_ms / 1000 if moment_ms >= 0 else None  # A duration would count back from 0.
 
 
 def _names_in(text: str) -> list[str]:

@@ -2,10 +2,12 @@
 
 import math
 import random
+import time
 
 import pytest
 
 from raftstore.errors import TransportError
+from raftstore.system.times import format_time
 from raftstore.transport import revocations
 from raftstore.transport.revocations import read_revocations, with_lines
 
@@ -44,6 +46,40 @@ def test_an_unclear_line_is_reported_and_refuses_each_name_in_it(tmp_path, line)
 def test_a_remark_behind_a_time_lets_the_newer_certificate_in(tmp_path):
     found = read(tmp_path, b"bob 2026-12-22T10:00:00Z lost laptop\n")
     assert (found.before["bob"], len(found.problems)) == (MEANS["bob"], 1)
+
+
+@pytest.fixture(params=["UTC0", "CET-1CEST,M3.5.0,M10.5.0/3", "CST6CDT,M3.2.0,M11.1.0"])
+def zone(request, monkeypatch):
+    """The nodes of a cluster may be in several zones, and all must read the same."""
+    with monkeypatch.context() as patch:
+        patch.setenv("TZ", request.param)
+        time.tzset()
+        yield request.param
+    time.tzset()
+
+
+def test_a_time_means_the_same_in_every_zone(tmp_path, zone):
+    forms = ["2026-12-22 10:00", "2026/12/22 10:00:00 UTC", "2026-12-22 11:00:00 CET", "2026-12-22 at 10:00 am"]
+    forms += ["20261222T100000Z", "2026-12-22 05:00 -0500", "2026-12-22T11:00+01", "2026-W52-2T10"]
+    for form in forms:
+        found = read(tmp_path, f"bob {form}".encode())
+        assert (found.before, found.problems) == ({"bob": MEANS["bob"]}, []), form
+
+
+def test_a_printed_time_is_read_back_or_refuses_all(tmp_path, zone):
+    rng = random.Random(zone)
+    for moment_s in (rng.randrange(1_500_000_000, 2_500_000_000) for _ in range(30)):
+        found = read(tmp_path, f"bob {format_time(moment_s * 1000)}".encode())
+        assert (found.before["bob"], len(found.problems)) == ((math.inf, 1) if "CST" in zone else (moment_s, 0))
+
+
+def test_a_time_that_is_understood_in_part_refuses_all_certificates(tmp_path, zone):
+    """Its beginning alone is an earlier time, which would let the stolen certificate in."""
+    forms = ["2026-12-22 10.30", "2026-12-22 10:30 CST", "2026-12-22 10 pm", "2026-12-22 noon", "2026-12-22 25:00"]
+    forms += ["2026-12-22 10:30 UTC -8", "22.12.2026", "yesterday", "now", "2h", "10:30", "20261222s", "1797933600"]
+    for form in forms:
+        found = read(tmp_path, f"bob {form}".encode())
+        assert (found.before["bob"], len(found.problems)) == (math.inf, 1), form
 
 
 @pytest.mark.parametrize("encodings", [("utf-8", "utf-16"), ("utf-16", "utf-8"), ("utf-8", "utf-16-le")])
