@@ -1,28 +1,23 @@
-"""`raftstore cert` issues further certificates with the private CA that `raftstore init` has made."""
+"""`raftstore cert` issues further certificates with the cluster's private CA."""
 
 from __future__ import annotations
 
-import asyncio
 from datetime import UTC, datetime
 from difflib import get_close_matches
 from pathlib import Path
-from typing import Literal
 
 import click
 from click.core import ParameterSource
-from cryptography.hazmat.primitives.serialization import Encoding
 
-from raftstore.cli.exits import Failure
 from raftstore.cli.output import print_progress
 from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import Target, common_options, node_option
 from raftstore.compat.options import ca_key_option
 from raftstore.manage.certificates import certify, read_ca
 from raftstore.manage.cluster import OPERATOR
-from raftstore.manage.views import NOT_IN_FILE, Unanswered
+from raftstore.manage.rotation import rotate
 from raftstore.transport import certs
-from raftstore.transport.certs import GATEWAY, READ, ROLES, Issued, client_uri, issue_client, revoked_path
-from raftstore.transport.tls import certificates_in, short
+from raftstore.transport.certs import GATEWAY, READ, ROLES, client_uri, issue_client, revoked_path
 
 
 @click.group()
@@ -128,53 +123,9 @@ def rotate_ca(target: Target) -> None:
     Type this where ca.key is, do what it says, and type it again, until it says that the old CA is gone. It goes
     on only if all nodes answer and have what they need for the next step.
 
+    The command makes the new CA. To bring your own, first put it beside ca.pem as ca-new.pem and ca-new.key.
+
     \b
       raftstore cert rotate-ca
     """
-    config = target.config
-    ca_path = config.ca_path
-    ca_key = ca_path.with_name(f"{ca_path.stem}.key")
-    new_pem = ca_path.with_name("ca-new.pem")
-    new_key = ca_path.with_name("ca-new.key")
-    known = ca_path.read_bytes()
-    old_key = ca_key.read_bytes()
-    if not new_pem.exists() and len(certificates_in(ca_path)) == 1:
-        certs.create_ca(config.cluster).write(new_pem, new_key, overwrite=True)
-    # Somebody may have interrupted any step. So what the files hold says which one comes now.
-    new = Issued.read(new_pem, new_key) if new_pem.exists() else None
-    if new is not None and new.cert_pem not in known:
-        Issued(known + new.cert_pem, old_key).write(ca_path, ca_key, overwrite=True)
-        click.echo(
-            f"Step 1 of 3: {ca_path} has a new CA beside the old one. Copy it to all nodes, and to everybody "
-            "who uses the API. Then type this command again."
-        )
-    elif new is not None:
-        _check_nodes(target, new_pem, "authorities", f"Copy {ca_path} there first")
-        for name in (*config.node_ids, OPERATOR):
-            certify(new, config, name)
-        Issued(new.cert_pem + known.replace(new.cert_pem, b""), new.key_pem).write(ca_path, ca_key, overwrite=True)
-        new_pem.unlink()
-        new_key.unlink()
-        click.echo(
-            "Step 2 of 3: there are new certificates for all nodes and for operators. Copy the two files of each node "
-            "to it. Make new ones for everybody else with `raftstore cert client`. Then type this command again."
-        )
-    else:
-        _check_nodes(target, ca_path, "authority", "Copy its new certificate and key there first")
-        first = certificates_in(ca_path)[0].public_bytes(Encoding.PEM)
-        Issued(first, old_key).write(ca_path, ca_key, overwrite=True)
-        click.echo(f"Step 3 of 3: the old CA is gone from {ca_path}. Copy it to all nodes. Then you are done.")
-
-
-def _check_nodes(target: Target, ca_path: Path, key: Literal["authority", "authorities"], remedy: str) -> None:
-    """Raise Failure unless the status of each node has the first CA of this file under `key`."""
-    if certificates_in(target.config.ca_path)[0].not_valid_after_utc < datetime.now(UTC):
-        return  # No node can answer until it has the new certificates.
-
-    for node_id, status in asyncio.run(target.ask_all()).items():
-        if status == Unanswered(NOT_IN_FILE):
-            raise Failure(f"{node_id} belongs to the cluster, but {NOT_IN_FILE}. Add one, and type this command again.")
-        if isinstance(status, Unanswered):
-            raise Failure(f"{node_id} does not answer. Start it, and type this command again.")
-        if short(certificates_in(ca_path)[0]) not in (status.get(key) or ()):
-            raise Failure(f"{node_id} does not use the new CA yet. {remedy}, and type this command again.")
+    click.echo(rotate(target))

@@ -10,7 +10,15 @@ from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.doctor.report import AS_ROOT, Check, Verdict
 from raftstore.errors import TransportError
 from raftstore.transport.certs import read_revoked, revoked_path
-from raftstore.transport.tls import RENEW_BEFORE, TlsFiles, certificates_in, check_contents, client_context
+from raftstore.transport.tls import (
+    RENEW_BEFORE,
+    TlsFiles,
+    certificates_in,
+    check_contents,
+    client_context,
+    server_context,
+    why_refused,
+)
 
 
 def check_certificates(config: ClusterConfig, node: NodeConfig) -> Iterator[Check]:
@@ -51,9 +59,11 @@ def _check_key(files: TlsFiles) -> Check:
     if _is_denied(files.key):
         return Check("key", Verdict.UNCHECKED, f"this user may not read {files.key}", AS_ROOT)
     try:
-        client_context(files)
+        refusal = why_refused(files, server_context(files), client_context(files))
     except TransportError as problem:
         return Check("key", Verdict.PROBLEM, str(problem), "Copy the key that was made with the certificate.")
+    if refusal:
+        return Check("key", Verdict.PROBLEM, refusal, "Have the certificate issued again.")
     if os.stat(files.key).st_mode & 0o077:
         return Check("key", Verdict.WARNING, f"other users may read {files.key}", f"Run `chmod 600 {files.key}`.")
     return Check("key", Verdict.OK, f"{files.key} belongs to the certificate")

@@ -10,15 +10,16 @@ from raftstore.manage.cluster import OPERATOR
 from raftstore.manage.progress import Progress, silent
 from raftstore.transport import certs
 from raftstore.transport.certs import Issued, issue_client, issue_node
-from raftstore.transport.tls import RENEW_BEFORE, certificates_in
+from raftstore.transport.tls import RENEW_BEFORE
 
 
 def read_ca(config: ClusterConfig, key: Path | None = None, *, progress: Progress = silent) -> Issued:
     """Return the CA with its key, which lies beside its certificate unless `key` names another file."""
-    end = certificates_in(config.ca_path)[0].not_valid_after_utc
+    ca = Issued.read(config.ca_path, key or config.ca_path.with_suffix(".key"))
+    end = ca.certificates[0].not_valid_after_utc
     if end - datetime.now(UTC) < RENEW_BEFORE:
         progress(f"The CA expires on {end:%Y-%m-%d}. Replace it soon: raftstore cert rotate-ca")
-    return Issued.read(config.ca_path, key or config.ca_path.with_suffix(".key"))
+    return ca
 
 
 def certify(ca: Issued, config: ClusterConfig, name: str) -> tuple[Path, Path]:

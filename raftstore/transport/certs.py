@@ -1,7 +1,7 @@
 """Makes the certificates of a cluster, for `raftstore init`, `raftstore cert` and tests.
 
-Each cluster has a private certificate authority (CA), which signs all certificates. A certificate says in one URI what
-it is for:
+Each cluster has a private certificate authority (CA), which signs all certificates. It may be one that the user has
+made with other tools. A certificate says in one URI what it is for:
 
 - `raftstore://CLUSTER/NODE` is for a node.
 - `raftstore-client://CLUSTER/NAME/ROLE` is for a person or a program that uses the HTTP API. The role says what it may
@@ -21,18 +21,22 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
-from math import inf
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import NamedTuple
 
 from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from raftstore.errors import TransportError
+from raftstore.system.text_files import expanded
+from raftstore.transport.chains import chain_to, extension_of, is_root, may_sign
+from raftstore.transport.pem import certificates_in, foreign_key, key_block_in, pem_of, signing_key
 from raftstore.transport.revocations import read_revocations, with_lines
 from raftstore.transport.revocations import revoked_path as revoked_path
+from raftstore.transport.signatures import SigningKey, belongs_to, sign_certificate
 
 CA_LIFE = timedelta(days=3_650)
 LEAF_LIFE = timedelta(days=730)
@@ -42,6 +46,7 @@ NODE_URI = re.compile(r"raftstore://([A-Za-z0-9._-]{1,64})/([a-z0-9-]{1,32})\Z")
 CLIENT_URI = re.compile(
     r"raftstore-client://([A-Za-z0-9._-]{1,64})/([A-Za-z0-9._@-]{1,64})(?:/(read|operator)|/gateway/([a-z0-9-]{1,32}))?\Z"
 )
+_CA_NAME_END = " raftstore CA"
 _COMMON_NAME_MAX = 64  # X.520 allows no longer names here. The URI always has the whole name.
 
 
@@ -56,16 +61,6 @@ def client_uri(cluster: str, name: str, role: str, node_id: str | None = None) -
     if CLIENT_URI.match(uri) is None:
         raise TransportError(f"{name}: a name in a certificate must be 1 to 64 of A-Z, a-z, 0-9, '.', '_', '-' and '@'")
     return uri
-
-
-def read_file(path: str | Path) -> bytes:
-    """Return the content of a certificate or a key. Raises TransportError, which names the file, if that fails."""
-    try:
-        return Path(path).read_bytes()
-    except FileNotFoundError:
-        raise TransportError(f"{path}: there is no such file ('raftstore init' makes those of a new cluster)") from None
-    except OSError as problem:
-        raise TransportError(f"{path}: this file cannot be read: {problem.strerror}") from None
 
 
 def read_revoked(ca_path: str | Path) -> dict[str, float]:
@@ -96,22 +91,68 @@ class Issued:
         Nobody can see a half-written file. But a running node may read one file before the other one is replaced. Then
         it logs that the two do not match, keeps the former ones, and reads both again for its next connection.
         """
+        cert_path = expanded(cert_path)
+        key_path = expanded(key_path)
         if not overwrite:
             for path in (cert_path, key_path):
                 if os.path.lexists(path):
                     raise FileExistsError(f"{path} exists. Choose another name or directory, or move the file away.")
-        _write(Path(key_path), self.key_pem, 0o600)
-        _write(Path(cert_path), self.cert_pem, 0o644)
+        if cert_path == key_path:
+            _write(key_path, self.cert_pem + self.key_pem, 0o600)
+        else:
+            _write(key_path, self.key_pem, 0o600)
+            _write(cert_path, self.cert_pem, 0o644)
 
     @classmethod
     def read(cls, cert_path: str | Path, key_path: str | Path) -> Issued:
-        """Read a certificate and its key, usually those of the CA. Raises TransportError if one cannot be read."""
-        return cls(read_file(cert_path), read_file(key_path), read_revoked(cert_path))
+        """Read a certificate and its key, usually those of the CA. Raises TransportError if they cannot be used.
+
+        The file may have several certificates. That of the key becomes the first, and of several the latest.
+        """
+        certificates = certificates_in(cert_path)
+        block = key_block_in(key_path, cert_path)
+        key = signing_key(block)
+        own = [cert for cert in certificates if belongs_to(key, cert)]
+        if not own:
+            raise foreign_key(key_path, cert_path)
+        latest = max(own, key=lambda cert: cert.not_valid_after_utc)
+        return cls(pem_of([latest, *certificates]), block.pem(), read_revoked(cert_path))
+
+    @property
+    def certificates(self) -> list[x509.Certificate]:
+        """The certificate of the key, and then the others of its file."""
+        return x509.load_pem_x509_certificates(self.cert_pem)
+
+
+class _Issuer(NamedTuple):
+    """Who signs a new certificate."""
+
+    name: x509.Name
+    key: SigningKey
+    cert: x509.Certificate | None = None  # None for a new CA, which signs itself
+    intermediates: Sequence[x509.Certificate] = ()  # The holder shows them to those who know only the root.
+
+    def identifier(self) -> x509.AuthorityKeyIdentifier:
+        """OpenSSL finds the issuer by what its certificate says, and other tools derive that in other ways."""
+        stated = None if self.cert is None else extension_of(self.cert, x509.SubjectKeyIdentifier)
+        if stated is None:
+            return x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key())
+        return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(stated)
 
 
 def create_ca(cluster: str, *, now: datetime | None = None) -> Issued:
     """Make a new CA for a cluster. It can sign certificates of nodes and users, but no further CAs."""
-    return _issue(None, f"{cluster} raftstore CA", CA_LIFE, now)
+    return _issue(None, cluster + _CA_NAME_END, CA_LIFE, now)
+
+
+def has_name_of_our_ca(cert: x509.Certificate) -> bool:
+    """Return whether the certificate is named as those of `create_ca` are. One of the user's own authority is not."""
+    return is_root(cert) and cert.subject.rfc4514_string().endswith(_CA_NAME_END)
+
+
+def write_certificates(path: Path, certificates: Iterable[x509.Certificate]) -> None:
+    """Replace a file of certificates. Nobody can see a half-written one."""
+    _write(path, pem_of(certificates), 0o644)
 
 
 def issue_node(
@@ -150,28 +191,33 @@ def _leaf(
     now: datetime | None = None,
 ) -> Issued:
     before = ca.revoked.get(common_name, 0)
-    if before == inf:
+    if before >= ((now or datetime.now(UTC)) + LEAF_LIFE).timestamp():
         raise TransportError(f"{common_name}: all certificates of this name are revoked (delete its line in the list)")
     purpose = x509.ExtendedKeyUsage(usage)
     holder = x509.SubjectAlternativeName(names)
     return _issue(_load_ca(ca), common_name, LEAF_LIFE, now, purpose, holder, not_before=before)
 
 
-def _load_ca(ca: Issued) -> tuple[x509.Name, ec.EllipticCurvePrivateKey]:
+def _load_ca(ca: Issued) -> _Issuer:
     try:
-        cert = x509.load_pem_x509_certificate(ca.cert_pem)
+        cert, *others = ca.certificates
         key = serialization.load_pem_private_key(ca.key_pem, password=None)
-    except (ValueError, TypeError) as problem:
-        raise TransportError(f"the certificate or the key of the CA is not valid PEM: {problem}") from None
-    if not isinstance(key, ec.EllipticCurvePrivateKey) or cert.public_key() != key.public_key():
+        name = cert.subject
+    except (ValueError, TypeError):
+        raise TransportError("the certificate or the key of the CA is damaged") from None
+    if not isinstance(key, SigningKey) or not belongs_to(key, cert):
         raise TransportError(
             "the key of the CA does not belong to its certificate (use the two files that were made together)"
         )
-    return cert.subject, key
+    if not may_sign(cert) and (extension_of(cert, x509.BasicConstraints) is not None or not is_root(cert)):
+        advice = "a CA needs basicConstraints with CA:TRUE, and keyCertSign if it has keyUsage"
+        raise TransportError(f"{name.rfc4514_string()!r} is no CA, so it cannot issue certificates ({advice})")
+    chain = chain_to([other for other in others if is_root(other)], [cert, *others]) or [cert]
+    return _Issuer(name, key, cert, [link for link in chain if not is_root(link)])
 
 
 def _issue(
-    ca: tuple[x509.Name, ec.EllipticCurvePrivateKey] | None,
+    ca: _Issuer | None,
     subject: str,
     life: timedelta,
     now: datetime | None,
@@ -181,7 +227,7 @@ def _issue(
     """Make a certificate with a new key. Without a CA it signs itself, and is a CA."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, subject[:_COMMON_NAME_MAX])])
-    issuer, issuer_key = ca or (name, key)
+    issuer = ca or _Issuer(name, key)
     start = datetime.now(UTC) if now is None else now
     usage = x509.KeyUsage(
         digital_signature=ca is not None,
@@ -197,7 +243,7 @@ def _issue(
     builder = (
         x509.CertificateBuilder()
         .subject_name(name)
-        .issuer_name(issuer)
+        .issuer_name(issuer.name)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
         .not_valid_before(max(start - BACKDATE, datetime.fromtimestamp(not_before, UTC)))
@@ -205,14 +251,15 @@ def _issue(
         .add_extension(x509.BasicConstraints(ca=ca is None, path_length=0 if ca is None else None), critical=True)
         .add_extension(usage, critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
-        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer_key.public_key()), critical=False)
+        .add_extension(issuer.identifier(), critical=False)
     )
     for extension in extensions:
         builder = builder.add_extension(extension, critical=False)
     key_pem = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
-    return Issued(builder.sign(issuer_key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM), key_pem)
+    cert = sign_certificate(builder, issuer.key, issuer.cert)
+    return Issued(pem_of([cert, *issuer.intermediates]), key_pem)
 
 
 def _host_name(host: str) -> x509.GeneralName:

@@ -6,7 +6,7 @@ because the address of a node may change and its id may not.
 
 The files are checked when a node starts. If one cannot be used, the error says which one and why. A running node reads
 them again when they have changed. So a renewed certificate is used from the next connection on, without a restart.
-`certs.py` makes certificates.
+`certs.py` makes certificates, and `pem.py` reads their files.
 """
 
 from __future__ import annotations
@@ -24,19 +24,14 @@ from re import Match, Pattern
 from typing import NamedTuple, cast
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes
 
 from raftstore.errors import TransportError
-from raftstore.transport.certs import (
-    CLIENT_URI,
-    GATEWAY,
-    NODE_URI,
-    OPERATOR,
-    READ,
-    node_uri,
-    read_file,
-)
+from raftstore.system.text_files import expanded
+from raftstore.transport.certs import CLIENT_URI, GATEWAY, NODE_URI, OPERATOR, READ, has_name_of_our_ca, node_uri
+from raftstore.transport.chains import chain_to, extension_of, may_sign
+from raftstore.transport.loading import load_authorities, load_identity, reason_of
+from raftstore.transport.pem import certificates_in as certificates_in
 from raftstore.transport.revocations import Revocations, read_revocations, revoked_path
 
 log = logging.getLogger("raftstore.transport")
@@ -44,6 +39,11 @@ log = logging.getLogger("raftstore.transport")
 RENEW_BEFORE = timedelta(days=30)  # how long before the end the log asks for a new certificate, once a day
 DAY_S = 86_400
 AGAIN_S = 60  # so soon files that cannot be used are tried again, because a clock or their permissions may be wrong
+
+_ROUND_TRIPS = 3  # The longest handshake of TLS 1.3 has so many.
+_WRONG_DATES = (9, 10)  # X509_V_ERR_CERT_NOT_YET_VALID and X509_V_ERR_CERT_HAS_EXPIRED
+_WRONG_PURPOSE = 26  # X509_V_ERR_INVALID_PURPOSE
+_PURPOSE_ADVICE = "a node needs serverAuth and clientAuth in extendedKeyUsage, and digitalSignature in keyUsage"
 
 
 class PeerName(NamedTuple):
@@ -190,6 +190,8 @@ class TlsContexts:
         self._take_revocations(read_revocations(self._files.ca))
         contexts = server_context(self._files), client_context(self._files)
         self.checked = check_contents(self._files, self._cluster, self._node_id, datetime.now(UTC))
+        if refusal := why_refused(self._files, *contexts):
+            log.warning("%s", refusal)  # It is no error, because a node without peers serves with it.
         self._server, self._client = contexts
         self._check_at_s = time.time() + DAY_S
 
@@ -213,31 +215,55 @@ def check_files(files: TlsFiles, cluster: str, node_id: str, *, now: datetime | 
     Raises TransportError if it cannot. The message names the file and what to do. Files that work but need attention
     soon are logged.
     """
-    client_context(files)
-    return check_contents(files, cluster, node_id, now or datetime.now(UTC))
+    server = server_context(files)
+    client = client_context(files)
+    checked = check_contents(files, cluster, node_id, now or datetime.now(UTC))
+    if refusal := why_refused(files, server, client):
+        raise TransportError(refusal)
+    return checked
+
+
+def why_refused(files: TlsFiles, server: ssl.SSLContext, client: ssl.SSLContext) -> str | None:
+    """Return why nodes with the same CA refuse this node's certificate, or None. `check_contents` judges its dates.
+
+    The certificate may come from other tools, and only OpenSSL knows all of its own rules. So the node calls itself.
+    """
+    try:
+        _shake_hands(server, client)
+    except ssl.SSLCertVerificationError as problem:
+        if problem.verify_code in _WRONG_DATES:
+            return None
+        advice = _PURPOSE_ADVICE if problem.verify_code == _WRONG_PURPOSE else f"check it and {files.ca}"
+        return f"{files.cert}: other nodes refuse this certificate: {problem.verify_message} ({advice})"
+    except ssl.SSLError as problem:
+        return (
+            f"{files.cert}: TLS 1.3 fails with this certificate: {reason_of(problem)} (is its kind of key supported?)"
+        )
+    return None
 
 
 def check_contents(files: TlsFiles, cluster: str, node_id: str, now: datetime) -> Checked:
     """Check who has signed the certificate, its dates and its name. Only a TLS context shows whether the key fits."""
     with suppress(OSError):
-        if os.stat(files.key).st_mode & 0o077:
+        if os.stat(expanded(files.key)).st_mode & 0o077:
             log.warning("%s: other users may read this private key (run chmod 600 on it)", files.key)
-    cert = certificates_in(files.cert)[0]
+    shown = own_certificates(files.cert)
     authorities = certificates_in(files.ca)
-    ca = next((ca for ca in authorities if has_signed(ca, cert)), None)
-    if ca is None:
-        raise TransportError(
-            f"{files.cert}: this certificate was not signed by {files.ca} ('raftstore cert renew {node_id}' makes one)"
-        )
+    chain = chain_to(authorities, shown)
+    if not chain:
+        advice = f"'raftstore cert renew {node_id}' makes one; an intermediate CA must follow it in its file"
+        raise TransportError(f"{files.cert}: this certificate was not signed by {files.ca} ({advice})")
+    cert, *intermediates, ca = chain
     check_dates(files.ca, ca, "rotate-ca", now)
+    for link in intermediates:
+        check_dates(f"{files.cert}, intermediate CA {short(link)}", link, f"renew {node_id}", now)
     check_dates(files.cert, cert, f"renew {node_id}", now)
     wanted = node_uri(cluster, node_id)
     if uris_in(cert) != [wanted]:
         names = ", ".join(uris_in(cert)) or "no node"
-        raise TransportError(
-            f"{files.cert}: this certificate names {names}, not {wanted} (use the certificate of {node_id})"
-        )
-    return Checked(min(ca.not_valid_after_utc, cert.not_valid_after_utc), short(ca), tuple(map(short, authorities)))
+        advice = f"use the certificate of {node_id}, which has that as the only URI in its subjectAltName"
+        raise TransportError(f"{files.cert}: this certificate names {names}, not {wanted} ({advice})")
+    return Checked(min(link.not_valid_after_utc for link in chain), short(ca), tuple(map(short, authorities)))
 
 
 def is_authority_of_format_1(ca_path: str | Path) -> bool:
@@ -249,11 +275,7 @@ def is_authority_of_format_1(ca_path: str | Path) -> bool:
         authorities = certificates_in(ca_path)
     except TransportError:
         return False
-    return all(
-        ca.subject.rfc4514_string().endswith(" raftstore CA")
-        and not any(isinstance(extension.value, x509.AuthorityKeyIdentifier) for extension in ca.extensions)
-        for ca in authorities
-    )
+    return all(has_name_of_our_ca(ca) and extension_of(ca, x509.AuthorityKeyIdentifier) is None for ca in authorities)
 
 
 def check_dates(path: str | Path, cert: x509.Certificate, command: str, now: datetime) -> None:
@@ -273,12 +295,12 @@ def short(cert: x509.Certificate) -> str:
     return cert.fingerprint(hashes.SHA256()).hex()[:16]
 
 
-def has_signed(ca: x509.Certificate, cert: x509.Certificate) -> bool:
-    try:
-        cert.verify_directly_issued_by(ca)
-    except (ValueError, TypeError, InvalidSignature):
-        return False
-    return True
+def own_certificates(path: str | Path) -> list[x509.Certificate]:
+    """Return the certificate of a node or a user, and then those of the intermediate authorities in its file."""
+    first, *others = certificates_in(path)
+    if may_sign(first) and not uris_in(first) and any(map(uris_in, others)):
+        raise TransportError(f"{path}: this file begins with the certificate of a CA (put that of its holder first)")
+    return [first, *others]
 
 
 def _context(protocol: int, files: TlsFiles) -> ssl.SSLContext:
@@ -286,44 +308,37 @@ def _context(protocol: int, files: TlsFiles) -> ssl.SSLContext:
     context.minimum_version = context.maximum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False  # The name of the node in the certificate is checked instead.
     context.verify_mode = ssl.CERT_REQUIRED
+    # An intermediate authority is trusted without its root. No default of Python counts, so all versions agree.
+    context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
     context.options |= ssl.OP_NO_COMPRESSION | ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
-    # OpenSSL does not say which file is wrong. If these can be read, only the key is left.
-    for path in (files.ca, files.cert):
-        certificates_in(path)
-    read_file(files.key)
-    context.load_verify_locations(cafile=files.ca)
-    try:
-        # Without a passphrase for an encrypted key, OpenSSL would ask for one at the terminal.
-        context.load_cert_chain(files.cert, files.key, password=lambda: "")
-    except (OSError, ValueError):
-        what = f"the private key of {files.cert}, in PEM and without a passphrase"
-        advice = "use the two files that were made together"
-        raise TransportError(f"{files.key}: this file must hold {what} ({advice})") from None
+    load_authorities(context, files.ca)
+    load_identity(context, files.cert, own_certificates(files.cert), files.key)
     return context
 
 
-def certificates_in(path: str | Path) -> list[x509.Certificate]:
-    """Return the certificates in a file. While the CA is changed, its file has the old one and the new one."""
-    try:
-        return x509.load_pem_x509_certificates(read_file(path))
-    except ValueError:
-        raise TransportError(f"{path}: this file holds no certificate in PEM") from None
+def _shake_hands(server: ssl.SSLContext, client: ssl.SSLContext) -> None:
+    """Connect two sides in memory. Raises SSLError if one does not accept the other."""
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
+    caller = client.wrap_bio(to_client, to_server)
+    callee = server.wrap_bio(to_server, to_client, server_side=True)
+    for side in (caller, callee) * _ROUND_TRIPS:
+        with suppress(ssl.SSLWantReadError):
+            side.do_handshake()
 
 
 def _stamp(path: str | Path) -> tuple[int, int, int] | None:
     try:
-        status = os.stat(path)
+        status = os.stat(expanded(path))
     except OSError:
         return None
     return status.st_mtime_ns, status.st_ino, status.st_size
 
 
 def uris_in(cert: x509.Certificate) -> list[str]:
-    try:
-        names = cert.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (x509.ExtensionNotFound, ValueError):
-        return []
-    return names.get_values_for_type(x509.UniformResourceIdentifier)
+    """Return the URIs in the certificate's subjectAltName."""
+    names = extension_of(cert, x509.SubjectAlternativeName)
+    return [] if names is None else names.get_values_for_type(x509.UniformResourceIdentifier)
 
 
 def _named(ssl_object: ssl.SSLObject | ssl.SSLSocket | None, pattern: Pattern[str]) -> Match[str] | None:

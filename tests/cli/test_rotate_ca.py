@@ -136,7 +136,7 @@ def test_without_the_old_key_nothing_begins(machines: Machines) -> None:
     (machines.here / "ca.key").unlink()
     for _ in range(2):
         code, said = machines.type()
-        assert code == 1 and "ca.key: No such file" in said
+        assert code == 1 and "ca.key: there is no such file" in said
     assert not list(machines.here.glob("ca-new*"))
 
 

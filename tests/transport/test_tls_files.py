@@ -220,6 +220,12 @@ def test_a_line_revokes_what_is_older_than_its_time(tmp_path: Path, line: str, b
     assert read_revoked(tmp_path / "ca.pem").get("alice") == before
 
 
+def test_a_name_that_is_revoked_for_years_to_come_gets_no_certificate(pki: Pki) -> None:
+    """It would end before it begins."""
+    with pytest.raises(TransportError, match="all certificates of this name are revoked"):
+        issue_node(replace(pki.ca, revoked={"vpn-1": time.time() + 1e9}), CLUSTER, "vpn-1")
+
+
 def test_a_list_that_cannot_be_read_is_named(pki: Pki, caplog: pytest.LogCaptureFixture) -> None:
     """A node does not start without it, because it might accept a stolen key. A running node keeps the former list."""
     files = pki.node("vpn-1")

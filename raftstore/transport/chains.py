@@ -1,0 +1,73 @@
+"""Finds out which authority vouches for a certificate, directly or through intermediate authorities.
+
+In a connection OpenSSL decides that. This is for messages, and for signed heads, whose certificates may have expired.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TypeVar
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+
+INTERMEDIATES_MAX = 8
+
+_Extension = TypeVar("_Extension", bound=x509.ExtensionType)
+
+
+def chain_to(authorities: Sequence[x509.Certificate], shown: Sequence[x509.Certificate]) -> list[x509.Certificate]:
+    """Return the chain from the first certificate of `shown` to one of `authorities`. It is empty if there is none.
+
+    The others of `shown` may be links of it, in any order. Only those count that may sign certificates.
+    """
+    chain = [shown[0]]
+    intermediates = list(shown[1 : 1 + INTERMEDIATES_MAX])
+    while True:
+        if authority := _issuer_of(chain[-1], authorities):
+            return [*chain, authority]
+        link = _issuer_of(chain[-1], [ca for ca in intermediates if may_sign(ca, intermediates_below=len(chain) - 1)])
+        if link is None:
+            return []
+        intermediates.remove(link)
+        chain.append(link)
+
+
+def may_sign(cert: x509.Certificate, intermediates_below: int = 0) -> bool:
+    """Return whether the extensions of the certificate say that it is an authority."""
+    constraints = extension_of(cert, x509.BasicConstraints)
+    usage = extension_of(cert, x509.KeyUsage)
+    if constraints is None or not constraints.ca or (usage is not None and not usage.key_cert_sign):
+        return False
+    return constraints.path_length is None or intermediates_below <= constraints.path_length
+
+
+def has_signed(ca: x509.Certificate, cert: x509.Certificate) -> bool:
+    """Return whether `cert` names `ca` as its issuer, and bears its signature."""
+    try:
+        cert.verify_directly_issued_by(ca)
+    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+        return False
+    return True
+
+
+def is_root(cert: x509.Certificate) -> bool:
+    """Return whether the certificate is its own issuer. Old roots have signatures that nobody verifies any more."""
+    try:
+        return cert.subject == cert.issuer
+    except (ValueError, TypeError):
+        return False
+
+
+def extension_of(cert: x509.Certificate, kind: type[_Extension]) -> _Extension | None:
+    """Return an extension of the certificate, or None if it has none of this kind that can be read."""
+    try:
+        return cert.extensions.get_extension_for_class(kind).value
+    except (x509.ExtensionNotFound, x509.DuplicateExtension, x509.UnsupportedGeneralNameType, ValueError, TypeError):
+        return None
+
+
+def _issuer_of(cert: x509.Certificate, candidates: Sequence[x509.Certificate]) -> x509.Certificate | None:
+    """An authority may have been renewed with the same key. Then the certificate that lasts longest counts."""
+    issuers = [ca for ca in candidates if has_signed(ca, cert)]
+    return max(issuers, key=lambda ca: ca.not_valid_after_utc, default=None)

@@ -1,0 +1,109 @@
+"""Files of signed heads as people keep them, and who may vouch for a head."""
+
+import json
+import random
+from types import SimpleNamespace
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from raftstore.audit import heads
+from raftstore.audit.heads import read_heads, sign_head, signed_head
+from raftstore.errors import StorageError, TransportError
+from raftstore.transport.pem import pem_of
+from tests.support.authorities import authority, holder
+from tests.support.edits import edited
+
+URI = "raftstore://test/vpn-1"
+ROOT = authority("root")
+
+
+@pytest.fixture
+def here(tmp_path):
+    ROOT.save(tmp_path, "ca")
+    holder(ROOT, URI).save(tmp_path, "vpn-1")
+    return tmp_path
+
+
+def signed(here, number=9):
+    report = SimpleNamespace(cluster="test", node="vpn-1", last=number, head=bytes(32))
+    return sign_head(report, SimpleNamespace(cert=here / "vpn-1.pem", key=here / "vpn-1.key"))
+
+
+def read(here, content):
+    (here / "heads").write_bytes(content.encode() if isinstance(content, str) else content)
+    return read_heads(here / "heads", here / "ca.pem")
+
+
+def test_harmless_changes_change_nothing(here):
+    lines = [signed(here, number) for number in (1, 2, 2**53)]
+    clean = read(here, "\n".join(lines))
+    assert [head["number"] for head in clean] == [1, 2, 2**53]
+    for seed in range(30):
+        assert read(here, edited("\n".join(lines), random.Random(seed))) == clean, seed
+    assert read(here, "".join(lines)) == clean
+    assert read(here, "\n".join(json.dumps(json.loads(line), sort_keys=True) for line in lines)) == clean
+    assert [signed_head(line, [ROOT.cert]) for line in (*lines, "", "[")] == [*clean, None, None]
+
+
+def test_a_head_of_an_earlier_release_verifies(here):
+    """It has the whole file of the certificate, and a signature with SHA-256 whatever the curve."""
+    node = holder(ROOT, URI)
+    head = {"cluster": "test", "node": "vpn-1", "number": 9, "head": "00" * 32, "time": "2026-12-22T10:00:00+00:00"}
+    head["certificate"] = "\ufeffsubject=[vpn-1]\r\n" + pem_of([node.cert]).decode().replace("\n", "\r\n")
+    signature = node.key.sign(json.dumps(head).encode(), ec.ECDSA(hashes.SHA256()))
+    assert read(here, json.dumps(head | {"signature": signature.hex()})) == [head]
+
+
+def test_a_key_in_the_file_of_the_certificate_stays_out_of_the_head(here):
+    (here / "vpn-1.pem").write_text((here / "vpn-1.pem").read_text() + (here / "vpn-1.key").read_text())
+    assert "PRIVATE" not in signed(here)
+
+
+def test_nothing_is_signed_with_another_key(here):
+    (here / "vpn-1.key").write_bytes((here / "ca.key").read_bytes())
+    with pytest.raises(TransportError, match="but holds another"):
+        signed(here)
+
+
+def test_only_an_authority_may_stand_between_the_node_and_the_root(here):
+    """Otherwise every holder of a certificate could make one for a node."""
+    user = holder(ROOT, "raftstore-client://test/alice/read")
+    last = authority("last", issuer=ROOT, path_length=0)
+    below_last = authority("below", issuer=last)
+    only_others = x509.NameConstraints([x509.UniformResourceIdentifier("other")], None)
+    for links in ([user], [below_last, last], [authority("constrained", "p384", ROOT, only_others)]):
+        holder(links[0], URI).save(here, "vpn-1", *links)
+        with pytest.raises(StorageError, match=r"heads:1: .*--ca"):
+            read(here, signed(here))
+    holder(last, URI).save(here, "vpn-1", last)
+    assert len(read(here, signed(here))) == 1
+
+
+@pytest.mark.parametrize(
+    ("change", "said"),
+    [
+        (lambda line: line[:200], ":2: no node has signed this: it is cut"),
+        (lambda line: line.replace('"number": 9', '"number": 8'), "was changed after it was signed"),
+        (lambda line: line.replace('"number": 9', '"number": [9]'), "does not have the fields"),
+        (lambda line: line.replace('"number": 9', '"number": ' + "9" * 5_000), "is no JSON"),
+        (lambda line: line.replace("MII", "MIJ"), "is damaged"),
+        (lambda line: "[" * 50_000, ":2: no node has signed this: it is nested more than 8 levels"),
+        (lambda line: line + '{"a":' * 10_000, "nested more than 8 levels"),
+        (lambda line: "[" * 200_000, "line 2: it has more than 100,000 characters"),
+        (lambda line: "\0" * 200_000, "line 2: there is a NUL byte"),
+    ],
+)
+def test_a_wrong_line_is_named_with_its_cause(here, change, said):
+    line = signed(here)
+    with pytest.raises(StorageError, match=said):
+        read(here, f"{line}\n{change(line)}\n")
+
+
+@pytest.mark.parametrize(("limit", "said"), [("HEADS_BYTES_MAX", "9 bytes"), ("HEADS_LINES_MAX", "9 lines")])
+def test_the_file_is_bounded(here, monkeypatch, limit, said):
+    monkeypatch.setattr(heads, limit, 9)
+    with pytest.raises(StorageError, match=f"heads: a file of heads may have {said}"):
+        read(here, "\n" * 10)
