@@ -24,6 +24,7 @@ from raftstore.compat.config import digest_of
 from raftstore.compat.notices import print_once
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.errors import TransportError
+from raftstore.manage.certificate_hosts import missing_hosts
 from raftstore.manage.cluster_map import read_cluster_map
 from raftstore.manage.settings import change_settings, settings_of
 from raftstore.system.text_files import QUOTES, with_plain_spaces
@@ -60,8 +61,15 @@ def check(target: Target, file: Path | None) -> None:
     for deprecated in found.deprecated:
         print_once(*deprecated)
     now = asyncio.run(target.map_if_known())
-    for difference in () if now is None else found.differences(now):
+    for difference in () if now is None else (*found.differences(now), *found.other_addresses(now)):
         click.echo(f"{found.source}: {difference}. The cluster map counts.", err=True)
+    for node in found.nodes:
+        if certificates[node.id] == "good" and (missing := missing_hosts(node)):
+            click.echo(
+                f"{node.cert} does not name {' or '.join(missing)}, so curl and Prometheus would refuse the node "
+                f"there. Type: raftstore cert renew {node.id}",
+                err=True,
+            )
     bad = [problem for problem in certificates.values() if problem not in ("good", "not here")]
     for unclear in revocations.told_problems():
         click.echo(unclear, err=True)

@@ -147,15 +147,20 @@ def promote(target: Target, member_id: str) -> None:
 @click.option("--weight", type=click.IntRange(0, 1000), help="Its share of new sessions.")
 @slow_command
 def update(target: Target, member_id: str, address: str | None, weight: int | None) -> None:
-    """Change the address or the weight of the node ID."""
+    """Change the address or the weight of the node ID, in the cluster and in cluster.conf.
+
+    After a change of the address, the node needs a new certificate and a restart. The command lists the steps.
+    """
     given = {"weight": weight, "address": address}
     changed = {name: value for name, value in given.items() if value is not None}
     if not changed:
         raise click.UsageError("Say what to change with --address or --weight.")
     updating = membership.update_member(target, member_id, address=address, weight=weight, progress=print_progress)
-    now = asyncio.run(updating)
+    updated = asyncio.run(updating)
     news = " and the ".join(f"{name} {value}" for name, value in changed.items())
-    _show(target, now, f"{member_id} has the {news} now.")
+    _show(
+        target, updated.cluster_map, _joined(f"{member_id} has the {news} now.", updated.file_note, updated.next_steps)
+    )
 
 
 def _show(target: Target, now: ClusterMap, *parts: str | Table, **more: object) -> None:

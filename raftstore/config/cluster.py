@@ -156,6 +156,14 @@ class ClusterConfig(Tables):
             differing += [f"{node_id} has a [[node]] table, but is no member" for node_id in sorted(here - there)]
         return differing
 
+    def other_addresses(self, cluster_map: ClusterMap) -> list[str]:
+        """Say which members have another address in the cluster map than in this file."""
+        return [
+            f"{node.id} has the address {member.address}, and not {node.peer}"
+            for node in self.nodes
+            if not self.is_sticky and (member := cluster_map.member(node.id)) and member.address != str(node.peer)
+        ]
+
     def check_settings(self, settings: Mapping[str, int | str]) -> None:
         """Raise ConfigError unless these are shared settings, with values that are allowed and fit together."""
         reader = ConfigReader("settings", self.base_dir)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import tomllib
 from collections.abc import Iterator, Mapping
@@ -31,6 +32,7 @@ class ConfigFile:
 
     def __init__(self, data: bytes, source: str) -> None:
         text = decode(data, source)
+        self._source = source
         self.saved = SavedText(data)
         self._plain, self._statements = plain_toml(text, source, self.saved.is_guessed)
         try:
@@ -75,6 +77,25 @@ class ConfigFile:
             last = statement.last_line
         is_blank_below = not self._plain.split("\n")[last].strip()
         return self.saved.without_lines(first, last + is_blank_below)
+
+    def with_node_keys(self, node_id: str, keys: Mapping[str, str | int]) -> bytes | None:
+        """Return the file with these values in the node's [[node]] table, or None if it has none of that form.
+
+        Raises ConfigError if a value has taken several lines.
+        """
+        id_line = self.line_of(f"node {node_id}.id")
+        if id_line is None:
+            return None
+        changed = self
+        for key, value in keys.items():
+            written = json.dumps(value)  # TOML writes texts and whole numbers in the same way.
+            if line := changed.line_of(f"node {node_id}.{key}"):
+                data = changed.saved.with_value(line, written)
+            else:
+                data = changed.saved.with_line_after(id_line, f"{key} = {written}")
+            changed = type(self)(data, self._source)
+        nodes = [table | dict(keys) if table.get("id") == node_id else table for table in self.values["node"]]
+        return changed.saved.data if changed.values == self.values | {"node": nodes} else None
 
     @cached_property  # Only a message or a change needs them.
     def _lines(self) -> dict[str, int]:

@@ -29,13 +29,13 @@ def certify(ca: Issued, config: ClusterConfig, name: str) -> tuple[Path, Path]:
         paths = config.tls_dir / f"{OPERATOR}.pem", config.tls_dir / f"{OPERATOR}.key"
     else:
         node = config.node(name)
-        issued = issue_node(ca, config.cluster, node.id, _hosts(node))
+        issued = issue_node(ca, config.cluster, node.id, hosts_of(node))
         paths = node.cert, node.key
     issued.write(*paths, overwrite=True)
     return paths
 
 
-def _hosts(node: NodeConfig) -> list[str]:
+def hosts_of(node: NodeConfig) -> list[str]:
     """The names under which others reach a node. Prometheus and curl look for the API's host in the certificate."""
     api = node.api.address
     if api is None or api.host in (node.peer.host, "0.0.0.0", "::"):

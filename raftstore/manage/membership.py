@@ -9,9 +9,10 @@ from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple
 
 from raftstore.client import Client
+from raftstore.config import Address
 from raftstore.config.pasted_addresses import read_address
 from raftstore.errors import InvalidArgument
-from raftstore.manage import node_files
+from raftstore.manage import changed_node, node_files
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.cluster_map import (
     Edit,
@@ -57,6 +58,17 @@ class Added(NamedTuple):
     """The map that is in force now."""
     next_steps: str
     """What the operator has to do to start the new node, for people."""
+
+
+class Updated(NamedTuple):
+    """What `update_member` has done."""
+
+    cluster_map: ClusterMap
+    """The map that is in force now."""
+    file_note: str
+    """What became of the node's table in cluster.conf, for people. It is empty if nothing had to change."""
+    next_steps: str
+    """What the operator has to do until the node runs at its new address, for people. It is empty without one."""
 
 
 class Removed(NamedTuple):
@@ -162,19 +174,26 @@ async def update_member(
     address: str | None = None,
     weight: int | None = None,
     progress: Progress = silent,
-) -> ClusterMap:
-    """Change the address or the weight of a member, and return the cluster map. What is None stays as it is."""
+) -> Updated:
+    """Change the address or the weight of a member, in the cluster and in cluster.conf. What is None stays as it is.
+
+    In the node's table, `api` and `bind` follow the address if they had the same host.
+    """
+    peer = None if address is None else _checked_address(address)
+    change = changed_node.plan_change(cluster, node_id, peer, weight)
 
     def edit(now: ClusterMap) -> ClusterMap | None:
         found = member_in(now, node_id)
         wanted = found._replace(
-            address=found.address if address is None else _checked_address(address),
+            address=found.address if peer is None else str(peer),
             weight=found.weight if weight is None else weight,
         )
         return None if wanted == found else now.with_member(wanted)
 
     async with _connect(cluster) as client:
-        return await change_map(client, edit, progress)
+        now = await change_map(client, edit, progress)
+    file_note = changed_node.write_change(cluster, change)
+    return Updated(now, file_note, "" if peer is None else changed_node.steps_to_move(cluster, node_id, peer, change))
 
 
 def _connect(cluster: Cluster, avoid: str | None = None) -> AbstractAsyncContextManager[Client]:
@@ -185,16 +204,16 @@ def _connect(cluster: Cluster, avoid: str | None = None) -> AbstractAsyncContext
     return cluster.connect(avoid)
 
 
-def _checked_address(text: str) -> str:
+def _checked_address(text: str) -> Address:
     try:
-        return str(read_address(text))
+        return read_address(text)
     except ValueError as problem:
         raise InvalidArgument("address", str(problem)) from None
 
 
 def _new_member(cluster: Cluster, wanted: Member) -> Member:
     """Return the member with its address in the usual form, if cluster.conf can take it."""
-    wanted = wanted._replace(address=_checked_address(wanted.address))
+    wanted = wanted._replace(address=str(_checked_address(wanted.address)))
     node_files.check_new(cluster, wanted)
     return wanted
 

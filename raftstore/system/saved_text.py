@@ -10,6 +10,7 @@ from pathlib import Path
 from raftstore.system.text_files import END_OF_FILE, wide_encoding
 
 _BYTE_BY_BYTE = "latin-1"  # gives every byte back, whichever encoding the line really has
+_VALUE = re.compile(r"(=[ \t]*)[^#\r]*[^#\r \t]")
 _MARK = re.compile("\ufeff|\xef\xbb\xbf|")
 
 
@@ -42,6 +43,18 @@ class SavedText:
         unfinished = [""] if self._lines[-1] else []
         added = "".join(line + self._newline for line in [*unfinished, *lines])
         return self._encoded(self._separator.join(self._lines) + added)
+
+    def with_line_after(self, number: int, line: str) -> bytes:
+        """Return the file with this line of ASCII below the line that has this number."""
+        added = self._separator.join(self._lines[:number]).rstrip("\r") + self._newline + line
+        below = self._newline + self._separator.join(self._lines[number:]) if self._lines[number:] else ""
+        return self._encoded(added + below)
+
+    def with_value(self, number: int, value: str) -> bytes:
+        """Return the file with this text of ASCII behind the "=" of that line. A comment behind the old value stays."""
+        lines = self._lines.copy()
+        lines[number - 1] = _VALUE.sub(lambda found: found[1] + value, lines[number - 1], count=1)
+        return self._encoded(self._separator.join(lines))
 
     def without_lines(self, first: int, last: int) -> bytes:
         """Return the file without these lines and those between them."""

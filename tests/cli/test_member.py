@@ -190,7 +190,7 @@ def test_a_learner_is_promoted_and_a_witness_is_not(begun: FakeCluster) -> None:
 def test_one_field_of_a_member_changes(begun: FakeCluster) -> None:
     """The seat stays."""
     result = begun.run("member", "update", "vpn-2", "--address", NEW, "--weight", "0")
-    assert result.stdout == f"vpn-2 has the weight 0 and the address {NEW} now.\n"
+    assert result.stdout.startswith(f"vpn-2 has the weight 0 and the address {NEW} now. ")
     assert now(begun).member("vpn-2") == Member("vpn-2", NEW, VOTER, 0, 2)
     assert "--address or --weight" in said(begun, "member", "update", "vpn-1", status=2)
 

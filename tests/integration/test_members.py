@@ -127,11 +127,12 @@ def test_a_node_moves_to_another_address(own):
     """The files of the others still name the former one. The vote of the node counts as before."""
 
     async def move(nodes):
-        former, new = str(own.config.node("vpn-3").peer), f"127.0.0.1:{free_ports(1)[0]}"
-        await typed(own, "member", "update", "vpn-3", "--address", new)
+        former = own.config_path.read_text()
+        await typed(own, "member", "update", "vpn-3", "--address", f"127.0.0.1:{free_ports(1)[0]}")
         own.kill("vpn-3")
         moved = own.directory / "moved.conf"
-        moved.write_text(own.config_path.read_text().replace(former, new))
+        moved.write_text(own.config_path.read_text())
+        own.config_path.write_text(former)
         own.start("vpn-3", config=moved)
         await own.wait_ready("vpn-3")
         own.kill("vpn-2")

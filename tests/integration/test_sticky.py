@@ -74,6 +74,8 @@ def test_the_node_makes_the_id_and_every_other_node_names_it(cluster: RealCluste
     sid = asyncio.run(work())
     elsewhere = cli(cluster, "session", "get", sid, "--node", "vpn-1")
     assert (elsewhere.exit_code, "Ask that node with --node vpn-2" in elsewhere.stderr) == (4, True)
+    for read in ("get", "explain"):  # Without --node they go to the owner.
+        assert json.loads(cli(cluster, "session", read, sid, "-o", "json").stdout)["session"]["owner"] == "vpn-2"
     assert json.loads(cli(cluster, "route", sid, "-o", "json").stdout)["routes"] == [
         {"key": sid, "session_id": sid, "node": "vpn-2"}
     ]
