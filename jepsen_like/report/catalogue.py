@@ -11,6 +11,7 @@ from urllib.parse import quote
 
 from jepsen_like.report.index_page import page, word_of
 from jepsen_like.report.material import checks_of, valid_of
+from raftstore.system.times import format_time
 
 RUNS_MAX = 1_000  # So many runs are listed. The page says how many older ones there are.
 RESULT_BYTES_MAX = 16 << 20
@@ -91,7 +92,7 @@ def _row(run: Path, store: Path, **told: Any) -> Listed:
     return Listed(
         path=run.relative_to(store).as_posix(),
         name=run.name if run.parent == store else run.parent.name,
-        time=datetime.fromtimestamp(_when(run)).strftime("%Y-%m-%d %H:%M:%S"),
+        time=format_time(int(_when(run) * 1000), "seconds"),
         **told,
     )
 

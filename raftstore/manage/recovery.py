@@ -124,7 +124,7 @@ def recover_cluster(
         for kind, detail in troubles.items():
             progress(f"{kind}: {detail}")
         changed_settings = _keeping_privacy(config, found).differences(found.cluster_map)
-        aside = f"{node.data_dir}.before-{datetime.now(UTC):%Y%m%dT%H%M%S}"
+        aside = f"{node.data_dir}.before-{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
         _replace_directory(config, node, found, above, end_sessions, aside)
     return Recovered(changed_settings, Path(aside))
 

@@ -7,8 +7,17 @@ import logging
 import sys
 from datetime import UTC, datetime
 
+from raftstore.system.times import format_time
+
 LOG_LEVELS = ("debug", "info", "warning", "error")
 LOG_FORMATS = ("text", "json")  # text for people, JSON objects for log collectors
+
+
+class TextFormatter(logging.Formatter):
+    """Prints the time as `audit tail` does, so that the two can be compared and `--at` reads it."""
+
+    def formatTime(self, record: logging.LogRecord, datefmt: str | None = None) -> str:  # noqa: N802 - logging's name
+        return format_time(int(record.created * 1000), "milliseconds")
 
 
 class JsonFormatter(logging.Formatter):
@@ -37,5 +46,5 @@ def configure_logging(node_id: str, level: str, form: str) -> None:
     if form == "json":
         handler.setFormatter(JsonFormatter(node_id))
     else:
-        handler.setFormatter(logging.Formatter(f"%(asctime)s {node_id} %(levelname)s %(name)s: %(message)s"))
+        handler.setFormatter(TextFormatter(f"%(asctime)s {node_id} %(levelname)s %(name)s: %(message)s"))
     logging.basicConfig(level=level.upper(), handlers=[handler], force=True)
