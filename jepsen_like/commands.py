@@ -30,6 +30,7 @@ from jepsen_like.report.server import application
 from jepsen_like.runner import Plan, Run, show_progress
 from jepsen_like.workloads.catalogue import WORKLOADS
 from raftstore.system.programs import CommandError
+from raftstore.system.time_options import MILLISECONDS, Duration
 
 PASS = 0
 FAIL = 1
@@ -57,10 +58,13 @@ def parse_concurrency(text: str, nodes: int) -> int:
 
 
 def _timing(_context: click.Context, _option: click.Parameter, values: tuple[str, ...]) -> dict[str, int]:
-    try:
-        return {key: int(value) for key, _, value in (text.partition("=") for text in values)}
-    except ValueError:
-        raise click.BadParameter("write it like lease_ttl_ms=2000") from None
+    timing = {}
+    for text in values:
+        key, equals, value = text.partition("=")
+        if not equals:
+            raise click.BadParameter("write it like lease_ttl_ms=2000")
+        timing[key] = (MILLISECONDS if key.endswith("_ms") else click.INT)(value)
+    return timing
 
 
 timing_option = click.option(
@@ -68,7 +72,7 @@ timing_option = click.option(
     multiple=True,
     metavar="KEY=MS",
     callback=_timing,
-    help="A key of the table [timing] in cluster.conf, such as lease_ttl_ms=2000.",
+    help="A key of the table [timing] in cluster.conf, such as lease_ttl_ms=2000 or lease_ttl_ms=2s.",
 )
 
 
@@ -77,7 +81,11 @@ def _options(command: Callable[..., None]) -> Callable[..., None]:
     options = [
         click.option("--nodes", type=int, default=5, show_default=True, help="How many nodes to run: 1, 3, 5 or 7."),
         click.option(
-            "--time-limit", type=float, default=60, show_default=True, help="How many seconds load and faults last."
+            "--time-limit",
+            type=Duration("s", 1, 86_400),
+            default=60,
+            show_default=True,
+            help="How many seconds load and faults last.",
         ),
         click.option("--concurrency", default="2n", show_default=True, help="How many workers; 2n is two per node."),
         click.option(
@@ -203,8 +211,8 @@ def _plan(*, workload: str, nemesis: str, nodes: int, time_limit: float, **given
             raise ValueError(f"there is no workload {workload!r}; choose from {', '.join(sorted(WORKLOADS))}")
         if nodes not in (1, 3, 5, 7):
             raise ValueError(f"{nodes} nodes are not possible; use 1, 3, 5 or 7")
-        if not 1 <= time_limit <= 86_400 or not 0 < given["rate"] <= 10_000:
-            raise ValueError("the time limit must be 1 to 86400 seconds, and the rate above 0 and at most 10000")
+        if not 0 < given["rate"] <= 10_000:
+            raise ValueError("the rate must be above 0 and at most 10000")
     except ValueError as problem:
         _bad(str(problem))
     seed = given.pop("seed")

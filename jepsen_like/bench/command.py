@@ -25,6 +25,7 @@ from jepsen_like.bench.trials.gateway_site import CLIENTS_MAX
 from jepsen_like.bench.trials.gateways import MEASUREMENTS, MODES
 from jepsen_like.commands import timing_option
 from jepsen_like.store import make_directory, write_json
+from raftstore.system.time_options import Duration
 
 CONCURRENCY = (1, 64, 256)
 CALLERS_MAX = 4_096
@@ -92,7 +93,7 @@ def _numbers_up_to(most: int) -> Callback:
     callback=_numbers_up_to(CALLERS_MAX),
     help="Callers per node.",
 )
-@click.option("--seconds", type=click.FloatRange(0.05, 600), help="How long each measurement lasts. [2; quick: 0.4]")
+@click.option("--seconds", type=Duration("s", 0.05, 600), help="How long each measurement lasts. [2; quick: 0.4]")
 @click.option(
     "--rounds", "round_count", type=click.IntRange(1, 100), help="How many turns each system has. [3; quick: 1]"
 )
@@ -104,7 +105,7 @@ def _numbers_up_to(most: int) -> Callback:
     help=f"What to run: {', '.join(PARTS)}, or {ALL}.",
 )
 @click.option("--kills", type=click.IntRange(1, 1_000), help="How many outages of each kind to cause. [50; quick: 3]")
-@click.option("--soak-seconds", type=click.FloatRange(1, 86_400), help="How long the soak lasts. [600; quick: 10]")
+@click.option("--soak-seconds", type=Duration("s", 1, 86_400), help="How long the soak lasts. [600; quick: 10]")
 @timing_option
 @click.option(
     "--sessions",

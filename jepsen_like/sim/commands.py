@@ -20,6 +20,7 @@ from jepsen_like.sim.plan import describe, shrink
 from jepsen_like.sim.run import Options, Result, plan_of, run_plan, run_seed, run_seeds
 from jepsen_like.sim.schedules import SCHEDULES, run_schedule
 from raftstore.config.tables import MODES, SHARED
+from raftstore.system.time_options import Duration
 
 PASSED, FAILED, UNKNOWN, BAD_ARGUMENTS = 0, 1, 2, 254
 
@@ -39,7 +40,7 @@ class SeedRange(click.ParamType):  # type: ignore[type-arg]  # generic in newer 
 SEEDS = SeedRange()
 time_limit_option = click.option(
     "--time-limit",
-    type=click.IntRange(3, 3600),
+    type=Duration("s", 3, 3600, whole=True),
     default=60,
     show_default=True,
     help="How long each run lasts, in virtual seconds.",

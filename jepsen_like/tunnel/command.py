@@ -33,6 +33,7 @@ from raftstore.demo.devices import implementation, uses_kernel
 from raftstore.errors import ConfigError
 from raftstore.local import NodeFailed
 from raftstore.system.programs import which
+from raftstore.system.time_options import Duration
 
 LONGEST = ("silent_ms", "tcp_silent_ms", "last_ms", "later_ms")  # the fields of a trial that the table shows
 CLIENTS_MAX = 1_000  # Each has a network device, and with wireguard-go also a process with some threads.
@@ -53,14 +54,14 @@ CLIENTS_MAX = 1_000  # Each has a network device, and with wireguard-go also a p
 @click.option(
     "--announce-delay",
     "announce_delay_ms",
-    type=click.IntRange(0, 20_000),
+    type=Duration("ms", 0, 20_000, whole=True),
     metavar="MS",
     help="With floating in a routed network: how long the router takes to move the address, as a cloud does.",
 )
 @click.option(
     "--check-every",
     "check_every_ms",
-    type=click.IntRange(50, 10_000),
+    type=Duration("ms", 50, 10_000, whole=True),
     metavar="MS",
     help=f"With balanced: how often the balancer checks each gateway. [default: {CHECK_EVERY_MS}]",
 )
@@ -74,7 +75,9 @@ CLIENTS_MAX = 1_000  # Each has a network device, and with wireguard-go also a p
     type=click.Choice(list(FAULTS)),
     help="What to try. [default: all that the mode has]",
 )
-@click.option("--minutes", type=click.IntRange(1, 10_000), help="Try the faults in a random order for so long instead.")
+@click.option(
+    "--minutes", type=Duration("min", 1, 10_000), help="Try the faults in a random order for so long instead."
+)
 @click.option("--seed", type=int, default=1, show_default=True, help="Decides the random order.")
 @click.option(
     "--clients",
@@ -87,7 +90,7 @@ CLIENTS_MAX = 1_000  # Each has a network device, and with wireguard-go also a p
 @click.option(
     "--rtt",
     "rtt_ms",
-    type=click.IntRange(0, 5_000),
+    type=Duration("ms", 0, 5_000, whole=True),
     default=0,
     show_default=True,
     metavar="MS",
@@ -115,7 +118,7 @@ def tunnel_command(
     check_every_ms: int | None,
     tries: int,
     faults: tuple[str, ...],
-    minutes: int | None,
+    minutes: float | None,
     seed: int,
     size: int,
     rtt_ms: int,

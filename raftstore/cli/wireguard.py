@@ -22,7 +22,9 @@ from raftstore.manage.wireguard import (
 from raftstore.manage.wireguard_list import list_wireguard_clients
 from raftstore.manage.wireguard_move import move_wireguard_address, move_wireguard_client
 from raftstore.system.programs import CommandError
+from raftstore.system.time_options import Duration
 from raftstore.wireguard.clients import qr_code
+from raftstore.wireguard.roster import KEEPALIVE_S_MAX
 from raftstore.wireguard.server_files.reading import read_key_file
 
 WHITE, BLACK = 231, 232  # of the 256 colours, because a terminal's theme may give the first 16 any look
@@ -59,7 +61,12 @@ _name = click.argument("name", metavar="CLIENT")
     "--network", "networks", multiple=True, metavar="CIDR", help="A network behind the client. May be repeated."
 )
 @click.option("--endpoint", metavar="HOST:PORT", help="Where the gateway dials the client. [default: it waits]")
-@click.option("--keepalive", type=int, metavar="SECONDS", help="How often the gateway sends the client a keepalive.")
+@click.option(
+    "--keepalive",
+    type=Duration("s", 0, KEEPALIVE_S_MAX, whole=True),
+    metavar="SECONDS",
+    help="How often the gateway sends the client a keepalive.",
+)
 @api_command
 def add(
     target: Target,

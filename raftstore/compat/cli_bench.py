@@ -14,13 +14,14 @@ import click
 
 from raftstore.cli.exits import Failure
 from raftstore.compat.notices import print_once
+from raftstore.system.time_options import Duration
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
 @click.command()
 @click.option("--callers", type=click.IntRange(1), default=256, help="Callers for each node.")
-@click.option("--seconds", type=click.FloatRange(0.05, 600), default=5.0, help="How long each measurement lasts.")
+@click.option("--seconds", type=Duration("s", 0.05, 600), default=5.0, help="How long each measurement lasts.")
 @click.option("--kills", type=click.IntRange(0), default=3, help="How many outages of each kind to cause.")
 @click.option("--same-loop", is_flag=True, help="Run the callers on the node's own event loop.")
 @click.option("--output", "-o", type=click.Choice(["table", "json"]), default="table", help="For people or programs.")

@@ -11,6 +11,7 @@ from click.core import ParameterSource
 
 from raftstore.cli.paths import TypedPath
 from raftstore.compat.notices import print_once
+from raftstore.system.time_options import Duration
 
 Option = Callable[[Callable[..., None]], Callable[..., None]]
 
@@ -38,7 +39,7 @@ interval_option = _old_option(
     "--interval",
     "interval_s",
     "Use --watch alone, or `watch -n SECONDS raftstore status`.",
-    type=click.FloatRange(0.1, 60),
+    type=Duration("s", 0.1, 60),
 )
 rounds_option = _old_option("--rounds", "rounds", "Call `raftstore status` in a loop.", type=click.IntRange(1))
 from_node_option = _old_option(

@@ -1,1 +1,1 @@
-"""What raftstore needs of the operating system: clock, disk, file descriptors and programs."""
+"""What raftstore needs of the operating system: clock, disk, file descriptors, programs, and what people type."""

@@ -60,6 +60,8 @@ def parse_duration(text: str, bare_unit: str | None = None) -> Fraction:
         return _exactly(number) * UNITS_MS[bare_unit]
     if re.match(r"- ?\.?\d", text):
         raise NoDurationError(f"{text!r} is negative. {_FORMS}")
+    if re.fullmatch(r"[1-9]\d{0,2}(,\d{3})+(\.\d+)? ms", text):  # The benchmark prints "1,250 ms".
+        return _sum_of_parts(text.replace(",", ""))
     if re.match(r"\d+,\d+ ?[^\W\d_]*$", text):
         raise ValueError(f"The comma in {text!r} can mean two things. Write a number like 1.5 or 1500.")
     if (iso := _ISO_8601.fullmatch(text)) and iso.lastgroup:

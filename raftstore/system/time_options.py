@@ -6,6 +6,7 @@ import time
 
 import click
 
+from raftstore.ops import NUMBER_MAX
 from raftstore.system.durations import UNITS_MS, format_exact_duration, parse_duration, tidied
 from raftstore.system.times import format_time, parse_time
 
@@ -42,6 +43,10 @@ class Duration(click.ParamType):  # type: ignore[type-arg]  # generic in newer r
         if self._whole and count.denominator != 1:
             self.fail(f"{typed} must be a multiple of 1 {self._unit}.", param, ctx)
         return int(count) if self._whole else float(count)
+
+
+# For the keys of cluster.conf that end in "_ms". The bounds of each key are checked with the rest of the settings.
+MILLISECONDS = Duration("ms", 0, NUMBER_MAX, whole=True)
 
 
 class PastTime(click.ParamType):  # type: ignore[type-arg]  # generic in newer releases only

@@ -57,12 +57,13 @@ _ZONE = r" ?(?P<zone>[-+][\d:]+|[a-z][-+:/\w]*)?"
 _CLOCK = re.compile(
     rf"(?P<hour>\d\d?):(?P<minute>\d\d)(?::(?P<second>\d\d){_FRACTION})?(?: ?(?P<half>[ap]m)\b)?{_ZONE}", re.IGNORECASE
 )
-# The basic format of ISO 8601. In "03-12" the dash is hardly meant as the sign of an offset.
+# The basic format of ISO 8601. What follows the hour in "03-12", "03h12" and "03 pm" is not meant as a zone.
 _COMPACT_CLOCK = re.compile(
-    rf"(?P<hour>\d\d)(?!-\d\d$)(?:(?P<minute>\d\d)(?:(?P<second>\d\d){_FRACTION})?)?{_ZONE}", re.IGNORECASE
+    rf"(?P<hour>\d\d)(?!-\d\d$|h\d| ?[ap]m$)(?:(?P<minute>\d\d)(?:(?P<second>\d\d){_FRACTION})?)?{_ZONE}", re.IGNORECASE
 )
 _OFFSET = re.compile(r"(?:UTC|GMT)?([-+])(\d\d|\d(?!\d))(?::?([0-5]\d)(?::?([0-5]\d))?)?", re.IGNORECASE)
 _FORMS = 'Write it like "2026-12-17 03:12", "yesterday 03:12" or "2h ago".'
+_BEYOND_THE_CALENDAR = (ValueError, OverflowError, OSError)  # what `datetime` raises
 
 
 class _UnclearError(ValueError):
@@ -76,20 +77,23 @@ def parse_time(text: str, now_ms: int) -> int:
     A duration means so long before `now_ms`.
     """
     text = tidied(text)
-    moment_ms = _unix_time(text)
-    if moment_ms is None:
-        moment_ms = _relative_time(text, now_ms)
     try:
+        moment_ms = _unix_time(text)
         if moment_ms is None:
             moment_ms = _calendar_time(text, now_ms)
-        if moment_ms is not None:
-            _local(moment_ms)  # What cannot be printed is of no use to the caller.
-            return moment_ms
     except _UnclearError as problem:
         raise ValueError(f"{text!r} {problem}.") from None
-    except (ValueError, OverflowError, OSError):
-        raise ValueError(f"{text!r} is not a time that the calendar has. {_FORMS}") from None
-    raise ValueError(f"{text!r} is not a time. {_advice(text)}")
+    except _BEYOND_THE_CALENDAR:
+        raise _not_in_calendar(text) from None
+    if moment_ms is None:
+        moment_ms = _relative_time(text, now_ms)
+    if moment_ms is None:
+        raise ValueError(f"{text!r} is not a time. {_advice(text)}")
+    try:
+        _local(moment_ms)
+    except _BEYOND_THE_CALENDAR:
+        raise _not_in_calendar(text) from None
+    return moment_ms
 
 
 def format_time(moment_ms: int, timespec: Literal["auto", "seconds", "milliseconds"] = "auto") -> str:
@@ -99,7 +103,7 @@ def format_time(moment_ms: int, timespec: Literal["auto", "seconds", "millisecon
     """
     try:
         local = _local(moment_ms)
-    except (ValueError, OverflowError, OSError):
+    except _BEYOND_THE_CALENDAR:
         return "-"
     if timespec == "auto":
         timespec = "milliseconds" if local.microsecond else "seconds"
@@ -118,12 +122,16 @@ def _name_tells_offset(local: datetime) -> bool:
     try:
         is_readable = re.fullmatch(_ZONE, name, re.IGNORECASE) and name.upper() not in ("", "AM", "PM")
         return bool(is_readable) and _moment_of(local.replace(tzinfo=None), name) == local
-    except (ValueError, OverflowError):
+    except _BEYOND_THE_CALENDAR:
         return False
 
 
 def _offset_text(moment: datetime) -> str:
     return moment.isoformat(timespec="seconds")[len("2026-12-17T03:12:00") :]
+
+
+def _not_in_calendar(text: str) -> ValueError:
+    return ValueError(f"{text!r} is not a time that the calendar has. {_FORMS}")
 
 
 def _advice(text: str) -> str:
@@ -166,7 +174,7 @@ def _calendar_time(text: str, now_ms: int) -> int | None:
         clock = _CLOCK.fullmatch(dated["rest"]) or _COMPACT_CLOCK.fullmatch(dated["rest"])
     else:
         clock = _CLOCK.fullmatch(text)
-    if clock is None or (clock.re is _COMPACT_CLOCK and re.match(r"(?i)[ap]m$|h\d*$", clock["zone"] or "")):
+    if clock is None:
         return None
     day = _day(dated["day"] if dated else "today", now_ms, clock["zone"])
     moment = _moment_of(datetime.combine(day, datetime.min.time()) + _since_midnight(clock), clock["zone"])

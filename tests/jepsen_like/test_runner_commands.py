@@ -41,7 +41,7 @@ def test_concurrency_is_a_number_or_a_number_per_node() -> None:
         (["--nemesis", "kil"], "no nemesis 'kil'"),
         (["--nodes", "4"], "4 nodes"),
         (["--concurrency", "many"], "concurrency 'many'"),
-        (["--time-limit", "0"], "time limit"),
+        (["--time-limit", "0"], "'--time-limit': '0' is too short"),
         (["--rate", "-1"], "rate"),
         (["--nodes", "three"], "'three' is not a valid integer"),
         (["--workload", "bank"], "'bank' is not one of"),

@@ -1,0 +1,27 @@
+"""The commands read the times that they print, and name the bounds of a duration in its units."""
+
+import json
+import re
+
+from raftstore.errors import InvalidArgument
+from tests.support.zones import local_zone
+
+
+def test_a_time_of_audit_tail_selects_that_very_event(cluster):
+    node = cluster.nodes["vpn-1"]
+    for wall_ms in (1_761_438_600_047, 1_761_442_200_047, 1_761_442_200_049):  # 02:30 happened twice on that day.
+        cluster.call(lambda wall_ms=wall_ms: node.add_event(session_id="alice", wall_ms=wall_ms))
+    with local_zone("Europe/Berlin"):
+        times = re.findall(r"2025-\S+ \S+ \S+", cluster.run("audit", "tail").stdout)
+        assert times == ["2025-10-26 02:30:00.047 CEST", "2025-10-26 02:30:00.047 CET", "2025-10-26 02:30:00.049 CET"]
+        assert [len(cluster.run("audit", "tail", "--since", time).stdout.splitlines()) for time in times] == [3, 2, 1]
+
+
+def test_a_ttl_beyond_the_limit_of_the_cluster_is_told_in_days(cluster):
+    """Programs get the answer of the node as it is."""
+    problem = "must be an integer from 1 to 604800000"
+    cluster.nodes["vpn-1"].failure = InvalidArgument("ttl_ms", problem)
+    result = cluster.run("session", "create", "alice", "--ttl", "30d", "-n", "vpn-1", "-o", "json")
+    assert result.exit_code == 2
+    assert result.stderr == "raftstore: --ttl can be at most 7 d, which is the setting sessions.ttl_max_ms.\n"
+    assert json.loads(result.stdout) == {"outcome": "invalid", "field": "ttl_ms", "problem": problem}

@@ -1,0 +1,17 @@
+"""Changes the local time zone of this process."""
+
+import os
+import time
+from contextlib import contextmanager
+from unittest import mock
+
+
+@contextmanager
+def local_zone(name):
+    """Make `name` the local zone, as the variable TZ does."""
+    try:
+        with mock.patch.dict(os.environ, TZ=name):
+            time.tzset()
+            yield
+    finally:
+        time.tzset()
