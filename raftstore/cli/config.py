@@ -23,11 +23,12 @@ from raftstore.cli.target import (
 from raftstore.compat.config import digest_of
 from raftstore.compat.notices import print_once
 from raftstore.config import ClusterConfig, NodeConfig
-from raftstore.errors import TransportError
+from raftstore.errors import ConfigError, TransportError
 from raftstore.manage.certificate_hosts import missing_hosts
 from raftstore.manage.cluster_map import read_cluster_map
 from raftstore.manage.settings import change_settings, settings_of
 from raftstore.system.text_files import QUOTES, with_plain_spaces
+from raftstore.system.time_options import MILLISECONDS
 from raftstore.transport.revocations import read_revocations, revoked_path
 from raftstore.transport.tls import TlsFiles, check_files
 
@@ -102,6 +103,7 @@ def set_settings(target: Target, pairs: tuple[str, ...]) -> None:
 
     \b
       raftstore config set timing.lease_ttl_ms 2000
+      raftstore config set sessions.ttl_max_ms 30d
       raftstore config set timing.election_timeout_min_ms 500 timing.election_timeout_max_ms 1000
 
     After an upgrade of all nodes, `raftstore status` may ask you to set the protocol level, too. Then no node can go
@@ -110,15 +112,20 @@ def set_settings(target: Target, pairs: tuple[str, ...]) -> None:
     if len(pairs) % 2:
         raise click.UsageError(f"{pairs[-1]} has no value. Write KEY VALUE, and more pairs if you like.")
     words = [with_plain_spaces(word).strip() for word in pairs]
-    changed = {key: _typed_value(value) for key, value in zip(words[::2], words[1::2], strict=True)}
+    changed = {key: _typed_value(key, value) for key, value in zip(words[::2], words[1::2], strict=True)}
     now = asyncio.run(change_settings(target, changed, progress=print_progress))
     values = settings_of(now)
     news = table_of_one((key, values[key]) for key in changed)
     show(target.output, {"version": now.version, "settings": values}, news)
 
 
-def _typed_value(text: str) -> int | str:
+def _typed_value(key: str, text: str) -> int | str:
     """Read a value, which may be pasted from cluster.conf with its quotes. No setting has 100 digits."""
+    if key.endswith("_ms"):
+        try:
+            return int(MILLISECONDS(text.strip(QUOTES)))
+        except click.BadParameter as problem:
+            raise ConfigError(f"{key}: {problem.message}") from None
     return int(text) if re.fullmatch(r"\d(_?\d){0,99}", text) else text.strip(QUOTES)
 
 

@@ -381,11 +381,15 @@ def test_settings_change_together(begun: FakeCluster) -> None:
     assert "timing.election_timeout_min_ms is 1000, and not 300. The cluster map counts." in checked.stderr
 
 
+def test_a_setting_in_milliseconds_takes_a_duration(begun: FakeCluster) -> None:
+    assert begun.json("config", "set", "sessions.ttl_max_ms", "30d")["settings"]["sessions.ttl_max_ms"] == 2_592_000_000
+
+
 def test_settings_that_cannot_work_are_refused(begun: FakeCluster) -> None:
     """The messages are those of `config check`, and nothing is sent."""
     for pair, problem in {
         ("timing.lease_ttl_ms", "1"): "the value 1 is not allowed. Use a whole number from 60",
-        ("timing.lease_ttl_ms", "long"): "the value 'long' is not allowed",
+        ("timing.lease_ttl_ms", "long"): "timing.lease_ttl_ms: 'long' is not a duration",
         ("timing.lease_ttl_ms", "1000"): "is less than twice election_timeout_max_ms",
     }.items():
         assert problem in said(begun, "config", "set", *pair, status=2)
