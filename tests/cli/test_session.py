@@ -269,6 +269,7 @@ def test_the_words_of_a_reason_are_joined(cluster: FakeCluster) -> None:
 def test_a_refused_id_or_nonce_comes_with_a_form_that_works(cluster: FakeCluster) -> None:
     for arguments, offer in (
         (["create", "Alice Smith"], "such as 'Alice_Smith'"),
+        (["create", "Jos\udce9"], "printable ASCII"),  # from a terminal that does not send UTF-8
         (["attach", "s", "-b", "t", "udp", "h:1", "--nonce", str(2**60)], "date +%s%6N"),
     ):
         refused = cluster.run("session", *arguments)
