@@ -457,9 +457,8 @@ class _NodeConnector(aiohttp.TCPConnector):
 
 
 def _of(session_id: str, rest: str = "") -> str:
-    quoted = quote(session_id, safe="", errors="surrogatepass").replace(
-        ".", "%2E"
-    )  # A path must not have "." or ".." between its slashes.
+    quoted = quote(session_id, safe="", errors="surrogatepass")  # The node refuses an id that is not ASCII.
+    quoted = quoted.replace(".", "%2E")  # A path must not have "." or ".." between its slashes.
     return f"/v1/sessions/{quoted}{rest}"
 
 
