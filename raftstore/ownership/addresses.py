@@ -16,12 +16,13 @@ from typing import Final
 from raftstore.gateway_names import ASLEEP, DIALLED, NOWHERE
 
 OMITTED: Final = ""  # No binding has an empty address.
-_ASLEEP: Final = f"{ASLEEP}\n"
-_DIALLED: Final = f"\n{DIALLED}"
+_UNKNOWN: Final = NOWHERE.remote
 
 
 def address_in(binding: str) -> str | None:
     """Return the client's address in the binding that a record keeps, or None if a gateway does not hear the client."""
-    rest, _, remote = binding.rpartition("\n")
-    is_placeholder = remote == NOWHERE.remote or rest.startswith(_ASLEEP) or rest.endswith(_DIALLED)
-    return None if is_placeholder else remote
+    fields = binding.split("\n")
+    if len(fields) != 3:  # No operation makes such a binding. But a snapshot could hold one, and `apply` never raises.
+        return None
+    transport_id, proto, remote = fields
+    return None if remote == _UNKNOWN or transport_id == ASLEEP or proto == DIALLED else remote

@@ -112,23 +112,24 @@ def rows_of(events: Sequence[Event]) -> list[tuple[Any, ...]]:
     text_of_incarnation = -1
     incarnation_text = ""
     for event in events:
+        has_remote = len(event) > REMOTE_AT
+        whole: Event = event if has_remote else (*event, None)
         (
             number, index, at_ms, wall_ms, kind, session_id, node, op, incarnation, seq, from_state, to_state, owner,
-            epoch, version, reason, detail, asked_by,
-        ) = event[:REMOTE_AT]  # fmt: skip
+            epoch, version, reason, detail, asked_by, remote,
+        ) = whole  # fmt: skip
         if wall_ms != text_of_ms:  # All events of a batch have the same time.
             text_of_ms = wall_ms
             time_text = time_of(wall_ms)
         if incarnation != text_of_incarnation:  # Many events in a row come from the same process.
             text_of_incarnation = incarnation
             incarnation_text = f"{incarnation:016x}"
-        rows.append(
-            (
-                number, index, at_ms, wall_ms, EVENT_NAMES[kind], session_id, node, OP_NAMES.get(op), incarnation_text,
-                seq, STATE_NAMES[from_state], STATE_NAMES[to_state], owner, epoch, version, reason, detail, asked_by,
-                *event[REMOTE_AT:], time_text,
-            )
+        row: tuple[Any, ...] = (
+            number, index, at_ms, wall_ms, EVENT_NAMES[kind], session_id, node, OP_NAMES.get(op), incarnation_text,
+            seq, STATE_NAMES[from_state], STATE_NAMES[to_state], owner, epoch, version, reason, detail, asked_by,
+            remote, time_text,
         )  # fmt: skip
+        rows.append(row if has_remote else (*row[:REMOTE_AT], time_text))
     return rows
 
 

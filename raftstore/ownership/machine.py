@@ -24,7 +24,7 @@ from raftstore.members import ADDRESSES_LEVEL, LEVEL_MIN, ClusterMap, MapEntry, 
 from raftstore.ops import DEADLINE_AT, NUMBER_AT, SEQ_AT, SESSION_ID_AT, is_well_formed, readable_id
 from raftstore.ownership import batches, nodes
 from raftstore.ownership.addresses import OMITTED, address_in
-from raftstore.ownership.events import EVENT_CODES, GENESIS_HEAD, REMOTE_AT, Event, Kind, chain_next, pack_events
+from raftstore.ownership.events import EVENT_CODES, FIELDS, GENESIS_HEAD, REMOTE_AT, Event, Kind, chain_next, pack_events
 from raftstore.ownership.records import (
     ATTACHED,
     DEFAULTS,
@@ -115,7 +115,7 @@ class Step:
         self.nodes = machine.nodes
         self.node_id: str | None = None
         self.asked_by: str | None = None
-        self._has_remote = machine.level >= ADDRESSES_LEVEL  # whether events have that field
+        self._field_count = len(FIELDS) if machine.level >= ADDRESSES_LEVEL else REMOTE_AT  # of each event
         self._omits_addresses = machine.params["client_addresses"] == "omit"
         # What the entry has done. `now_ms` is its cluster time.
         self.groups: list[GroupResults] = []  # in the order of the entry
@@ -160,23 +160,17 @@ class Step:
             if from_state != state or old.owner != owner:
                 machine.tally.add(old, -1)
                 machine.tally.add(new, 1)
+        remote: str | None = None
+        if state == ATTACHED and (binding := new.binding) is not None:
+            remote = OMITTED if self._omits_addresses else address_in(binding)
         machine.event_seq = number = machine.event_seq + 1
         fields: Event = (
             number, self.index, self.now_ms, self.wall_ms, EVENT_CODES[event], sid, self.node_id, op[NUMBER_AT],
             self.incarnation, op[SEQ_AT], from_state, state, owner, row[EPOCH_AT], row[VERSION_AT], reason, detail,
-            self.asked_by, self._remote_of(new),
+            self.asked_by, remote,
         )  # fmt: skip
-        self._write(fields)
+        self.events.append(fields[: self._field_count])
         return (None, new)
-
-    def _remote_of(self, record: SessionRecord) -> str | None:
-        binding = record.binding
-        if binding is None or record.state != ATTACHED:
-            return None
-        return OMITTED if self._omits_addresses else address_in(binding)
-
-    def _write(self, event: Event) -> None:
-        self.events.append(event if self._has_remote else event[:REMOTE_AT])
 
     def forget(self, record: SessionRecord) -> None:
         """Remove an ended session. Its id may begin anew then, above every version that was ever forgotten."""
@@ -214,7 +208,7 @@ class Step:
             number, self.index, self.now_ms, self.wall_ms, EVENT_CODES[event], sid, self.node_id, kind,
             self.incarnation, seq, state, state, owner, epoch, version, reason, detail, self.asked_by, None,
         )  # fmt: skip
-        self._write(fields)
+        self.events.append(fields[: self._field_count])
 
 
 class Machine:
