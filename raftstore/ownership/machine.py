@@ -24,7 +24,16 @@ from raftstore.members import ADDRESSES_LEVEL, LEVEL_MIN, ClusterMap, MapEntry, 
 from raftstore.ops import DEADLINE_AT, NUMBER_AT, SEQ_AT, SESSION_ID_AT, is_well_formed, readable_id
 from raftstore.ownership import batches, nodes
 from raftstore.ownership.addresses import OMITTED, address_in
-from raftstore.ownership.events import EVENT_CODES, FIELDS, GENESIS_HEAD, REMOTE_AT, Event, Kind, chain_next, pack_events
+from raftstore.ownership.events import (
+    EVENT_CODES,
+    FIELDS,
+    GENESIS_HEAD,
+    REMOTE_AT,
+    Event,
+    Kind,
+    chain_next,
+    pack_events,
+)
 from raftstore.ownership.records import (
     ATTACHED,
     DEFAULTS,
