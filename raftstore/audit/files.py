@@ -274,7 +274,7 @@ def archive_files(source: Path, archive: Path) -> int:
         target = archive / f"{path.name}.gz"
         if target.exists():  # An interrupted call may have left it.
             with open_lines(target) as archived:
-                if archived.read() != content:
+                if archived.read(len(content) + 1) != content:
                     problem = "this archive is of an earlier data directory of the node; rename its directory"
                     raise FileExistsError(errno.EEXIST, problem, str(target))
         replace_file(OS_DISK, str(target), gzip.compress(content, 6))

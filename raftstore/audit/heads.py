@@ -86,7 +86,7 @@ def contradictions(heads: Sequence[SignedHead], reports: Sequence[VerifyReport],
     If nodes have separate trails, only that of the node which has signed counts.
     """
     wanted = {head["number"] for head in heads}
-    found = {r.node: {s.number: s.head.hex() for s in stops(r.paths) if s.number in wanted} for r in reports}
+    found = {r.node: {s.number: s.head.hex() for s in stops(r.paths, r.disk) if s.number in wanted} for r in reports}
     sentences = []
     for head in heads:
         trails = (trail for node, trail in found.items() if node == head["node"] or not are_separate)

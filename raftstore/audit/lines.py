@@ -29,10 +29,11 @@ from raftstore.ownership.events import GENESIS_HEAD, Event, rows_of
 Line = dict[str, Any]
 
 LINE_BYTES_MAX = 1 << 20  # A longer line is damaged. It is never read as a whole.
+BRACKETS_MAX = 64  # in a header or a gap
 RENDER_SLICE_EVENTS = 256  # After so many events the writer pauses, so that other threads can work.
 GAP_EVENT = "AuditGap"
 
-_FILE_NAME = re.compile(r"audit-(\d{16,19})\.jsonl(\.gz)?")
+FILE_NAME = re.compile(r"audit-([0-9]{16,19})\.jsonl(\.gz)?")
 TIME_ENDS = (b'Z"]\n', b'""]\n')  # the end of a line whose last column is the time
 _encode = json.JSONEncoder(separators=(",", ":"), ensure_ascii=True, check_circular=False).encode
 
@@ -62,7 +63,7 @@ def file_name(first: int) -> str:
 
 def first_of(path: Path) -> int:
     """The number of the first event in a file, which its name tells. -1 if this is not the name of an audit file."""
-    match = _FILE_NAME.fullmatch(path.name)
+    match = FILE_NAME.fullmatch(path.name)
     return int(match.group(1)) if match else -1
 
 
@@ -153,7 +154,8 @@ def parse_line(line: bytes, layout: Layout | None = None) -> Line | None:
         if found is None or (layout is not None and layout is not found):
             return None
         return dict(zip(found.columns, fields, strict=False))
-    return fields if isinstance(fields, dict) else None
+    # Headers and gaps are nearly flat. A deeper object could exhaust the stack when it is written again.
+    return fields if isinstance(fields, dict) and line.count(b"[") + line.count(b"{") <= BRACKETS_MAX else None
 
 
 def position_of(fields: Line) -> Position | None:

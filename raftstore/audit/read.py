@@ -12,16 +12,52 @@ import gzip
 import io
 import os
 import zlib
-from collections.abc import Iterator
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any, BinaryIO, cast
+from typing import Any, BinaryIO, NamedTuple, Protocol
 
 from raftstore.audit.layouts import Layout
 from raftstore.audit.lines import GAP_EVENT, LINE_BYTES_MAX, Line, first_of, layout_of, parse_line
-from raftstore.system.disk import Disk, File, OsDisk
+from raftstore.system.disk import Disk, OsDisk
 
 BISECT_BYTES_MIN = 1 << 14  # a stretch this short is read line by line
+PIECE_BYTES = 256 << 10  # The API serves a file in pieces of this size. Callers count on it.
 OS_DISK = OsDisk()
+_NESTED = frozenset({list, dict})  # No event has such a value.
+
+
+class ReadOnlyFile(Protocol):
+    """What readers need of an open file."""
+
+    def pread(self, size: int, offset: int) -> bytes:
+        """Return `size` bytes from `offset` on, or fewer at the end of the file."""
+
+    def size(self) -> int:
+        """Return the length of the file."""
+
+    def close(self) -> None:
+        """Give the file up."""
+
+
+class Source(Protocol):
+    """Where audit files come from: a `Disk`, or the API of a node."""
+
+    def open(self, path: str, *, read_only: bool) -> ReadOnlyFile:
+        """Open a file that exists."""
+
+
+class Trail(NamedTuple):
+    """The audit files of one node, oldest first."""
+
+    paths: Sequence[Path]
+    disk: Source = OS_DISK
+    node: str = ""  # whose files these must be. If it is empty, their headers tell.
+
+    def between(self, first: int, last: int) -> Trail:
+        """Return those of the files that can hold the events with these numbers."""
+        begin = max(0, bisect_right(self.paths, first, key=first_of) - 1)
+        return self._replace(paths=self.paths[begin : bisect_right(self.paths, last, key=first_of)])
 
 
 def list_files(directory: Path, disk: Disk = OS_DISK, *, ending: str | tuple[str, ...] = ".jsonl") -> list[Path]:
@@ -30,26 +66,53 @@ def list_files(directory: Path, disk: Disk = OS_DISK, *, ending: str | tuple[str
     return sorted((path for path in paths if first_of(path) >= 0), key=first_of)
 
 
-def open_lines(path: Path, disk: Disk = OS_DISK) -> BinaryIO:
+def with_archived(files: Sequence[Path], archived: Sequence[Path]) -> list[Path]:
+    """The files of a node, behind the older ones of its archive. The rest there is no part of its trail."""
+    return [*(path for path in archived if not files or first_of(path) < first_of(files[0])), *files]
+
+
+def open_lines(path: Path, disk: Source = OS_DISK) -> BinaryIO:
     """Open a file for reading line by line."""
-    raw = _Archived(path) if path.suffix == ".gz" else _Raw(disk.open(str(path), read_only=True))
-    return io.BufferedReader(cast(io.RawIOBase, raw), BISECT_BYTES_MIN)
+    raw = _Raw(disk.open(str(path), read_only=True))
+    return io.BufferedReader(_Archived(path, raw) if path.suffix == ".gz" else raw, BISECT_BYTES_MIN)
 
 
-class _Archived(gzip.GzipFile):
-    """An archived file. If it is damaged, reading raises an OSError that names the file."""
+class DamagedArchiveError(OSError):
+    """An archived file cannot be unpacked."""
 
-    def read(self, size: int | None = -1) -> bytes:
+
+class _Archived(io.RawIOBase):
+    """The content of an archived file. If that is damaged, reading raises DamagedArchiveError.
+
+    This is no subclass of `GzipFile`, because it depends on the release of Python which of its methods a reader calls.
+    """
+
+    def __init__(self, path: Path, packed: _Raw) -> None:
+        self._path = path
+        self._packed = packed
+        self._content = gzip.GzipFile(fileobj=packed, mode="rb")
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
         try:
-            return super().read(size)
+            return self._content.readinto(buffer)
         except (EOFError, zlib.error, gzip.BadGzipFile) as problem:
-            raise OSError(errno.EIO, f"this archived file is damaged ({problem})", self.name) from None
+            raise DamagedArchiveError(
+                errno.EIO, f"this archived file is damaged ({problem})", str(self._path)
+            ) from None
+
+    def close(self) -> None:
+        self._content.close()
+        self._packed.close()
+        super().close()
 
 
 class _Raw(io.RawIOBase):
-    """An open file of a `Disk`, in the form from which `io.BufferedReader` reads lines."""
+    """An open file of a `Source`, in the form from which `io.BufferedReader` reads lines."""
 
-    def __init__(self, file: File) -> None:
+    def __init__(self, file: ReadOnlyFile) -> None:
         self._file = file
         self._offset = 0
 
@@ -143,11 +206,13 @@ def _events_after(file: BinaryIO, after: int, layout: Layout | None) -> Iterator
 def event_in(line: bytes, layout: Layout | None) -> Line | None:
     """An event or gap with its `number`; None for a header, and for a line that is not whole."""
     fields = parse_line(line, layout)
-    if fields is None or "event" not in fields:
+    if fields is None or "event" not in fields or not _NESTED.isdisjoint(map(type, fields.values())):
         return None
     if fields["event"] == GAP_EVENT:
         fields.pop("crc", None)
         fields["number"] = fields.get("to")
+    elif not line.startswith(b"[") or type(fields["wall_ms"]) is not int:
+        return None
     else:
         fields.setdefault("asked_by", None)  # Data format 1 did not record who asked.
     return fields if type(fields.get("number")) is int else None

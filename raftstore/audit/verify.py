@@ -17,7 +17,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import combinations
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from raftstore.audit.layouts import Layout, layout_of_shown
 from raftstore.audit.lines import (
@@ -33,13 +33,13 @@ from raftstore.audit.lines import (
     parse_line,
     position_of,
 )
-from raftstore.audit.read import OS_DISK, lines_of, open_lines, read_layout
+from raftstore.audit.read import OS_DISK, Source, Trail, lines_of, open_lines, read_layout
 from raftstore.ownership.events import Event, chain_next, pack_events
-from raftstore.system.disk import Disk
+from raftstore.system.plurals import counted
 
 PROBLEMS_MAX = 200  # Further problems are not listed, because they would tell nothing new.
 GAPS_MAX = 1000
-BATCH_EVENTS_MAX = 1 << 20  # A longer batch is damaged. It must not fill the memory.
+BATCH_BYTES_MAX = 32 << 20  # A longer batch is damaged. It must not fill the memory.
 
 
 @dataclass
@@ -56,9 +56,11 @@ class VerifyReport:
     gaps: list[tuple[int, int]] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)  # Each names its file and line.
     unfinished: str = ""  # what follows the last complete batch of the newest file, if anything
+    last_wall_ms: int = 0  # the time of the last event that a chain head covers
+    disk: Source = OS_DISK  # where `paths` are
 
 
-def verify_files(paths: Sequence[Path], disk: Disk = OS_DISK) -> VerifyReport:
+def verify_files(paths: Sequence[Path], disk: Source = OS_DISK) -> VerifyReport:
     """Check the files of one node. The oldest ones may be missing.
 
     Raises OSError if a file cannot be read, and FormatError if one has a format that this release does not know.
@@ -69,14 +71,23 @@ def verify_files(paths: Sequence[Path], disk: Disk = OS_DISK) -> VerifyReport:
     return walk
 
 
+def verify_trail(trail: Trail) -> VerifyReport:
+    """Check the files as `verify_files` does, and that they are those of the trail's node."""
+    report = verify_files(trail.paths, trail.disk)
+    if trail.node and report.node not in ("", trail.node):
+        report.problems.append(f"these are the files of {report.node!r}")
+    report.node = trail.node or report.node
+    return report
+
+
 @dataclass
 class _Walk(VerifyReport):
     """Reads the lines of one node in their order, and fills the report."""
 
-    disk: Disk = OS_DISK
     layout: Layout | None = None  # of the file that is being read, unless its header is damaged
     place: str = ""  # the file and the line that are being read
     batch: list[Event] = field(default_factory=list)  # the events since the last chain head
+    batch_bytes: int = 0  # the length of their lines
     batch_is_whole: bool = True  # If a line of it is damaged, its chain head cannot be checked.
     next_number: int = 0  # the number that the next event must have, or 0 if that is not known yet
 
@@ -139,16 +150,18 @@ class _Walk(VerifyReport):
         position = position_of(fields)
         stated_head = head_of(fields, "head")
         number = fields.get("number")
-        index = fields.get("index")
-        if type(number) is not int or type(index) is not int or ("head" in fields and stated_head is None):
+        index: Any = fields.get("index")
+        is_index = type(index) is int and index >= 0
+        if type(number) is not int or not is_index or ("head" in fields and stated_head is None):
             self.damaged("number, index or head is not one")
             return
         self.in_order(number, index)
         layout = self.layout or layout_of_shown(fields)
         event = layout.event_of(fields)
+        self.batch_bytes = len(line) + (self.batch_bytes if self.batch else 0)
         if event is None or event_line(event, stated_head, layout) != line:
             self.damaged("the line is not what was written")
-        elif len(self.batch) < BATCH_EVENTS_MAX:
+        elif self.batch_bytes <= BATCH_BYTES_MAX:
             self.batch.append(event)
         else:
             self.damaged("the batch has no end")
@@ -156,6 +169,7 @@ class _Walk(VerifyReport):
         self.last_index = index
         if position is not None:
             self.end_of_batch(position.number, position.log_index, position.head)
+            self.last_wall_ms = fields["wall_ms"] if type(fields.get("wall_ms")) is int else 0
 
     def gap(self, line: bytes, fields: Line) -> None:
         position = position_of(fields)
@@ -203,7 +217,7 @@ class _Walk(VerifyReport):
 
     def end_of_file(self, *, is_newest: bool) -> None:
         if self.batch or not self.batch_is_whole:
-            text = f"{self.place}: the last batch has {len(self.batch)} events and no chain head"
+            text = f"{self.place}: the last batch has {counted(len(self.batch), 'event')} and no chain head"
             if not is_newest or not self.batch_is_whole:
                 self.problem("the last batch of the file has no chain head")
             elif not self.unfinished:
@@ -253,20 +267,24 @@ def compare(reports: Sequence[VerifyReport]) -> list[str]:
     It has one line for each pair of nodes that differ, with their first difference. If two nodes have no events in
     common, the line says that they cannot be compared.
     """
-    differences: list[str] = []
-    for one, other in combinations(reports, 2):
-        if one.cluster != other.cluster:
-            differences.append(f"{one.node} is of cluster {one.cluster}, {other.node} of {other.cluster}")
-            continue
-        difference = _first_difference(one, other)
-        if difference:
-            differences.append(difference)
-    return differences
+    meetings = (meet(one, other) for one, other in combinations(reports, 2))
+    return [meeting.problem for meeting in meetings if meeting.problem]
 
 
-def _first_difference(one: VerifyReport, other: VerifyReport) -> str:
-    left = stops(one.paths)
-    right = stops(other.paths)
+class Meeting(NamedTuple):
+    """What two trails have in common. They tell the same if `problem` is empty."""
+
+    problem: str = ""
+    differ_after: int | None = None  # the first event after which their chain heads differ
+    share_nothing: bool = False
+
+
+def meet(one: VerifyReport, other: VerifyReport) -> Meeting:
+    """Compare the chain heads of two trails wherever both have one. A head behind a gap in both does not suffice."""
+    if one.cluster and other.cluster and one.cluster != other.cluster:
+        return Meeting(f"{one.node} is of cluster {one.cluster}, {other.node} of {other.cluster}")
+    left = stops(one.paths, one.disk)
+    right = stops(other.paths, other.disk)
     a = next(left, None)
     b = next(right, None)
     shared = 0
@@ -274,26 +292,28 @@ def _first_difference(one: VerifyReport, other: VerifyReport) -> str:
         if a.number == b.number:
             if a.head != b.head:
                 where = f"event {a.number} (log index {a.log_index} and {b.log_index})"
-                return f"{one.node} and {other.node} differ after {where}"
-            shared += 1
+                return Meeting(f"{one.node} and {other.node} differ after {where}", a.number)
+            shared += not (a.is_gap and b.is_gap)
             a = next(left, None)
             b = next(right, None)
         elif a.number < b.number:
             if b.first <= a.number and not b.is_gap:
-                return f"{one.node} ends a batch at event {a.number}, {other.node} does not"
+                return Meeting(f"{one.node} ends a batch at event {a.number}, {other.node} does not", a.number)
             a = next(left, None)
         else:
             if a.first <= b.number and not a.is_gap:
-                return f"{other.node} ends a batch at event {b.number}, {one.node} does not"
+                return Meeting(f"{other.node} ends a batch at event {b.number}, {one.node} does not", b.number)
             b = next(right, None)
-    return "" if shared else f"{one.node} and {other.node} share no batch: nothing can be compared"
+    if not shared:
+        return Meeting(f"{one.node} and {other.node} share no batch: nothing can be compared", share_nothing=True)
+    return Meeting()
 
 
-def stops(paths: Sequence[Path]) -> Iterator[Stop]:
+def stops(paths: Sequence[Path], disk: Source = OS_DISK) -> Iterator[Stop]:
     """Yield the batches and gaps in the files of one node."""
     for path in paths:
         first = first_of(path)
-        with open_lines(path) as file:
+        with open_lines(path, disk) as file:
             layout = read_layout(path, file)
             for line in lines_of(file):
                 # An event without a chain head ends with its time, and this check is fast.
