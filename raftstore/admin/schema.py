@@ -241,4 +241,5 @@ SNAPSHOT_QUERY: Mapping[str, Argument] = {"consistency": SESSION_QUERY["consiste
 TABLE_QUERY: Mapping[str, Argument] = {**SNAPSHOT_QUERY, "after": Argument(lambda _, value: value)}
 OWNS_QUERY: Mapping[str, Argument] = {"epoch": Argument(number_text(1, ops.NUMBER_MAX))}
 AUDIT_QUERY: Mapping[str, Argument] = {"after": Argument(number_text(0, ops.NUMBER_MAX)), "follow": Argument(flag_text)}
+AUDIT_FILE_QUERY: Mapping[str, Argument] = {"offset": Argument(number_text(0, ops.NUMBER_MAX))}
 HEALTH_QUERY: Mapping[str, Argument] = {"verbose": Argument(flag_text)}

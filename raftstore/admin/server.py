@@ -28,6 +28,7 @@ from aiohttp.http import HttpProcessingError
 
 from raftstore.admin import schema
 from raftstore.admin.answers import Handler, invalid, outcomes
+from raftstore.admin.audit_files import AuditFileHandlers
 from raftstore.admin.audit_stream import AuditStream
 from raftstore.admin.callers import ApiConnection, ConnectionSlots
 from raftstore.admin.metrics import ApiMetrics
@@ -128,6 +129,7 @@ class AdminServer:
         )
         self._turns = Turns()
         self._audit = AuditStream(node)
+        self._audit_files = AuditFileHandlers(node)
         middlewares = [self._count, outcomes, self._guard]
         body_bytes_max = config.limits.api_body_bytes_max
         app = web.Application(middlewares=middlewares, client_max_size=body_bytes_max)
@@ -135,6 +137,7 @@ class AdminServer:
             *SessionHandlers(node, self._turns).routes(),
             *NodeHandlers(node, self._turns, debug_faults=debug_faults).routes(),
             *self._audit.routes(),
+            *self._audit_files.routes(),
             Route("GET", "/metrics", READ, schema.NOTHING, self._metrics_page),
             *compat.old_routes(node),
         ]
@@ -166,6 +169,7 @@ class AdminServer:
             self._timer.cancel()
         await self._listener.close()
         await self._runner.cleanup()
+        self._audit_files.close()
 
     async def __aenter__(self) -> Self:
         try:

@@ -287,6 +287,24 @@ class Client(SessionOps):
             async for line in lines:
                 yield _object(line)
 
+    async def audit_files(self) -> dict[str, int]:
+        """The names of the node's audit files and their lengths. Those in its archive end in ".gz"."""
+        files = (await self._json("GET", "/v1/audit/files"))["files"]
+        if not isinstance(files, dict) or not all(type(size) is int and size >= 0 for size in files.values()):
+            raise RequestFailed(self.endpoint, 200, "the answer holds no list of files")
+        return dict(files)
+
+    async def audit_piece(self, name: str, offset: int) -> bytes:
+        """A piece of an audit file as it is on the node's disk. It is empty behind the end of the file."""
+        status, raw = await self._exchange("GET", f"/v1/audit/files/{quote(name, safe='')}", query={"offset": offset})
+        if status != 200:
+            raise_outcome(self.endpoint, status, self._checked(status, raw))
+        return raw
+
+    async def audit_head(self) -> str:
+        """The newest chain head in the node's audit files, as a line that the node has signed. It is not checked."""
+        return str((await self._json("GET", "/v1/audit/head"))["signed"])
+
     async def snapshot(self, *, consistency: str = "linearizable") -> AsyncIterator[bytes]:
         """The bytes of a file that holds the state of the whole cluster, as a backup. Its end proves that it is whole.
 
@@ -326,6 +344,12 @@ class Client(SessionOps):
     async def _call(
         self, method: str, path: str, body: dict[str, object] | None = None, query: _Query | None = None
     ) -> tuple[int, CheckedAnswer]:
+        status, raw = await self._exchange(method, path, body, query)
+        return status, self._checked(status, raw)
+
+    async def _exchange(
+        self, method: str, path: str, body: dict[str, object] | None = None, query: _Query | None = None
+    ) -> tuple[int, bytes]:
         total_s = self._timeout_s
         timeout_ms = (body or query or {}).get("timeout_ms")
         if isinstance(timeout_ms, int):
@@ -339,12 +363,14 @@ class Client(SessionOps):
                     raw = await response.content.read(ANSWER_BYTES_MAX)
                     while not response.content.at_eof() and len(raw) < ANSWER_BYTES_MAX:
                         raw += await response.content.read(ANSWER_BYTES_MAX - len(raw))
-                    status = response.status
+                    return response.status, raw
             except (aiohttp.ClientError, TimeoutError, OSError) as problem:
                 raise self._problem(problem, changes=method == "POST") from None
+
+    def _checked(self, status: int, raw: bytes) -> CheckedAnswer:
         try:
-            return status, _checked_object(raw, self._who)
-        except ValueError:
+            return _checked_object(raw, self._who)
+        except (ValueError, RecursionError):
             raise RequestFailed(self.endpoint, status, "the answer is not a JSON object") from None
 
     @asynccontextmanager

@@ -78,6 +78,10 @@ class ClusterConfig(Tables):
         """The path of the certificate authority's certificate."""
         return self.base_dir / self.tls.ca
 
+    def archive_of(self, node_id: str) -> Path:
+        """The directory with the archived audit files of a node."""
+        return self.base_dir / self.audit.archive / node_id
+
     @property
     def tls_dir(self) -> Path:
         """The directory with the certificates and keys of the nodes."""
