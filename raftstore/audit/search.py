@@ -2,11 +2,12 @@
 
 A search begins with the newest file. It looks for the id of the session in large blocks, and parses only the lines that
 hold it. So it takes less than a second in a trail of a million events. The search checks nothing. `why_unproven`
-has the verifier do that for an answer.
+tells whether the verifier bears out an answer.
 """
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -14,15 +15,18 @@ from typing import NamedTuple
 import orjson
 
 from raftstore.audit.lines import GAP_EVENT, LINE_BYTES_MAX, TIME_ENDS, Line, first_of
-from raftstore.audit.read import event_in, lines_of, open_lines, read_layout
-from raftstore.audit.verify import verify_files
+from raftstore.audit.read import OS_DISK, Source, Trail, event_in, lines_of, open_lines, read_layout
+from raftstore.audit.verify import VerifyReport
+from raftstore.ops import NUMBER_MAX
 
 BLOCK_BYTES = 1 << 16
+FOUND_BYTES_MAX = 256 << 20  # the memory for the lines of one session in one file
+FOUND_OVERHEAD_BYTES = 128  # what a line that was found needs beside its own bytes
 # No other event sets the owner of a session. The last one exists only in data format 1, where sticky sessions moved.
 OWNER_EVENTS = ("SessionCreated", "Revived", "OwnerChanged", "SessionAdmitted")
 
 
-def search(paths: Sequence[Path], session_id: str | None) -> Iterator[Line]:
+def search(paths: Sequence[Path], session_id: str | None, disk: Source = OS_DISK) -> Iterator[Line]:
     """Yield the events of a session, or of all, and the gaps in the files of one node. The newest come first.
 
     The `head` of each event is the chain head after its batch. The `wall_ms` of a gap is the time of the last event
@@ -32,9 +36,10 @@ def search(paths: Sequence[Path], session_id: str | None) -> Iterator[Line]:
     following = None  # the number of the first event in the next file
     for path in reversed(paths):
         found = []
+        found_bytes = 0
         before = b""
         lacks_head = False
-        with open_lines(path) as file:
+        with open_lines(path, disk) as file:
             layout = read_layout(path, file)
             while block := file.read(BLOCK_BYTES) + file.readline(LINE_BYTES_MAX):
                 if not (lacks_head or needle in block or block.startswith(b"{") or b"\n{" in block):
@@ -42,9 +47,13 @@ def search(paths: Sequence[Path], session_id: str | None) -> Iterator[Line]:
                 for line in block.splitlines(keepends=True):
                     if needle in line or line.startswith(b"{") or (lacks_head and not line.endswith(TIME_ENDS)):
                         found.append((line, before))
+                        found_bytes += len(line) + len(before) + FOUND_OVERHEAD_BYTES
                         lacks_head = line.endswith(TIME_ENDS)
                     if line.endswith(b"\n"):  # A crash or a running writer can leave half a line at the end.
                         before = line
+                if session_id is not None and found_bytes > FOUND_BYTES_MAX:
+                    problem = f"too many lines here may be about {session_id} (FOUND_BYTES_MAX); is the file damaged?"
+                    raise OSError(errno.EFBIG, problem, str(path))
         last = event_in(before, layout) or {"number": first_of(path) - 1}
         head = None
         if following is None or last["number"] + 1 < following:
@@ -53,16 +62,17 @@ def search(paths: Sequence[Path], session_id: str | None) -> Iterator[Line]:
         for line, before in reversed(found):
             fields = event_in(line, layout) or {"event": None}
             if fields["event"] == GAP_EVENT:
-                yield _gap(fields.get("from", 0), fields["to"], event_in(before, layout) or {})
+                yield _gap(fields.get("from"), fields["to"], event_in(before, layout) or {})
             elif fields["event"]:
                 head = fields.setdefault("head", head)
                 if session_id in (None, fields.get("session_id")):
                     yield fields
 
 
-def _gap(first: int, last: int | None, before: Line) -> Line:
+def _gap(first: object, last: int | None, before: Line) -> Line:
+    first = first if type(first) is int else 0
     number = last or first - 1
-    wall_ms = before.get("wall_ms", 0)
+    wall_ms = 0 if before.get("event") == GAP_EVENT else before.get("wall_ms", 0)
     return {"event": GAP_EVENT, "number": number, "from": first, "to": last, "wall_ms": wall_ms}
 
 
@@ -75,16 +85,15 @@ class OwnerFound(NamedTuple):
     gaps: list[Line]  # what is missing between `last` and the moment
 
 
-def owner_at(paths: Sequence[Path], session_id: str, at_ms: int) -> OwnerFound:
+def owner_at(paths: Sequence[Path], session_id: str, at_ms: int, disk: Source = OS_DISK) -> OwnerFound:
     """Search the files of one node for the owner of a session. Raises OSError or FormatError if one cannot be read."""
-    end = len(paths)
-    while end > 1 and _begins_ms(paths[end - 1]) > at_ms:
-        end -= 1
     last = later = None
     gaps: list[Line] = []
-    for event in search(paths[: end + 1], session_id):  # the file after the moment, too, because of `later`
+    for event in search(_up_to(paths, at_ms, disk), session_id, disk):
         if event["wall_ms"] > at_ms:
             later = event if event["event"] in OWNER_EVENTS else later
+            if last is None:  # A gap at the beginning of a file has no time. Now it is known to be after the moment.
+                gaps = [gap for gap in gaps if gap["wall_ms"]]
         elif event["event"] == GAP_EVENT:
             gaps += [] if last else [event]
         elif event["event"] != "Refused":
@@ -96,28 +105,43 @@ def owner_at(paths: Sequence[Path], session_id: str, at_ms: int) -> OwnerFound:
     return OwnerFound(last, None, later, gaps)
 
 
-def why_unproven(paths: Sequence[Path], found: OwnerFound, at_ms: int) -> str | None:
-    """Return why the hash chain does not bear out what `owner_at` has found in these files, or None if it does.
+def relied_on(trail: Trail, found: OwnerFound, at_ms: int) -> Trail:
+    """Return the files that could change what `owner_at` has found, from the oldest event of the answer on.
 
-    This verifies the files from the oldest event of the answer to the moment, or to its newest event. So it also finds
-    an event in between that was changed to hide it from the search.
+    The first file after the moment is among them, because an event that was given a later time could hide there.
     """
-    numbers = [event["number"] for event in (found.since, found.last, found.later) if event is not None]
-    if not numbers:
-        return None
-    begin = max((at for at, path in enumerate(paths) if first_of(path) <= min(numbers)), default=0)
-    needed = [path for path in paths[begin + 1 :] if first_of(path) <= max(numbers) or _begins_ms(path) <= at_ms]
-    report = verify_files([paths[begin], *needed])
+    oldest = found.since or found.last
+    searched = trail._replace(paths=_up_to(trail.paths, at_ms, trail.disk))
+    return searched.between(oldest["number"] if oldest else NUMBER_MAX, NUMBER_MAX)
+
+
+def why_unproven(report: VerifyReport, found: OwnerFound, at_ms: int) -> str | None:
+    """Return why the hash chain does not bear out what `owner_at` has found, or None if it does.
+
+    `report` is about the files that `relied_on` has named. So this also finds an event that was changed or removed to
+    hide it from the search.
+    """
     if report.problems:
-        return f"{paths[begin].parent}: {report.problems[0]}"
-    if max(numbers) > report.last:
-        return f"{paths[begin].parent}: no chain head covers event {max(numbers)}, which may still be being written"
+        return report.problems[0]
+    newest = max((event["number"] for event in (found.last, found.later) if event is not None), default=0)
+    if newest > report.last:
+        return f"no chain head covers event {newest}, which may still be being written"
+    if report.unfinished and not found.gaps and report.last_wall_ms <= at_ms:
+        return f"no chain head covers the events after {report.last}, which may still be being written"
     return None
 
 
-def _begins_ms(path: Path) -> int:
+def _up_to(paths: Sequence[Path], at_ms: int, disk: Source) -> Sequence[Path]:
+    """The files up to the moment, and the one after it, which may tell what became of the owner."""
+    end = len(paths)
+    while end > 1 and _begins_ms(paths[end - 1], disk) > at_ms:
+        end -= 1
+    return paths[: end + 1]
+
+
+def _begins_ms(path: Path, disk: Source) -> int:
     """The time of the first event in a file."""
-    with open_lines(path) as file:
+    with open_lines(path, disk) as file:
         layout = read_layout(path, file)
         events = (event_in(line, layout) for line in lines_of(file))
-        return next((event["wall_ms"] for event in events if event and "wall_ms" in event), 0)
+        return next((event["wall_ms"] for event in events if event and event["event"] != GAP_EVENT), 0)

@@ -80,7 +80,7 @@ def main() -> None:
     Three or five nodes form a cluster, and the cluster gives each session exactly one owner. Most commands ask a
     running node through its API. These need no running node, because they work with files on this machine: init,
     doctor, config check, cert, route, wal, audit, snapshot inspect, snapshot restore, recover and upgrade. Of these
-    groups, only cert rotate-ca and audit tail ask nodes.
+    groups, cert rotate-ca and audit tail ask nodes, and so do audit owner, verify and head if no audit files are here.
 
     \b
     See it work, in less than a minute:
@@ -107,6 +107,7 @@ def main() -> None:
       3  The node could not prove that it has a majority, so nothing was done.
       4  The operation was rejected, so it was not done.
       5  The outcome is unknown. `raftstore outcome` tells it later.
-      6  Only from `raftstore status`: the cluster serves, but a node or some sessions need you.
+      6  From `raftstore status`: the cluster serves, but a node or some sessions need you.
+         From `raftstore audit`: the answer holds, but not all nodes could confirm it.
       75 Only from `raftstore run`: the gateway has given up for a reason that may pass. Start it again.
     """

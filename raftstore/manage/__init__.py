@@ -9,6 +9,9 @@ from typing import TYPE_CHECKING
 
 __all__ = [
     "Added",
+    "AuditCheck",
+    "AuditHeads",
+    "AuditOwner",
     "Bootstrapped",
     "Cluster",
     "Condition",
@@ -35,11 +38,13 @@ __all__ = [
     "bootstrap",
     "change_settings",
     "check_health",
+    "collect_audit_heads",
     "disable_wireguard_client",
     "drain_node",
     "enable_wireguard_client",
     "export_wireguard_server",
     "fail_over",
+    "find_owner",
     "import_wireguard_clients",
     "list_members",
     "list_wireguard_clients",
@@ -59,10 +64,13 @@ __all__ = [
     "show_wireguard_client",
     "transfer_leadership",
     "update_member",
+    "verify_audit",
 ]
 
 # Each command imports this package, and needs only a few of its modules. So a name is imported at its first use.
 if TYPE_CHECKING:
+    from raftstore.manage.audit import AuditCheck, AuditHeads, collect_audit_heads, verify_audit
+    from raftstore.manage.audit_owner import AuditOwner, find_owner
     from raftstore.manage.backup import SavedState, load_backup, save_backup
     from raftstore.manage.cluster import Cluster
     from raftstore.manage.cluster_map import read_cluster_map
@@ -107,6 +115,9 @@ if TYPE_CHECKING:
 else:
     _HOMES = {
         "Added": "membership",
+        "AuditCheck": "audit",
+        "AuditHeads": "audit",
+        "AuditOwner": "audit_owner",
         "Bootstrapped": "membership",
         "Cluster": "cluster",
         "Condition": "verdict",
@@ -133,11 +144,13 @@ else:
         "bootstrap": "membership",
         "change_settings": "settings",
         "check_health": "health",
+        "collect_audit_heads": "audit",
         "disable_wireguard_client": "wireguard",
         "drain_node": "maintenance",
         "enable_wireguard_client": "wireguard",
         "export_wireguard_server": "wireguard_files",
         "fail_over": "maintenance",
+        "find_owner": "audit_owner",
         "import_wireguard_clients": "wireguard_files",
         "list_members": "membership",
         "list_wireguard_clients": "wireguard_list",
@@ -157,6 +170,7 @@ else:
         "show_wireguard_client": "wireguard",
         "transfer_leadership": "maintenance",
         "update_member": "membership",
+        "verify_audit": "audit",
     }
 
     def __getattr__(name: str) -> object:

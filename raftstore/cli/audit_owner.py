@@ -1,0 +1,104 @@
+"""`raftstore audit owner` tells who owned a session at a moment."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import click
+
+from raftstore.audit.addresses import about_address
+from raftstore.audit.search import OwnerFound
+from raftstore.cli.audit_verify import trail_options
+from raftstore.cli.exits import DEGRADED, Failure
+from raftstore.cli.output import show
+from raftstore.cli.paths import TypedPath
+from raftstore.cli.target import Target, output_option
+from raftstore.manage.audit_owner import find_owner
+from raftstore.system.time_options import PastTime
+from raftstore.system.times import format_time
+
+_WHY = {
+    "SessionCreated": "it was created there",
+    "Revived": "it was created there again",
+    "TRANSFER": "{detail} handed it over",
+    "SessionAdmitted": "{detail} handed it over",  # This and the next are of sticky nodes with data format 1.
+    "RECLAIMED": "{detail} never received it",
+    "FAILOVER": "its former owner had stopped",
+    "AUTOMATIC_FAILOVER": "its former owner had stopped",
+}
+
+
+@click.command()
+@click.argument("session_id", metavar="SESSION")
+@click.argument("files", nargs=-1, type=TypedPath(path_type=Path))
+@click.option("--at", "at_ms", type=PastTime(), default="now", help='Such as "2026-12-17 03:12" or "2h ago".')
+@trail_options("Search only the files of this node. [default: of all]", output_option)
+def owner(target: Target, session_id: str, files: tuple[Path, ...], at_ms: int, through_api: bool | None) -> None:
+    """Tell which node owned a session at a moment, since when and why, and the address of its client.
+
+    The command finds the audit files as `audit verify` does: on this machine, or else at all nodes. The exit status is
+    1 if the files cannot tell, if their hash chain does not fit, or if nodes contradict each other. It is 6 if there is
+    an answer, but a node could not be asked or is damaged, or no second node confirms it.
+
+    \b
+      raftstore audit owner alice --at "2026-12-17 03:12"
+      raftstore audit owner alice --at 2h --api
+      raftstore audit owner alice --at "2026-12-17 03:12" collected/vpn-1 collected/vpn-2
+    """
+    told = find_owner(target, session_id, at_ms, files, through_api=through_api)
+    found = told.found
+    answer = _answer(session_id, at_ms, found, format_time)
+    in_seconds = partial(format_time, timespec="seconds")  # Programs find the milliseconds in the events.
+    body = {"answer": _answer(session_id, at_ms, found, in_seconds), **found._asdict()}
+    body["remote"] = (found.last or {}).get("remote") or None
+    body |= {"agree": told.agree, "remarks": told.remarks}
+    if found.last is None:
+        raise Failure(" ".join([answer, *told.remarks]), body=body)
+    lines = [answer]
+    if told.through_api:
+        names = ", ".join(told.agree)
+        lines.append(f"{names} tell the same." if len(told.agree) > 1 else f"Only {names} tells this.")
+    if told.through_api or told.has_damage:
+        lines += told.remarks
+    show(target.output, body, *lines)
+    if told.is_partial:
+        raise Failure("Not all nodes have confirmed this answer.", DEGRADED)
+
+
+def _answer(session_id: str, at_ms: int, found: OwnerFound, when: Callable[[int], str]) -> str:
+    """One sentence with the answer, and a further one for each thing that the reader must know beside it."""
+    at = when(at_ms)
+    last = found.last
+    event = found.since or found.last
+    later = found.later
+    if last is None or event is None:
+        notes = [f"These files do not say who owned {session_id} at {at}, because they have no event of it by then"]
+    else:
+        whom = last["owner"]
+        why = _WHY.get(event["reason"] or event["event"], "of an event that is missing here")
+        if last["to_state"] == "TERMINATED":
+            whom = "Nobody"
+            event = last
+            why = "it had ended ({reason})"
+        text = f"{whom} owned {session_id} at {at}, since {when(event['wall_ms'])}, because {why.format_map(event)}"
+        asked = f", asked by {who_asked(event)}" if who_asked(event) else ""
+        notes = [f"{text}{asked} (event {event['number']}, chain head {event['head']})"]
+        notes.append(about_address(last))
+        if last["to_state"] == "FROZEN":
+            notes.append("It was being moved at that moment, so no node could act for it")
+        elif later and "FAILOVER" in str(later["reason"]):
+            taken = f"{later['owner']} took it over at {when(later['wall_ms'])}"
+            notes.append(f"{taken}, because {whom} had stopped at some moment before")
+    for gap in found.gaps:
+        missing = f"Events {gap['from']} to {gap['to']} are missing here, and may tell something else"
+        ends = f"The files end with event {gap['number']}, of {when(gap['wall_ms'])}"
+        notes.append(missing if gap["to"] else ends)
+    return " ".join(f"{note}." for note in notes)
+
+
+def who_asked(event: dict[str, Any]) -> str:
+    """Who has asked for an event, and through which node."""
+    return " through ".join(str(event[key]) for key in ("asked_by", "node") if event.get(key))

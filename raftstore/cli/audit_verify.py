@@ -1,0 +1,116 @@
+"""`raftstore audit verify` and `head` prove that the trail is complete, unchanged and the same on all nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+import click
+
+from raftstore.audit.verify import VerifyReport
+from raftstore.cli.exits import DEGRADED, Failure
+from raftstore.cli.output import print_progress, show, table_of
+from raftstore.cli.paths import TypedPath
+from raftstore.cli.target import Option, Target, common_options, node_option, output_option, timeout_option
+from raftstore.manage.audit import AuditCheck, collect_audit_heads, verify_audit
+from raftstore.manage.cluster import TIMEOUT_DEFAULT_S
+
+_SHOWN = ("node", "cluster", "first", "last", "last_index", "gaps", "problems", "unfinished")  # of a report, as JSON
+
+
+def trail_options(node_text: str, *more: Option) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """The options that say where the audit files come from. The command gets a Target and `through_api`."""
+    text = "Ask the nodes, or read the files on this machine. [default: the files, if there are any]"
+    source = click.option("--api/--local", "through_api", default=None, show_default=False, help=text)
+    return common_options(source, node_option(node_text), *more, timeout_option(TIMEOUT_DEFAULT_S))
+
+
+@click.command()
+@click.argument("files", nargs=-1, type=TypedPath(path_type=Path))
+@click.option("--against", type=TypedPath(path_type=Path), help="Compare with heads that `audit head` has printed.")
+@click.option("--ca", type=TypedPath(path_type=Path), help="A former CA of those heads, beside the present one.")
+@trail_options("Verify only the files of this node. [default: of all]", output_option)
+def verify(
+    target: Target, files: tuple[Path, ...], against: Path | None, ca: Path | None, through_api: bool | None
+) -> None:
+    """Check that audit files are complete and unchanged, and equal on all nodes.
+
+    Without FILES the command reads the files of every node whose audit directory is on this machine. If there is none,
+    or with --api, it fetches the files of all nodes and checks them here. FILES are copies, one directory per node.
+
+    The exit status is 1 if anything is damaged, missing or different. It is 6 if nothing is, but a node could not be
+    asked or compared. Sticky nodes are not compared, because each has a trail of its own.
+
+    \b
+      raftstore audit verify
+      raftstore audit verify --api
+      raftstore audit verify collected/vpn-1 collected/vpn-2 collected/vpn-3
+    """
+    check = verify_audit(target, files, through_api=through_api, against=against, ca=ca)
+    headings = ("NODE", "FIRST", "LAST", "LOG INDEX", "CHAIN HEAD", "GAPS", "VERDICT")
+    rows = [
+        (r.node, r.first, r.last, r.last_index, r.head.hex()[:16], len(r.gaps), "DAMAGED" if r.problems else "whole")
+        for r in check.trails
+    ]
+    lines = [
+        f"{report.node}: the last write is not finished, or a crash has cut it: {report.unfinished}"
+        for report in check.trails
+        if report.unfinished
+    ]
+    lines += _findings(check)
+    if check.are_separate:
+        lines.append('With strategy "sticky" each node has a trail of its own, so they are not compared.')
+    lines += [f"{', '.join(group)} tell the same about all events that they share." for group in check.agree]
+    if against and not check.has_failed:
+        lines.append(f"Nobody has rewritten the history since the heads in {against} were signed.")
+    told = {
+        "trails": [_as_dict(report) for report in check.trails],
+        "agree": check.agree,
+        "differences": check.differences,
+        "not_compared": check.not_compared,
+    }
+    show(target.output, told, table_of(headings, rows), *lines)
+    _end(check)
+
+
+@click.command()
+@trail_options("Print only the head of this node. [default: of all]")
+def head(target: Target, through_api: bool | None) -> None:
+    """Print the newest chain head of each node, signed with the key of the node.
+
+    Keep it where nobody who can change the audit files can change it. `audit verify --against` compares with it later.
+
+    The command signs the heads of the nodes on this machine. If there is none, or with --api, it asks all nodes for
+    their heads, and says on stderr how they compare. The exit status is then that of `audit verify`.
+
+    \b
+      raftstore audit head | ssh witness 'cat >> heads'
+    """
+    signed, check = collect_audit_heads(target, through_api=through_api)
+    for line in signed:
+        click.echo(line)
+    for line in _findings(check):
+        print_progress(line)
+    for group in check.agree:
+        print_progress(f"{', '.join(group)} tell the same.")
+    _end(check)
+
+
+def _findings(check: AuditCheck) -> list[str]:
+    problems = [f"{report.node}: {problem}" for report in check.trails for problem in report.problems]
+    return [*problems, *check.differences, *check.not_compared]
+
+
+def _end(check: AuditCheck) -> None:
+    """End with the exit status that the check deserves."""
+    if check.has_failed:
+        damaged = sum(bool(report.problems) for report in check.trails)
+        found = f"Damaged or incomplete audit trails: {damaged} of {len(check.trails)}"
+        raise Failure(f"{found}. Differences: {len(check.differences)}.")
+    if check.is_partial:
+        raise Failure("Nothing false was found, but not all nodes could be asked and compared.", DEGRADED)
+
+
+def _as_dict(report: VerifyReport) -> dict[str, object]:
+    values = {name: getattr(report, name) for name in _SHOWN}
+    return values | {"files": [str(path) for path in report.paths], "head": report.head.hex()}

@@ -1,0 +1,236 @@
+"""Finds the audit trails that a procedure reads: in directories that somebody names, on this machine, or at the nodes.
+
+The files of a node come through its API piece by piece, when a reader first needs them. Each piece is fetched once and
+kept in a temporary file without a name. So a node cannot show one thing to the search and another to the verifier.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import IO, TYPE_CHECKING, TypeVar
+
+from raftstore.audit.lines import first_of
+from raftstore.audit.read import PIECE_BYTES, DamagedArchiveError, Trail, list_files, with_archived
+from raftstore.config import ClusterConfig
+from raftstore.errors import InvalidArgument, RaftstoreError
+from raftstore.manage.cluster import Cluster
+from raftstore.manage.errors import NoNodeAnswersError, ProcedureError
+from raftstore.manage.views import Unanswered
+
+if TYPE_CHECKING:
+    from raftstore.client import Client
+
+T = TypeVar("T")
+
+SPARE_BYTES_MIN = 32 << 20  # The copies leave so much of the temporary directory free.
+
+TOO_OLD = "its release does not serve audit files; upgrade it, or type this on its machine"
+
+
+@dataclass
+class Trails:
+    """The trails that can be read, and why those of other nodes cannot."""
+
+    found: list[Trail] = field(default_factory=list)
+    absent: dict[str, str] = field(default_factory=dict)  # a sentence for each node, by its id
+    unreadable: set[str] = field(default_factory=set)  # those of them whose files came, and are damaged
+    heads: dict[str, str] = field(default_factory=dict)  # what each node has given as its signed head
+    through_api: bool = False
+
+    def each(self, work: Callable[[Trail], T]) -> list[tuple[Trail, T]]:
+        """Do the work for each trail. If a node fails meanwhile, it becomes absent, and the others still count."""
+        results = []
+        for trail in self.found:
+            try:
+                results.append((trail, work(trail)))
+            except (RaftstoreError, OSError) as problem:
+                if not self.through_api or isinstance(problem, NoRoomError):
+                    raise
+                if isinstance(problem, DamagedArchiveError):
+                    self.unreadable.add(trail.node)
+                    self.absent[trail.node] = f"{_in_words(problem)}."
+                else:
+                    self.leave_out(trail.node, _in_words(problem))
+        self.found = [trail for trail, _ in results]
+        if not results:
+            raise ProcedureError(" ".join(self.absent.values()))
+        return results
+
+    def leave_out(self, node_id: str, reason: str) -> None:
+        """Note that a node could not be asked."""
+        self.absent[node_id] = f"{node_id} could not be asked: {reason.rstrip('.')}."
+
+
+class NoRoomError(ProcedureError):
+    """The temporary directory cannot hold the copies."""
+
+
+@contextmanager
+def open_trails(
+    cluster: Cluster, files: Sequence[Path] = (), through_api: bool | None = None, *, with_heads: bool = False
+) -> Iterator[Trails]:
+    """Yield the trails in `files`, or else those of the cluster's nodes.
+
+    Unless `through_api` decides, the nodes are asked if none of them has audit files on this machine.
+    """
+    if files and through_api:
+        raise InvalidArgument("files", "cannot be named if the nodes are asked through the API")
+    if files:
+        yield Trails(_given(files))
+        return
+    here = Trails() if through_api else _on_this_machine(cluster)
+    if here.found:
+        yield here
+    elif through_api is False:
+        raise ProcedureError(next(iter(here.absent.values())))
+    else:
+        with ExitStack() as stack, tempfile.TemporaryFile() as store:
+            yield _at_the_nodes(cluster, stack, store, with_heads=with_heads)
+
+
+def files_of(config: ClusterConfig, node_id: str) -> list[Path]:
+    """The audit files of a node on this machine, with those in the archive that are older."""
+    directory = config.node(node_id).audit_dir
+    archive = config.archive_of(node_id)
+    files = list_files(directory) if directory.is_dir() else []
+    return with_archived(files, list_files(archive, ending=".gz") if archive.is_dir() else [])
+
+
+def _given(files: Sequence[Path]) -> list[Trail]:
+    """The files of each directory, from a list of files and directories. Files in one directory belong to one node."""
+    trails: dict[Path, list[Path]] = {}
+    for path in files:
+        found = list_files(path, ending=(".jsonl", ".gz")) if path.is_dir() else [path]
+        if not found:
+            raise ProcedureError(f"{path}: no audit files here. Their names have the form audit-NUMBER.jsonl.")
+        for one in found:
+            trails.setdefault(one.parent, []).append(one)
+    return [Trail(sorted(paths, key=first_of)) for paths in trails.values()]
+
+
+def _on_this_machine(cluster: Cluster) -> Trails:
+    trails = Trails()
+    for node in cluster.nodes:
+        if paths := files_of(cluster.config, node.id):
+            trails.found.append(Trail(paths))
+        else:
+            trails.absent[node.id] = f"{node.id} has no audit files here in {node.audit_dir}. --api asks the nodes."
+    return trails
+
+
+def _at_the_nodes(cluster: Cluster, stack: ExitStack, store: IO[bytes], *, with_heads: bool) -> Trails:
+    runner = stack.enter_context(asyncio.Runner())
+    views = runner.run(cluster.ask_all())
+    silent = {name: view.reason for name, view in views.items() if isinstance(view, Unanswered)}
+    if len(silent) == len(views):
+        first = cluster.nodes[0]
+        advice = f"{first.id} has no audit files here in {first.audit_dir}, so start a node, or name copies of them"
+        if files_of(cluster.config, first.id):
+            advice = "With --local the command reads the files on this machine"
+        raise NoNodeAnswersError([f"{name} ({reason})" for name, reason in silent.items()], advice)
+    trails = Trails(through_api=True)
+    for name in views:
+        if name in silent:
+            trails.leave_out(name, silent[name])
+            continue
+        client = cluster.client(cluster.config.node(name))
+        stack.callback(_close, runner, client)
+        try:
+            if with_heads:  # This comes first, so that the files that are listed reach as far as the head.
+                trails.heads[name] = runner.run(client.audit_head())
+            sizes = runner.run(client.audit_files())
+        except RaftstoreError as problem:
+            trails.leave_out(name, _in_words(problem))
+            continue
+        listed = sorted((Path(name, file) for file in sizes if "/" not in file), key=first_of)
+        listed = [path for path in listed if first_of(path) >= 0]
+        archived = [path for path in listed if path.suffix == ".gz"]
+        if paths := with_archived([path for path in listed if path.suffix != ".gz"], archived):
+            trails.found.append(Trail(paths, _Copies(runner, client, sizes, store), name))
+        else:
+            trails.leave_out(name, "it has no audit files")
+    return trails
+
+
+def _close(runner: asyncio.Runner, client: Client) -> None:
+    runner.run(client.close())
+
+
+def _in_words(problem: Exception) -> str:
+    match problem:
+        case InvalidArgument(field="path"):
+            return TOO_OLD
+        case InvalidArgument():
+            return problem.problem
+        case OSError() if problem.filename:
+            return f"{problem.filename}: {problem.strerror}"
+        case _:
+            return getattr(problem, "detail", "") or str(problem)
+
+
+class _Copies:
+    """The files of one node, as long as they were when it listed them. This is a `Source` for the readers."""
+
+    def __init__(self, runner: asyncio.Runner, client: Client, sizes: dict[str, int], store: IO[bytes]) -> None:
+        self._runner = runner
+        self._client = client
+        self._sizes = sizes
+        self._store = store
+        self._places: dict[tuple[str, int], int] = {}  # where the store has a piece, by its file and its offset there
+
+    def open(self, path: str, *, read_only: bool) -> _Copy:
+        name = Path(path).name
+        return _Copy(self, name, self._sizes[name])
+
+    def read(self, name: str, offset: int, size: int) -> bytes:
+        """Return bytes of a file, at most up to the end of the piece in which they begin."""
+        within = offset % PIECE_BYTES
+        begin = offset - within
+        length = min(PIECE_BYTES, self._sizes[name] - begin)
+        if (name, begin) not in self._places:
+            self._places[name, begin] = self._keep(self._runner.run(self._fetch(name, begin, length)))
+        return os.pread(self._store.fileno(), min(size, length - within), self._places[name, begin] + within)
+
+    async def _fetch(self, name: str, begin: int, length: int) -> bytes:
+        piece = await self._client.audit_piece(name, begin)
+        if len(piece) < length:
+            raise ProcedureError(f"{name} has become shorter while it was read")
+        return piece[:length]
+
+    def _keep(self, piece: bytes) -> int:
+        directory = tempfile.gettempdir()
+        if shutil.disk_usage(directory).free < len(piece) + SPARE_BYTES_MIN:
+            raise NoRoomError(f"{directory} has no room for copies of the audit files. Set TMPDIR to a larger place.")
+        place = self._store.tell()
+        self._store.write(piece)
+        self._store.flush()
+        return place
+
+
+class _Copy:
+    """One open file of `_Copies`."""
+
+    def __init__(self, copies: _Copies, name: str, size: int) -> None:
+        self._copies = copies
+        self._name = name
+        self._size = size
+
+    def pread(self, size: int, offset: int) -> bytes:
+        data = b""
+        end = min(offset + size, self._size)
+        while (at := offset + len(data)) < end:
+            data += self._copies.read(self._name, at, end - at)
+        return data
+
+    def size(self) -> int:
+        return self._size
+
+    def close(self) -> None:
+        """The copies stay for the next reader."""
