@@ -141,3 +141,27 @@ function drawFocus(pen, lane, y, x, width) {
   pen.beginPath(); pen.arc(at, y + (step.kind === "own" ? 11 : 24.5), 8, 0, 7); pen.stroke();
   pen.lineWidth = 1;
 }
+
+function drawOps(pen, lane, y, x) {
+  const last = {};
+  for (let place = lowest(lane.ops, OP.at, view.from - lane.longest); place < lane.ops.length; place++) {
+    const op = lane.ops[place];
+    if (op[OP.at] > view.to) break;
+    if (!isMarked(op)) continue;
+    const at = Math.round(x(op[OP.at])), end = x(op[OP.at] + Math.max(op[OP.lasted], 0)), kind = op[OP.outcome] || (isRead(op) ? "read" : 0);
+    const colour = [colours.ok, colours.fail, colours.info][op[OP.outcome]];
+    if (last[kind] === at && end - at < 3) continue;
+    last[kind] = at;
+    pen.strokeStyle = pen.fillStyle = colour;
+    pen.globalAlpha = kind === "read" ? 0.45 : 0.9;
+    if (end - at > 3) pen.fillRect(at, y + 4, end - at, 1);
+    pen.lineWidth = 1.4;
+    pen.beginPath();
+    if (kind === 0) { pen.moveTo(at - 3, y + 8); pen.lineTo(at + 3, y + 8); pen.lineTo(at, y + 1); pen.fill(); }
+    else if (kind === "read") { pen.moveTo(at, y + 2); pen.lineTo(at, y + 7); pen.stroke(); }
+    else if (kind === 1) { pen.moveTo(at - 3, y + 1.5); pen.lineTo(at + 3, y + 7.5); pen.moveTo(at + 3, y + 1.5); pen.lineTo(at - 3, y + 7.5); pen.stroke(); }
+    else { pen.font = "bold 11px system-ui, 'DejaVu Sans', sans-serif"; pen.fillText("?", at - 3, y + 5); pen.font = "11px system-ui, 'DejaVu Sans', sans-serif"; }
+  }
+  pen.globalAlpha = 1;
+  pen.lineWidth = 1;
+}

@@ -1,4 +1,5 @@
 // The data of the page, and every question about it that needs no screen. Rows are arrays; the names of their places:
+const OP = { at: 0, lasted: 1, f: 2, outcome: 3, node: 4, reason: 5, version: 6, owner: 7, epoch: 8, event: 9 };
 const BAR = { from: 0, to: 1, node: 2, epoch: 3, count: 4, exact: 5 };
 const BAD = { from: 0, to: 1, checker: 2, text: 3, two: 4 };
 const LEADER = { from: 0, to: 1, node: 2, term: 3 };
@@ -110,3 +111,13 @@ function zoom(factor, at = (view.from + view.to) / 2) {
   look(at - share * span, at - share * span + span);
 }
 const pan = (share) => { const by = (view.to - view.from) * share; look(view.from + by, view.to + by); };
+
+// The first place in rows, ordered by `field`, whose value is not below `value`.
+function lowest(rows, field, value) {
+  let low = 0, high = rows.length;
+  while (low < high) {
+    const middle = (low + high) >> 1;
+    if (rows[middle][field] < value) low = middle + 1; else high = middle;
+  }
+  return low;
+}

@@ -1,11 +1,14 @@
 """The page of `raftstore page`: one file with its style and scripts, which loads nothing else.
 
-`history.py` turns audit events into what the page draws, and into sentences.
+`server.py` serves it, and `watch.py` asks the nodes. `leases.py`, `lanes.py`, `history.py` and `clients.py` turn their
+answers into what the page shows.
 """
 
 from __future__ import annotations
 
 from importlib import resources
+
+SCRIPTS = ("lanes.js", "words.js", "chart.js", "zoom.js", "clients.js", "page.js")  # in the order in which they run
 
 
 def _part(name: str) -> str:
@@ -19,5 +22,5 @@ def lanes_script() -> str:
 
 def page(nonce: str) -> str:
     """Return the page. The browser runs only scripts that carry the nonce."""
-    script = f"{lanes_script()}\n{_part('page.js')}"
+    script = "\n".join(map(_part, SCRIPTS))
     return _part("page.html").replace("@NONCE@", nonce).replace("@CSS@", _part("page.css")).replace("@JS@", script)

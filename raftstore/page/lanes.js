@@ -1,28 +1,17 @@
-// Draws the lanes of sessions on the canvas #lanes: who owned each session when, and what was asked for it.
+// Draws the lanes of sessions on the canvas #lanes: who owned each session when.
 // Two pages use this: the one of `raftstore page`, and the report of a test run. Nothing here changes data.
 //
 // The page defines `data`, `visible` (the lanes in sight), `view` and `wanted` (what the reader has chosen), `ticks` (of
-// the axis of time), `isRead`, `isMarked`, the looks of the nodes and faults (FILLS, INKS, HATCHES, BANDS), and
+// the axis of time), the looks of the nodes and faults (FILLS, INKS, HATCHES, BANDS), and
 // `drawLane`, which puts a lane together. Times have any unit. Rows are arrays; the names of their places:
 "use strict";
 const OWN = { from: 0, known: 1, to: 2, node: 3, epoch: 4, state: 5, first: 6, last: 7 };
-const OP = { at: 0, lasted: 1, f: 2, outcome: 3, node: 4, reason: 5, version: 6, owner: 7, epoch: 8, event: 9 };
 const FAULT = { kind: 0, from: 1, to: 2, nodes: 3, detail: 4, open: 5 };
 
 const text = (names, number) => (number < 0 ? "none" : names[number]);
 const LANE = 40;
 const lanes_ = document.getElementById("lanes");
 let colours = {}, hatches = new Map();
-
-// The first place in rows, ordered by `field`, whose value is not below `value`.
-function lowest(rows, field, value) {
-  let low = 0, high = rows.length;
-  while (low < high) {
-    const middle = (low + high) >> 1;
-    if (rows[middle][field] < value) low = middle + 1; else high = middle;
-  }
-  return low;
-}
 
 function readColours() {
   const style = getComputedStyle(document.documentElement);
@@ -133,32 +122,9 @@ function drawOwn(pen, row, y, x, width) {
   const name = text(data.nodes, node), short = { ATTACHED: "", RECOVERING: " recovering", FROZEN: " frozen" }[state] ?? " " + state;
   if (right > sure) nodeBar(pen, node, sure, y + 5, right - sure, 6, dim ? 0.1 : 0.3, []);
   const thin = state === "ATTACHED" ? 0 : 2;
-  nodeBar(pen, node, left, y + thin, sure - left, 16 - 2 * thin, dim ? 0.15 : 1,
-    thin ? [`${name} e${row[OWN.epoch]}${short}`, `${name} e${row[OWN.epoch]}`, name] : [`${name} epoch ${row[OWN.epoch]}`, `${name} e${row[OWN.epoch]}`, name]);
+  const labels = [thin ? `${name} e${row[OWN.epoch]}${short}` : `${name} epoch ${row[OWN.epoch]}`, `${name} e${row[OWN.epoch]}`, name];
+  if (data.tags && node >= 0) labels.push(data.tags[node]); // the shortest name of the node
+  nodeBar(pen, node, left, y + thin, sure - left, 16 - 2 * thin, dim ? 0.15 : 1, labels);
   if (state === "FROZEN") { pen.strokeStyle = colours.ink; pen.setLineDash([3, 2]); pen.strokeRect(left + 0.5, y + 0.5, Math.max(sure - left - 1, 1), 15); pen.setLineDash([]); }
   if (right - left > 3) { pen.fillStyle = colours.ink; pen.fillRect(left, y, 1, 16); }
-}
-
-function drawOps(pen, lane, y, x) {
-  const last = {};
-  for (let place = lowest(lane.ops, OP.at, view.from - lane.longest); place < lane.ops.length; place++) {
-    const op = lane.ops[place];
-    if (op[OP.at] > view.to) break;
-    if (!isMarked(op)) continue;
-    const at = Math.round(x(op[OP.at])), end = x(op[OP.at] + Math.max(op[OP.lasted], 0)), kind = op[OP.outcome] || (isRead(op) ? "read" : 0);
-    const colour = [colours.ok, colours.fail, colours.info][op[OP.outcome]];
-    if (last[kind] === at && end - at < 3) continue;
-    last[kind] = at;
-    pen.strokeStyle = pen.fillStyle = colour;
-    pen.globalAlpha = kind === "read" ? 0.45 : 0.9;
-    if (end - at > 3) pen.fillRect(at, y + 4, end - at, 1);
-    pen.lineWidth = 1.4;
-    pen.beginPath();
-    if (kind === 0) { pen.moveTo(at - 3, y + 8); pen.lineTo(at + 3, y + 8); pen.lineTo(at, y + 1); pen.fill(); }
-    else if (kind === "read") { pen.moveTo(at, y + 2); pen.lineTo(at, y + 7); pen.stroke(); }
-    else if (kind === 1) { pen.moveTo(at - 3, y + 1.5); pen.lineTo(at + 3, y + 7.5); pen.moveTo(at + 3, y + 1.5); pen.lineTo(at - 3, y + 7.5); pen.stroke(); }
-    else { pen.font = "bold 11px system-ui, 'DejaVu Sans', sans-serif"; pen.fillText("?", at - 3, y + 5); pen.font = "11px system-ui, 'DejaVu Sans', sans-serif"; }
-  }
-  pen.globalAlpha = 1;
-  pen.lineWidth = 1;
 }

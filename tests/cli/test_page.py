@@ -7,50 +7,61 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.error import HTTPError
+from urllib.parse import quote
 from urllib.request import Request, urlopen
 
 import pytest
 from aiohttp import web
 
-from raftstore.cli.page import Watch, application
 from raftstore.cli.target import Target
-from raftstore.page import history
+from raftstore.errors import Unavailable
+from raftstore.page import clients, watch
+from raftstore.page.server import application
+from raftstore.types import Binding, Reason, Session, SessionState, Table
+from raftstore.wireguard.clients import CLIENTS, ClientEntry, new_key
 from tests.support import browser as browsers
 from tests.support.browser import Browser
 from tests.support.fake_cluster import cli
+from tests.support.fake_node import NOW_MS
+from tests.support.page_events import T0, event
 
 if TYPE_CHECKING:
     from tests.support.fake_cluster import FakeCluster
 
+Serve = Callable[[], str]
+
+ENDPOINT = "203.0.113.9:4500"
+KEY = new_key()
+SEALED = new_key()
 TOKEN = "the-token"
 MARKUP = "<img/src=x/onerror=document.title='broken'>"  # a session id that the API allows
-T0 = 1_800_000_000_000
-BLANK = {"to_state": "ATTACHED", "from_state": "ATTACHED", "session_id": None, "asked_by": None, "detail": None}
-
-
-def event(kind: str, at_s: float, node: str = "vpn-1", **fields: Any) -> dict[str, Any]:
-    found = {**BLANK, "event": kind, "wall_ms": T0 + round(at_s * 1000), "node": node, "op": "reattach"}
-    return found | {"owner": node, "epoch": 1, "state_version": 1, "reason": None} | fields
 
 
 @pytest.fixture
-def address(cluster: FakeCluster) -> Iterator[str]:
-    """Where the page of the fake cluster is served."""
+def serve(cluster: FakeCluster) -> Iterator[Serve]:
+    """Serves the page of the fake cluster, with cluster.conf as it is by then, and returns its address."""
+    runners = []
 
-    async def start() -> web.AppRunner:
-        target = Target(cluster.path)
-        runner = web.AppRunner(application(Watch(target, fresh_s=0), TOKEN), access_log=None)
+    async def start() -> str:
+        runner = web.AppRunner(application(watch.Watch(Target(cluster.path), fresh_s=0), TOKEN), access_log=None)
+        runners.append(runner)
         await runner.setup()
         await web.TCPSite(runner, "127.0.0.1", 0).start()
-        return runner
+        return f"http://127.0.0.1:{runner.addresses[0][1]}/{TOKEN}/"
 
-    runner = cluster.on_loop(start())
-    yield f"http://127.0.0.1:{runner.addresses[0][1]}/{TOKEN}/"
-    cluster.on_loop(runner.cleanup())
+    yield lambda: cluster.on_loop(start())
+    for runner in runners:
+        cluster.on_loop(runner.cleanup())
+
+
+@pytest.fixture
+def address(serve: Serve) -> str:
+    return serve()
 
 
 def ask(address: str, path: str) -> Any:
@@ -94,13 +105,14 @@ def test_the_state_begins_with_the_verdict(cluster: FakeCluster, address: str) -
         "vpn-3 is gone; 3 sessions wait",
         "raftstore failover --from vpn-3",
     )
-    [[kind, begin, end, node, _, is_open]] = found["past"]["faults"]
-    assert (found["past"]["kinds"][kind], node, is_open) == ("gone", "vpn-3", True) and begin <= end
+    [[node, begin, end]] = found["past"]["outages"]
+    assert found["past"]["nodes"][node] == "vpn-3" and begin <= end
     for fake in cluster.nodes.values():
         fake.leader = None
     stale = ask(address, "state")
     assert (stale["exit_code"], stale["is_sure"]) == (3, False)
     assert found["sure_ms"] <= stale["sure_ms"] <= stale["now_ms"]
+    assert len(stale["past"]["without_majority"]) == 1
 
 
 def test_the_page_names_a_node_of_another_release(cluster: FakeCluster, address: str) -> None:
@@ -130,13 +142,14 @@ def test_a_session_is_explained_by_every_gateway(cluster: FakeCluster, address: 
     """Each says whether its client could reattach there, and why not. The history comes from the audit trail."""
     cluster.run("session", "create", "alice", "--node", "vpn-1")
     cluster.stop("vpn-3")
-    cluster.call(lambda: cluster.nodes["vpn-1"].add_event(**event("SessionCreated", 0, session_id="alice")))
+    created = event("SessionCreated", 0, session_id="alice", remote=ENDPOINT)
+    cluster.call(lambda: cluster.nodes["vpn-1"].add_event(**created))
     ask(address, "state")
     found = ask(address, "session?id=alice")
     assert found["session"]["owner"] == "vpn-1"
     assert [node["accepts"] for node in found["nodes"]] == [True, False, None]
     assert found["nodes"][1]["why"] == "SESSION_NOT_FOUND"
-    assert found["history"] == [[T0, "begins at vpn-1"]]
+    assert found["history"] == [[T0, f"begins at vpn-1, from {ENDPOINT}"]]
     assert "This is no id" in ask(address, "session?id=a%20b")["nodes"][0]["why"]
 
 
@@ -162,38 +175,92 @@ def test_what_is_missing_is_said_before_the_page_is_served(tmp_path: Path) -> No
     assert "operator.pem: there is no such file" in result.stderr
 
 
-# --- the past
+# --- waiting sessions and WireGuard clients
 
 
-def test_lanes_follow_the_owner() -> None:
-    """The first event of the trail may be a move. It names the former owner."""
-    moved = event("OwnerChanged", 5, owner="vpn-2", epoch=2, reason="TRANSFER", detail="vpn-1")
-    refused = event("Refused", 6, "vpn-3", reason="OWNERSHIP_CONFLICT")
-    rows = history.own_rows([moved, refused], ["vpn-1", "vpn-2"], T0 + 7000, T0 + 9000)
-    assert [row[:5] for row in rows] == [[0, T0 + 5000, T0 + 5000, 0, 1], [T0 + 5000, T0 + 7000, T0 + 9000, 1, 2]]
-    assert [mark[3] for mark in history.marks([moved, refused])] == [0, 1]
+def put(cluster: FakeCluster, name: str, owner: str, state: SessionState = SessionState.ATTACHED) -> None:
+    """Let all nodes know a session about which the trail says nothing."""
+    for node in cluster.nodes.values():
+        node.sessions[name] = Session(name, state, owner, 1, 1, Binding("wg0", "udp", ENDPOINT), 0, 0)
 
 
-def test_an_owner_that_the_trail_does_not_name_is_uncertain() -> None:
-    """A takeover does not say whose session it was, and the events before it may be gone."""
-    taken = event("OwnerChanged", 5, owner="vpn-2", epoch=2, reason="FAILOVER")
-    [unknown, now] = history.own_rows([taken], ["vpn-1", "vpn-2"], T0 + 7000, T0 + 9000)
-    assert unknown[:5] == [0, 0, T0 + 5000, -1, 1]
-    assert now[:5] == [T0 + 5000, T0 + 7000, T0 + 9000, 1, 2]
+def test_sessions_that_wait_come_first_among_many(cluster: FakeCluster, address: str) -> None:
+    """Their ids are the last of all, and ended sessions of the same gateway fill a whole page before them."""
+    for number in range(watch.LISTED):
+        put(cluster, f"a{number}", "vpn-1")
+        put(cluster, f"b{number}", "vpn-3", SessionState.TERMINATED)
+    put(cluster, "z1", "vpn-3")
+    put(cluster, "z2", "vpn-3", SessionState.RECOVERING)
+    past = ask(address, "state")["past"]
+    assert (len(past["lanes"]), past["has_more"]) == (watch.LANES_MAX, True)
+    assert [(lane["id"], lane["waits"]) for lane in past["lanes"][:3]] == [("z1", True), ("z2", True), ("a0", False)]
+    assert past["lanes"][0]["address"] == ENDPOINT
 
 
-def test_the_trail_tells_who_was_gone() -> None:
-    """A takeover tells it of a node that was lost, and its next start ends that. Overlapping spans are one."""
-    events = [
-        event("SessionCreated", 0, "vpn-3", session_id="s"),
-        event("OwnerChanged", 5, "vpn-2", session_id="s", reason="FAILOVER"),
-        event("NodeJoined", 9, "vpn-3"),
-        event("NodeLeft", 20, "vpn-1"),
-    ]
-    told = history.losses(events)
-    assert told == [("vpn-3", T0 + 5000, T0 + 9000), ("vpn-1", T0 + 20_000, None)]
-    seen = ("vpn-3", T0 + 2000, T0 + 10_000)
-    assert history.joined([*told, seen]) == [told[1], seen]
+def with_clients(cluster: FakeCluster, labels: dict[str, str | None]) -> None:
+    """Make the nodes WireGuard gateways. vpn-1 serves these clients."""
+    table = '[wireguard]\naddress = "198.51.100.10"\nclients = ["10.8.0.0/16"]\nnetworks = ["10.0.0.0/24"]\n'
+    cluster.path.write_text(cluster.path.read_text() + table)
+    entries = {}
+    for number, (name, label) in enumerate(labels.items(), 2):
+        inner = f"10.8.{number // 256}.{number % 256}"
+        entries[CLIENTS + name] = ClientEntry(KEY, (inner,), KEY, label, sealed_key=SEALED).pack()
+        put(cluster, name, "vpn-1")
+    for node in cluster.nodes.values():
+        node.shared_table = Table(1, entries)
+
+
+def listed(address: str, find: str = "") -> Any:
+    """Return the state as soon as it has the clients. The test's time limit ends this."""
+    while (state := ask(address, f"state?find={quote(find)}"))["clients"]["listed_ms"] is None:
+        assert state["clients"]["problem"] is None
+    return state
+
+
+def test_clients_have_labels_endpoints_and_handshakes_but_no_keys(cluster: FakeCluster, serve: Serve) -> None:
+    with_clients(cluster, {"c1": "Zoë's\x1b laptop", "c2": None})
+    put(cluster, "c2", "vpn-3")
+    cluster.nodes["vpn-1"].extra_status = {"clients": {"c1": {"last_handshake": 1_700_000_000}}}
+    address = serve()
+    state = listed(address)
+    waiting, laptop = state["clients"]["rows"]
+    assert (waiting["id"], waiting["state"]) == ("c2", "waiting")
+    assert (laptop["label"], laptop["endpoint"]) == ("Zoë's\\x1b laptop", ENDPOINT)
+    assert laptop["handshake_ms"] == 1_700_000_000_000
+    assert [lane["label"] for lane in state["past"]["lanes"]] == [None, laptop["label"]]
+    told = json.dumps([state, ask(address, "session?id=c1")])
+    assert SEALED not in told and KEY not in told
+    taken = event("OwnerChanged", 0, "vpn-2", session_id="c2", epoch=2, reason="FAILOVER")
+    cluster.call(lambda: cluster.nodes["vpn-1"].add_event(**taken))
+    moved = listed(address)["clients"]["rows"][0]
+    assert (moved["gateway"], moved["state"]) == ("vpn-2", "unknown"), "the list must not contradict the lanes"
+
+
+def test_many_clients_are_listed_seldom_and_found_by_label(
+    cluster: FakeCluster, serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(clients, "FRESH_PER_CLIENT_S", 10)
+    monkeypatch.setattr(clients, "CLIENTS_FRESH_S", 0)
+    with_clients(cluster, {f"c{number:04}": f"Laptop {number}" for number in range(500)})
+    address = serve()
+    table = listed(address)["clients"]
+    assert (table["total"], len(table["rows"])) == (500, clients.CLIENTS_SHOWN_MAX)
+    calls = cluster.nodes["vpn-1"].calls
+    calls.clear()
+    for find in ("laptop 499", "10.8.1.245"):
+        state = listed(address, find)
+        assert [row["id"] for row in state["clients"]["rows"]] == ["c0499"]
+        assert [lane["label"] for lane in state["past"]["lanes"]] == ["Laptop 499"]
+    assert "read_table" not in [call[0] for call in calls]
+
+
+def test_the_page_says_why_it_has_no_clients(cluster: FakeCluster, serve: Serve) -> None:
+    with_clients(cluster, {"c1": None})
+    cluster.nodes["vpn-1"].failure = Unavailable(Reason.NO_QUORUM)
+    address = serve()
+    while (problem := ask(address, "state")["clients"]["problem"]) is None:
+        pass
+    assert "NO_QUORUM" in problem
 
 
 # --- the browser
@@ -208,7 +275,7 @@ def chromium() -> Iterator[Browser]:
 
 
 @pytest.fixture
-def page(address: str, chromium: Browser) -> Iterator[Browser]:
+def page(serve: Serve, chromium: Browser) -> Iterator[Browser]:
     """The browser. It leaves the page before its server ends, because the page would go on asking."""
     chromium.problems.clear()
     yield chromium
@@ -267,3 +334,111 @@ def test_the_page_admits_that_it_may_be_stale(cluster: FakeCluster, address: str
     page.ask("globalThis.fetch = () => Promise.reject(new Error())")
     until(page, "document.getElementById('sentence').textContent.startsWith('Nobody answers this page')")
     assert not page.ask("document.getElementById('stale').hidden")
+
+
+def test_labels_stay_text_and_fit_a_phone(cluster: FakeCluster, serve: Serve, page: Browser) -> None:
+    label = MARKUP + "x" * 80
+    with_clients(cluster, {"c1": label})
+    page.size(360, 740)
+    page.open(serve())
+    until(page, "document.querySelector('#clients button')")
+    page.ask("document.querySelector('#clients button').click()")
+    until(page, "!document.getElementById('session').hidden")
+    for place in ("#clients button", "#names span", "#session h3"):
+        assert page.ask(f"document.querySelector('{place}').textContent").startswith(label)
+    assert ENDPOINT in page.ask("document.querySelector('#clients tr').textContent")
+    assert page.ask("[document.images.length, document.documentElement.scrollWidth <= 360]") == [0, True]
+    assert page.problems == []
+
+
+def open_lanes(page: Browser, address: str) -> tuple[float, float, float]:
+    """Open the page, and return the left end, the width and the middle height of the first lane."""
+    page.size(1280, 1200)
+    page.open(address)
+    until(page, "document.querySelector('#names button')")
+    left, width, top = page.ask("(({ left, width, top }) => [left, width, top])(lanes_.getBoundingClientRect())")
+    return left, width, top + 12
+
+
+def test_the_bar_of_a_dead_gateway_ends_with_its_lease(cluster: FakeCluster, address: str, page: Browser) -> None:
+    """The lease has ended 20 seconds before the page was opened."""
+    put(cluster, "alice", "vpn-3")
+    lease = {"node": "vpn-3", "live": False, "draining": False, "sessions": 1, "lease_until_ms": NOW_MS - 20_000}
+    cluster.nodes["vpn-1"].extra_status = {"nodes": [lease]}
+    left, width, y = open_lanes(page, address)
+    [[begin_ms, _, _]] = page.ask("visible[0].gaps")
+    assert page.ask("document.querySelector('#names .badge').textContent") == "waits"
+    has_colour = """(at) => {
+        const copy = new OffscreenCanvas(1, 1).getContext('2d');
+        copy.drawImage(lanes_, -Math.round(scale(lanes_.clientWidth)(at)), -19);
+        const pixel = copy.getImageData(0, 0, 1, 1).data;
+        return '#' + [...pixel.slice(0, 3)].map((each) => each.toString(16).padStart(2, '0')).join('') === FILLS[2];
+    }"""
+    assert page.ask(f"[{begin_ms - 1000}, {begin_ms + 1000}].map({has_colour})") == [True, False]
+    page.mouse("mouseMoved", left + width - 5, y)
+    until(page, "document.getElementById('tip').textContent.includes('vpn-3 has no lease')")
+    assert page.problems == []
+
+
+def test_short_bars_are_named_and_marks_cover_no_other(cluster: FakeCluster, address: str, page: Browser) -> None:
+    """Two moves, a refusal and a reattach happen within a few pixels, at the very end of a lane on a phone."""
+    put(cluster, "alice", "vpn-1")
+    open_lanes(page, address)
+    marks = page.ask("""(() => {
+        const end = view.to, bar = (from, to, node) => [end - from, end - to, end - to, node, 1, 1];
+        const own = [bar(60000, 900, 0), bar(900, 500, 1), bar(500, 0, 2)];
+        const lane = { own, marks: [[end - 600, true], [end - 600, false], [end - 590, false]] };
+        return placedMarks(lanes_.getContext('2d'), lane, scale(230), 230);
+    })()""")
+    assert [mark.get("node", mark["kind"]) for mark in marks] == [1, "refusal", "change", 2]
+    assert all(right["middle"] - left["middle"] >= 12 for left, right in pairwise(marks))
+    assert marks[-1]["middle"] <= 230 - 6
+    assert page.ask("[tagsOf(['gw1', 'gw02']), tagsOf(['a-1', 'b-1'])]") == [["1", "2"], ["A", "B"]]
+
+
+def test_the_mouse_zooms_in_and_the_zoom_stays(cluster: FakeCluster, address: str, page: Browser) -> None:
+    """It stays when the page asks again, and when it is loaded again. A button leads back."""
+    put(cluster, "alice", "vpn-1")
+    left, width, y = open_lanes(page, address)
+    page.mouse("mousePressed", left + width * 0.7, y, button="left", clickCount=1)
+    page.mouse("mouseReleased", left + width * 0.9, y, button="left", clickCount=1)
+    until(page, "location.hash")
+    chosen = page.ask("[view.from, view.to]")
+    assert 0 < chosen[1] - chosen[0] < 30_000
+    assert page.ask("document.getElementById('session').hidden"), "a drag is no click"
+    assert page.ask("ask().then(() => [view.from, view.to])") == chosen
+    again = page.ask("location.href")
+    page.open("about:blank")
+    open_lanes(page, again)
+    assert page.ask("view.to - view.from") == chosen[1] - chosen[0]
+    assert page.ask("zoom.to") == chosen[1]
+    page.ask("document.querySelector('#zoom button:last-of-type').click()")
+    until(page, "!location.hash && view.from === data.begin_ms && view.to === data.end_ms")
+    assert page.problems == []
+
+
+def test_keys_and_fingers_zoom(cluster: FakeCluster, address: str, page: Browser) -> None:
+    put(cluster, "alice", "vpn-1")
+    left, _, y = open_lanes(page, address)
+    page.ask("lanes_.focus()")
+    page.key("+")
+    assert page.ask("zoom") == {"span": 30_000, "to": None}
+    page.key("ArrowLeft")
+    assert page.ask("view.to < data.end_ms")
+    page.key("Escape")
+    assert page.ask("zoom") is None
+    for kind, places in (("touchStart", (300, 400)), ("touchMove", (200, 500)), ("touchEnd", ())):
+        points = [{"x": left + x, "y": y, "id": finger} for finger, x in enumerate(places)]
+        page.call("Input.dispatchTouchEvent", type=kind, touchPoints=points)
+    until(page, "zoom")
+    assert page.ask("zoom.span") == pytest.approx(20_000, rel=0.02)
+    assert page.problems == []
+
+
+def test_times_carry_their_zone(address: str, page: Browser) -> None:
+    page.call("Emulation.setTimezoneOverride", timezoneId="Etc/GMT-9")
+    page.open(address)
+    until(page, "document.getElementById('clock').textContent")
+    for place in ("clock", "past", "corner"):
+        assert page.ask(f"document.getElementById('{place}').textContent").endswith("GMT+9")
+    page.call("Emulation.setTimezoneOverride", timezoneId="")

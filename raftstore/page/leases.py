@@ -1,0 +1,161 @@
+"""When each node held its lease, as far as the audit trail and the nodes' answers tell.
+
+The trail has no event for the end of a lease, nor for its renewal. A status tells when the last lease of a node has
+ended, but only until the node has a new one. So this remembers what it has seen, and admits what nobody knows any more.
+Times are milliseconds of the wall clock, unless their names say otherwise.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Iterable, Iterator
+from enum import Enum
+from typing import NamedTuple
+
+from raftstore.manage.views import Views, answers, best_of
+from raftstore.page.history import Event, is_takeover
+from raftstore.status import Status
+
+DOUBT_MIN_MS = 5_000  # A change that is known so closely counts as known. Two looks of a browser are closer.
+LEASE_CHANGES_MAX = 1_000  # of each node, the newest
+
+
+class Lease(Enum):
+    """What is known about the lease of a node at some time."""
+
+    HELD = "held"
+    LOST = "lost"
+    UNKNOWN = "unknown"
+
+
+class Stretch(NamedTuple):
+    """A time in which that did not change."""
+
+    lease: Lease
+    begin_ms: int
+    end_ms: int
+
+
+class _Timeline:
+    """The changes of one node's lease. Before the first one, the lease counts as held."""
+
+    def __init__(self) -> None:
+        self.changes: deque[tuple[int, Lease]] = deque(maxlen=LEASE_CHANGES_MAX)
+        self.known_until_ms: int | None = None  # for how long the last change is known to hold
+        self.is_end_guessed = False  # whether only a takeover tells that the lease has ended
+
+    @property
+    def present(self) -> Lease:
+        return self.changes[-1][1] if self.changes else Lease.HELD
+
+    def change(self, lease: Lease, at_ms: int) -> None:
+        """Note that the lease became so at this very time."""
+        if lease is not self.present:
+            at_ms = max(at_ms, self.changes[-1][0] if self.changes else 0)
+            self.changes.append((at_ms, lease))
+            self.known_until_ms = at_ms
+            self.is_end_guessed = False
+        self.known_until_ms = max(at_ms, self.known_until_ms or 0)
+
+    def find(self, lease: Lease, at_ms: int) -> None:
+        """Note that the lease was so at this time. It may have changed at any time since it was last known."""
+        if lease is not self.present:
+            self.doubt(at_ms)
+        self.change(lease, at_ms)
+
+    def doubt(self, at_ms: int) -> None:
+        """Note that the lease may have changed between the time when it was last known and this time."""
+        known_until_ms = self.known_until_ms or 0
+        if at_ms - known_until_ms > DOUBT_MIN_MS:
+            self.change(Lease.UNKNOWN, known_until_ms)
+
+    def end(self, at_ms: int) -> None:
+        """Note when the last lease has ended. That replaces what was concluded from a takeover."""
+        if self.is_end_guessed:
+            at_ms = min(at_ms, self.changes.pop()[0])
+            if self.present is Lease.UNKNOWN:
+                self.changes.pop()
+            self.is_end_guessed = False
+        self.change(Lease.LOST, at_ms)
+
+
+class Leases:
+    """The leases of all nodes over time. Give it each event in turn, and then the answers that are as new as they."""
+
+    def __init__(self) -> None:
+        self._timelines: defaultdict[str, _Timeline] = defaultdict(_Timeline)
+
+    def read(self, event: Event, former_owner: str | None) -> None:
+        """Learn from an event. `former_owner` owned its session before it."""
+        at_ms = event["wall_ms"]
+        node = event["node"]
+        if event["event"] == "NodeLeft":
+            self._timelines[node].change(Lease.LOST, at_ms)
+        elif event["event"] == "NodeJoined":
+            timeline = self._timelines[node]
+            if timeline.present is Lease.HELD and timeline.known_until_ms is not None:
+                timeline.doubt(at_ms)  # The process before this one has ended without a word.
+            timeline.change(Lease.HELD, at_ms)
+        elif node and event["session_id"] and event["event"] != "Refused":
+            self._timelines[node].find(Lease.HELD, at_ms)  # Only a node with a lease can change a session.
+        if is_takeover(event) and former_owner is not None and former_owner != event["owner"]:
+            timeline = self._timelines[former_owner]
+            was_held = timeline.present is Lease.HELD
+            timeline.find(Lease.LOST, at_ms)
+            timeline.is_end_guessed |= was_held
+
+    def look(self, views: Views, now_ms: int, events: Iterable[Event]) -> None:
+        """Learn from what the nodes say now. `events` help to turn cluster time into the time of day."""
+        best = best_of(views)
+        if best is not None and best["quorum"]:
+            self._look_with_majority(best, now_ms, events)
+            return
+        answered = answers(views)
+        for node in views:
+            timeline = self._timelines[node]
+            if node not in answered:
+                if timeline.present is Lease.HELD:
+                    timeline.doubt(now_ms)
+            elif not answered[node].get("is_witness"):
+                timeline.find(Lease.HELD if answered[node]["lease_remaining_ms"] else Lease.LOST, now_ms)
+
+    def _look_with_majority(self, status: Status, now_ms: int, events: Iterable[Event]) -> None:
+        leases = {lease["node"]: lease for lease in status["nodes"]}
+        for node in self._timelines.keys() - leases.keys():
+            self._timelines[node].change(Lease.UNKNOWN, now_ms)  # It was removed, and nobody misses it any more.
+        for node, lease in leases.items():
+            timeline = self._timelines[node]
+            if lease["live"]:
+                timeline.find(Lease.HELD, now_ms)
+                continue
+            until_ms = lease.get("lease_until_ms")
+            if until_ms is not None and (timeline.present is not Lease.LOST or timeline.is_end_guessed):
+                clocks = [(event["at_ms"], event["wall_ms"]) for event in events]
+                timeline.end(_time_of_day(until_ms, [*clocks, (status["cluster_time_ms"], now_ms)]))
+            timeline.find(Lease.LOST, now_ms)
+
+    def nodes(self) -> list[str]:
+        """Return the nodes about which something is known."""
+        return sorted(self._timelines)
+
+    def lost(self) -> set[str]:
+        """Return the nodes that are known to have no lease now."""
+        return {node for node, timeline in self._timelines.items() if timeline.present is Lease.LOST}
+
+    def stretches(self, node: str, begin_ms: int, end_ms: int) -> Iterator[Stretch]:
+        """Divide this time at each change of the node's lease."""
+        lease = Lease.HELD
+        for at_ms, following in self._timelines[node].changes if node in self._timelines else ():
+            if at_ms > end_ms:
+                break
+            if at_ms > begin_ms:
+                yield Stretch(lease, begin_ms, at_ms)
+                begin_ms = at_ms
+            lease = following
+        yield Stretch(lease, begin_ms, end_ms)
+
+
+def _time_of_day(cluster_ms: int, clocks: Iterable[tuple[int, int]]) -> int:
+    """Convert by the nearest pair of both times, because cluster time stands still while there is no leader."""
+    near_cluster_ms, near_wall_ms = min(clocks, key=lambda pair: abs(pair[0] - cluster_ms))
+    return near_wall_ms + cluster_ms - near_cluster_ms

@@ -1,0 +1,263 @@
+"""Asks the nodes for what the page shows, with the operator's own certificate. It only reads."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import re
+import time
+from collections import deque
+from contextlib import aclosing, suppress
+from itertools import islice
+from typing import Any
+
+from raftstore.client import Client
+from raftstore.config import NodeConfig
+from raftstore.errors import InvalidArgument, RaftstoreError
+from raftstore.manage.cluster import Cluster
+from raftstore.manage.remarks import remarks
+from raftstore.manage.verdict import verdict
+from raftstore.manage.views import GONE, Views, answers, best_of, is_sticky, lease_of, rows
+from raftstore.page import history
+from raftstore.page.clients import Clients
+from raftstore.page.lanes import ENDED, EVENTS_MAX, STATES, Standing, Story, Trail, lane
+from raftstore.page.leases import LEASE_CHANGES_MAX, Lease, Leases
+from raftstore.status import Status
+from raftstore.types import Session, SessionState
+
+FRESH_S = 1.0  # an answer that is younger serves all browsers that ask
+SHOWN_MS = 3_600_000
+SHOWN_MIN_MS = 60_000  # a young cluster has a short past, and the axis begins with it
+EVENTS_WAIT_S = 5.0
+LANES_MAX = 50
+LISTED = 200  # sessions in one page of a node's list
+HISTORY_MAX = 200  # events of one session, the newest
+LIVING_STATES = (SessionState.ATTACHED, SessionState.RECOVERING, SessionState.FROZEN)
+
+
+class Watch:
+    """What the page knows about the cluster. It asks the nodes only when a browser asks."""
+
+    def __init__(self, cluster: Cluster, fresh_s: float = FRESH_S) -> None:
+        self._cluster = cluster
+        self._fresh_s = fresh_s
+        self._turn = asyncio.Lock()
+        self._fresh_until_s = 0.0
+        self._views: Views = {}
+        self._trail = Trail()
+        self._number = 0  # of the last event that was read
+        self._leases = Leases()
+        self._clients = None if cluster.config.wireguard is None else Clients(cluster)
+        self._sessions: list[Session] = []  # as the nodes have listed them last
+        self._sure_ms: int | None = None  # when a node with a majority has answered last
+        self._without_majority: deque[list[int]] = deque(maxlen=LEASE_CHANGES_MAX)  # when that was seen first and last
+
+    async def close(self) -> None:
+        """End what still runs in the background."""
+        if self._clients is not None:
+            await self._clients.close()
+
+    async def state(self, find: str) -> dict[str, object]:
+        """All that the page shows, except for the details of one session.
+
+        `find` is a gateway, or a part of an id, of a label or of an address.
+        """
+        async with self._turn:
+            if time.monotonic() > self._fresh_until_s:
+                await self._look()
+                self._fresh_until_s = time.monotonic() + self._fresh_s
+        if self._clients is not None:
+            await self._clients.refresh()
+        await self._list(find)
+        views = self._views
+        worst = verdict(views)
+        return {
+            "cluster": self._cluster.config.cluster,
+            "now_ms": _now_ms(),
+            "is_sure": _has_quorum(best_of(views)),
+            "sure_ms": self._sure_ms,
+            "exit_code": worst.condition.value,
+            "sentence": worst.sentence,
+            "command": worst.command,
+            "notes": remarks(views),
+            "nodes": [row._asdict() for row in rows(views)],
+            "past": self._past(find),
+            "clients": self._clients and self._clients.table(find, self._nodes(), self._missing(), self._trail),
+        }
+
+    async def session(self, session_id: str) -> dict[str, object]:
+        """Where the client of a session can reattach, and what has happened to the session."""
+
+        async def ask(node: NodeConfig) -> dict[str, Any]:
+            try:
+                async with self._client(node) as client:
+                    found = await client.explain(session_id)
+            except InvalidArgument as problem:
+                return {"node": node.id, "accepts": False, "why": f"This is no id: {problem.problem}"}
+            except RaftstoreError as problem:
+                return {"node": node.id, "accepts": None, "why": getattr(problem, "detail", "") or str(problem)}
+            why = found.get("detail") or found.get("reason") or ""
+            return {"node": node.id, "accepts": found.get("reason") is None, "why": why, "session": found["session"]}
+
+        replies = await asyncio.gather(*map(ask, self._cluster.nodes))
+        known = [reply.pop("session") for reply in replies if reply.get("session")]
+        events = [event for event in self._trail.events if event["session_id"] == session_id][-HISTORY_MAX:]
+        return {
+            "id": session_id,
+            "label": self._label(session_id),
+            "session": max(known, key=lambda session: session["state_version"], default=None),
+            "nodes": replies,
+            "history": [[event["wall_ms"], history.told(event)] for event in reversed(events)],
+        }
+
+    def _client(self, node: NodeConfig) -> Client:
+        return self._cluster.client(node, EVENTS_WAIT_S)
+
+    # ---- asking
+
+    async def _look(self) -> None:
+        """Ask all nodes, read the new audit events, and note who has a lease."""
+        views = await self._cluster.ask_all()
+        best = best_of(views)
+        now_ms = _now_ms()
+        is_shared = not (is_sticky(best) if best else self._cluster.config.is_sticky)
+        if best and is_shared:
+            with suppress(RaftstoreError, TimeoutError):
+                node = self._cluster.config.node(best["node"])
+                async with asyncio.timeout(EVENTS_WAIT_S), self._client(node) as client:
+                    await self._read(client, best["event_seq"])
+        if is_shared:
+            self._leases.look(views, now_ms, self._trail.events)
+        if _has_quorum(best):
+            self._sure_ms = now_ms
+        elif self._views and not _has_quorum(best_of(self._views)):
+            self._without_majority[-1][1] = now_ms
+        else:
+            self._without_majority.append([now_ms, now_ms])
+        self._views = views
+
+    async def _read(self, client: Client, last: int) -> None:
+        """Read the events up to number `last`. Later ones would be newer than the status, and could contradict it."""
+        self._number = max(self._number, last - EVENTS_MAX)
+        if self._number >= last:
+            return
+        async with aclosing(client.events(self._number, follow=False)) as events:  # type: ignore[type-var]
+            async for event in events:
+                self._number = event["number"]
+                if "to_state" in event:  # A gap in the trail has no such field.
+                    self._leases.read(event, self._trail.add(event))
+                if event["number"] >= last:
+                    break
+
+    async def _list(self, find: str) -> None:
+        """List sessions that wait, and those that `find` may mean. Most sessions have had no event for long."""
+        best = best_of(self._views)
+        if best is None:
+            return
+        selections: list[dict[str, Any]] = [{"owner": find}]
+        if find not in self._nodes():
+            after = _id_before(find)
+            awaited = [node for node in self._missing() if (lease := lease_of(best, node)) and lease["sessions"]]
+            selections = [{"after": after}, *({"owner": node, "after": after} for node in sorted(awaited))]
+        asked = list(answers(self._views)) if is_sticky(best) else [best["node"]]  # Sticky nodes know only their own.
+        with suppress(RaftstoreError):
+            found = []
+            for name in asked:
+                async with self._client(self._cluster.config.node(name)) as client:
+                    for selection in selections:
+                        found += await _living(client, selection)
+            self._sessions = found
+
+    # ---- telling
+
+    def _nodes(self) -> list[str]:
+        """The members, and behind them the nodes that were removed."""
+        return list(dict.fromkeys([*self._views, *self._leases.nodes()]))
+
+    def _missing(self) -> set[str]:
+        """The nodes whose sessions wait. The verdict counts a node that is gone even while its lease still runs."""
+        return self._leases.lost() | {row.node for row in rows(self._views) if row.state == GONE}
+
+    def _label(self, session_id: str) -> str | None:
+        return None if self._clients is None else self._clients.label(session_id)
+
+    def _past(self, find: str) -> dict[str, object]:
+        now_ms = _now_ms()
+        events = self._trail.events
+        first_ms = events[0]["wall_ms"] if events else now_ms
+        nodes = self._nodes()
+        outages = [
+            [place, stretch.begin_ms, stretch.end_ms]
+            for place, node in enumerate(nodes)
+            for stretch in self._leases.stretches(node, now_ms - SHOWN_MS, now_ms)
+            if stretch.lease is Lease.LOST
+        ]
+        begin_ms = max(now_ms - SHOWN_MS, min(first_ms, now_ms - SHOWN_MIN_MS))
+        sure_ms = now_ms if _has_quorum(best_of(self._views)) else self._sure_ms or 0
+        missing = self._missing()
+        stories = self._stories(find, begin_ms)
+        lanes = [
+            {"id": story.session_id, "label": self._label(story.session_id), "address": story.address}
+            | {"waits": story.waits(missing), "owner": story.standings[-1].owner, "state": story.standings[-1].state}
+            | lane(story, nodes, self._leases, sure_ms, now_ms)
+            for story in heapq.nsmallest(LANES_MAX, stories, key=lambda story: story.rank(missing))
+        ]
+        return {
+            "begin_ms": begin_ms,
+            "end_ms": now_ms,
+            "nodes": nodes,
+            "states": STATES,
+            "outages": outages,
+            "without_majority": [span for span in self._without_majority if span[1] >= begin_ms],
+            "lanes": lanes,
+            "has_more": len(stories) > LANES_MAX,
+        }
+
+    def _stories(self, find: str, begin_ms: int) -> list[Story]:
+        """The sessions that `find` means, without those that had ended at `begin_ms`."""
+        is_node = find in self._nodes()
+        listed: list[tuple[str, Standing]] = []
+        if self._clients is not None and find and not is_node:
+            listed += islice(self._clients.standings(find), LISTED)
+        listed += [(session.session_id, Standing.of(session)) for session in self._sessions]
+
+        def is_meant(story: Story) -> bool:
+            present = story.standings[-1]
+            if present.state == ENDED and present.since_ms < begin_ms:
+                return False
+            if is_node:
+                return present.owner == find
+            if find.casefold() in f"{story.session_id}\n{story.address or ''}".casefold():
+                return True
+            return self._clients is not None and self._clients.matches(story.session_id, find)
+
+        return list(filter(is_meant, self._trail.stories(listed)))
+
+
+def _id_before(beginning: str) -> str | None:
+    """Return an id just before those that have this beginning, or None if no id can have it."""
+    if not re.fullmatch("[!-~]+", beginning):
+        return None
+    if beginning[-1] == "!":  # the first character that ids may have
+        return beginning[:-1] or None
+    return f"{beginning[:-1]}{chr(ord(beginning[-1]) - 1)}~"
+
+
+async def _living(client: Client, selection: dict[str, Any]) -> list[Session]:
+    """Return the first sessions of this selection that have not ended, and more than there are lanes if it has them."""
+    page = await client.list_sessions(limit=LISTED, **selection)
+    living = [session for session in page if session.state is not SessionState.TERMINATED]
+    if len(page) < LISTED or len(living) > LANES_MAX:
+        return living
+    living = []  # Ended sessions have filled the page.
+    for state in LIVING_STATES:
+        living += await client.list_sessions(state=state, limit=LISTED, **selection)
+    return living
+
+
+def _has_quorum(status: Status | None) -> bool:
+    return status is not None and status["quorum"]
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000
