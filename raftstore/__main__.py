@@ -1,5 +1,8 @@
 """Starts the command line as a process of its own, for `raftstore` and for `python -m raftstore`."""
 
+import io
+import sys
+
 from raftstore import calm_collector
 from raftstore.cli.main import main
 
@@ -11,10 +14,17 @@ def run() -> None:
     That would be a fifth of the time that a short command takes.
     """
     calm_collector()
+    _escape_what_the_locale_lacks()
     try:
         main()
     finally:
         calm_collector()
+
+
+def _escape_what_the_locale_lacks() -> None:
+    """A label from a file may have any letters, and printing one must not end the command."""
+    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding != "utf-8":
+        sys.stdout.reconfigure(errors="backslashreplace")
 
 
 if __name__ == "__main__":

@@ -197,7 +197,7 @@ class ConfigReader:
             elif "low" not in meta:
                 self.text(f"{name}.{key}", value, empty=default == "")
             elif type(value) is not int or not meta["low"] <= value <= meta["high"]:
-                remedy = f"Use a whole number from {meta['low']} to {meta['high']}."
+                remedy = f"Use a whole number from {meta['low']} to {meta['high']}.{_quotes_advice(value)}"
                 raise self.refuse(f"{name}.{key}", value, remedy)
         return kind(**self.with_homes(name, data))
 
@@ -310,7 +310,7 @@ class ConfigReader:
         """Return the weight of a node. A witness has none, because no session may begin there."""
         value = table.get("weight", int(role != WITNESS))
         if type(value) is not int or not 0 <= value <= WEIGHT_MAX:
-            raise self.refuse(key, value, f"Use a whole number from 0 to {WEIGHT_MAX}.")
+            raise self.refuse(key, value, f"Use a whole number from 0 to {WEIGHT_MAX}.{_quotes_advice(value)}")
         if value and role == WITNESS:
             raise self.fail(key, f"it is {value}, but a witness owns no sessions", "Remove this key.")
         return value
@@ -349,6 +349,10 @@ def _with_fitting_heartbeat(timing: TimingTable) -> TimingTable:
 def _spelling_advice(name: str, keys: tuple[str, ...]) -> str:
     near = difflib.get_close_matches(name.lower(), keys, n=1)
     return f"Did you mean {near[0]!r}?" if near else f"Remove it. The known keys are {', '.join(keys)}."
+
+
+def _quotes_advice(number: object) -> str:
+    return " Write it without quotes." if isinstance(number, str) and number.isdecimal() else ""
 
 
 def _problem_with(value: object) -> str:

@@ -132,6 +132,8 @@ def _narrow_text(data: bytes) -> str:
     try:
         return data.decode("utf-8")
     except UnicodeDecodeError:
+        if data.decode("utf-8", errors="ignore").isascii():  # No line has letters of UTF-8, and this is much faster.
+            return _narrow_line(data)
         text = io.StringIO()  # A list of all lines could be many times larger than the file.
         text.writelines(map(_narrow_line, io.BytesIO(data if b"\n" in data else data.replace(b"\r", b"\n"))))
         return text.getvalue()

@@ -382,6 +382,7 @@ def test_settings_change_together(begun: FakeCluster) -> None:
 
 
 def test_a_setting_in_milliseconds_takes_a_duration(begun: FakeCluster) -> None:
+    assert begun.json("config", "set", "takeover\xa0", "\u201cauto\u201d")["settings"]["takeover"] == "auto"
     assert begun.json("config", "set", "sessions.ttl_max_ms", "30d")["settings"]["sessions.ttl_max_ms"] == 2_592_000_000
 
 

@@ -141,6 +141,7 @@ def test_valid_toml_keeps_its_meaning(quote):
         ("Weight = 2", "Did you mean 'weight'"),
         ('"a\\nb" = 1', "this key is unknown"),
         ("weight = -1", "node vpn-2.weight: the value -1"),
+        ('weight = "2"', "Write it without quotes"),
         ("[[node]]", r"node\[3\].id: this key is missing"),
         ("[timing]", "The table stands twice"),
         ('id = "vpn-3"', "The key stands twice"),

@@ -15,6 +15,7 @@ NAME_CHARS_MAX = 40  # A longer word is no misspelled key.
 
 Line = tuple[int, str]  # with its number
 
+_ESCAPE = "\x1b"
 _DISABLED = re.compile(r"#\s*\[disabled\]\s*", re.IGNORECASE)
 
 
@@ -88,6 +89,8 @@ class _Splitter:
         mark = _DISABLED.match(text)
         text = text[mark.end() :] if mark else text
         content, sign, comment = text.partition("#")
+        if _ESCAPE in content.partition("=")[0] and not mark:
+            raise LineError(number, "the line holds a terminal's colour code. Copy the file itself.")
         if not text:
             self._blocks.append([])
         elif not content:

@@ -1,8 +1,11 @@
 """The files of WireGuard servers are read as `wg` reads them, and no message shows a secret."""
 
 import json
+import os
 import random
 import re
+import subprocess
+import sys
 
 import pytest
 
@@ -12,6 +15,8 @@ from raftstore.wireguard.server_files import reading
 from raftstore.wireguard.server_files.reading import read_server_file
 from tests.support.editors import ENCODINGS, as_edited
 from tests.wireguard.server_files.scenes import FOLDER, INTERFACE, PRIVATE, SAMPLES, SECRET, key, peer, read, result_of
+
+ASCII_LOCALE = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0", "PYTHONIOENCODING": ""}
 
 each_sample = pytest.mark.parametrize("sample", SAMPLES, ids=lambda path: path.stem)
 
@@ -161,6 +166,7 @@ def test_a_disabled_peer_harms_no_other():
         (f"PresharedKey {SECRET}", "has no such key"),
         (SECRET[:-1], "neither a heading"),
         (f'PresharedKey = "{SECRET}"', "stands in quotes"),
+        ("\x1b[32m[Peer]\x1b[0m", "a terminal's colour code"),
         ("[Pear]", "Did you mean [Peer]?"),
         ("[Peer]", "has no PublicKey"),
         ("\0", "no text"),
@@ -302,3 +308,10 @@ def test_a_file_has_a_bounded_size(monkeypatch):
 def test_what_a_file_holds_is_bounded_too(start, repeated, times, problem):
     with pytest.raises(ConfigError, match=problem):
         read(start + repeated * times)
+
+
+def test_a_label_is_escaped_where_the_locale_lacks_its_letters():
+    command = [sys.executable, "-m", "raftstore", "wireguard", "import", "-", "--dry-run"]
+    file = (INTERFACE + peer(2, "# Name = Zo\xeb")).encode()
+    told = subprocess.run(command, input=file, capture_output=True, check=True, env=os.environ | ASCII_LOCALE)
+    assert rb"Zo\xeb" in told.stdout
