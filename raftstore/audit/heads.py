@@ -28,6 +28,7 @@ HEAD_DEPTH_MAX = 8
 
 # The signature covers these fields in this order.
 _FIELDS = {"cluster": str, "node": str, "number": int, "head": str, "time": str, "certificate": str}
+_COMMENTS = ("#", "//", "```")  # The last stands around heads that were kept in a ticket or a wiki.
 _STRING_OR_BRACKET = re.compile(r'"(?:[^"\\]+|\\.)*+"?|[][{}]')
 
 
@@ -155,7 +156,7 @@ def _lines_of(path: Path) -> Iterator[tuple[str, str]]:
 
 def _objects_in(line: str, place: str) -> Iterator[dict[str, Any]]:
     """Yield the heads in a line, up to a comment. There are two if the file once lacked its last newline."""
-    while line and not line.startswith("#"):
+    while line and not line.startswith(_COMMENTS):
         if _is_too_deep(line):
             raise _unsigned(place, f"it is nested more than {HEAD_DEPTH_MAX} levels deep")
         try:
@@ -166,7 +167,7 @@ def _objects_in(line: str, place: str) -> Iterator[dict[str, Any]]:
         if kinds != _FIELDS | {"signature": str}:
             raise _unsigned(place, "it does not have the fields that `raftstore audit head` prints")
         yield fields
-        line = line[end:].lstrip()
+        line = line[end:].lstrip(", \t")
 
 
 def _is_too_deep(text: str) -> bool:

@@ -44,6 +44,7 @@ def test_harmless_changes_change_nothing(here):
     for seed in range(30):
         assert read(here, edited("\n".join(lines), random.Random(seed))) == clean, seed
     assert read(here, "".join(lines)) == clean
+    assert read(here, "// of today\n```json\n" + ",\n".join(lines) + "\n```\n") == clean
     assert read(here, "\n".join(json.dumps(json.loads(line), sort_keys=True) for line in lines)) == clean
     assert [signed_head(line, [ROOT.cert]) for line in (*lines, "", "[")] == [*clean, None, None]
 
