@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import ssl
 from collections.abc import Iterator, Sequence
@@ -15,6 +16,7 @@ from raftstore.system.text_files import expanded
 from raftstore.transport.pem import certificates_in, foreign_key, key_block_in, pem_of, signing_key
 from raftstore.transport.signatures import belongs_to
 
+_MFD_CLOEXEC = 1
 _TOO_WEAK = ("EE_KEY_TOO_SMALL", "CA_KEY_TOO_SMALL", "CA_MD_TOO_WEAK")
 
 
@@ -57,13 +59,22 @@ def reason_of(problem: OSError) -> str:
     return str(getattr(problem, "reason", None) or "it cannot be parsed").lower().replace("_", " ")
 
 
+def _memfd() -> int:
+    """Ask the C library, because portable builds of Python lack `os.memfd_create`."""
+    create = getattr(ctypes.CDLL(None), "memfd_create", None)
+    descriptor: int = -1 if create is None else create(b"tls", _MFD_CLOEXEC)
+    if descriptor < 0:
+        raise OSError("this system gives no memfd")
+    return descriptor
+
+
 @contextmanager
 def _in_memory(content: bytes) -> Iterator[str | None]:
     """Yield the path of a file with this content that exists only in memory, or None if the system has none."""
     with ExitStack() as stack:
         path = None
-        with suppress(AttributeError, OSError):  # Some builds of Python lack the function, and some sandboxes the call.
-            file = stack.enter_context(open(os.memfd_create("tls"), "wb"))
+        with suppress(OSError):  # A sandbox may forbid the call.
+            file = stack.enter_context(open(_memfd(), "wb"))
             os.fchmod(file.fileno(), 0o600)
             file.write(content)
             file.flush()

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from cryptography import x509
-from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.exceptions import InternalError, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 
 from raftstore.errors import ConfigError, TransportError
@@ -92,7 +92,7 @@ def signing_key(block: Block) -> SigningKey:
     """
     try:
         key = serialization.load_pem_private_key(block.pem(), password=None, unsafe_skip_rsa_key_validation=True)
-    except (ValueError, TypeError):
+    except (ValueError, TypeError, InternalError):
         raise TransportError(f"{block.place}: this private key is damaged (copy the file again)") from None
     except UnsupportedAlgorithm:
         key = None

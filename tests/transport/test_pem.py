@@ -10,8 +10,9 @@ import pytest
 from cryptography.hazmat.primitives import serialization as forms
 
 from raftstore.errors import TransportError
+from raftstore.transport import loading
 from raftstore.transport.certs import Issued, create_ca
-from raftstore.transport.pem import PEM_BYTES_MAX, certificates_in, pem_of
+from raftstore.transport.pem import PEM_BYTES_MAX, Block, certificates_in, pem_of
 from raftstore.transport.tls import TlsFiles, check_files, client_context, server_context, why_refused
 from tests.support.edits import edited
 from tests.support.links import CLUSTER, Pki
@@ -137,6 +138,13 @@ def test_a_file_in_the_wrong_place_or_form_is_named(files):
     assert "vpn-1.pem: this file is binary DER" in refusal(files)
 
 
+def test_a_key_with_the_length_of_another_kind_is_damaged(files):
+    """It says Ed448, and has the 32 bytes of Ed25519."""
+    der = bytes.fromhex("302e020100300506032b657104220420") + bytes(32)
+    files.key.write_bytes(Block("", "PRIVATE KEY", der).pem())
+    assert "vpn-1.key: line 1: this private key is damaged" in refusal(files)
+
+
 def test_openssl_gets_the_key_from_memory_which_is_given_back(files, monkeypatch):
     seen = []
     load = ssl.SSLContext.load_cert_chain
@@ -153,7 +161,7 @@ def test_openssl_gets_the_key_from_memory_which_is_given_back(files, monkeypatch
 
 def test_without_memfd_plain_files_still_work(files, monkeypatch):
     clean = meaning(files)
-    monkeypatch.delattr(os, "memfd_create")
+    monkeypatch.setattr(loading, "_MFD_CLOEXEC", 1 << 20)  # The kernel refuses this flag.
     assert meaning(files) == clean
     files.key.write_text(files.key.read_text(), encoding="utf-16")
     assert "save both files as plain PEM" in refusal(files)
