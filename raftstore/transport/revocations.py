@@ -10,7 +10,9 @@ from __future__ import annotations
 
 import codecs
 import re
+from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import datetime
 from math import inf
 from pathlib import Path
 
@@ -24,6 +26,7 @@ REVOKED_TOLD_MAX = 20  # how many names and unclear lines a message or the statu
 _NAME = re.compile(r"[A-Za-z0-9._@-]{1,64}")
 _FILE_ENDING = re.compile(r"\.(pem|key|crt)\Z")
 _TIME_WORDS_MAX = 5  # as in "2026-12-22 at 10:00 pm UTC"
+_AS_WRITTEN = re.compile(r"2\d{3}-\d\d-\d\dT\d\d:\d\d:\d\dZ")  # by `raftstore cert revoke`
 _DAY = re.compile(r"(?=.{,64}\Z)\d{4}(?:[-/.]\d\d?[-/.]\d|-?W\d|\d{4}(?!\d))")
 _ZONE = re.compile(
     r"(?:[:T ]\d[\d:.,]{1,20} ?(?:UTC|GMT)?[-+][\d:]{1,8}|/[A-Za-z_-]{1,32}|(?P<letters>[A-Za-z]{1,5}))\Z"
@@ -123,6 +126,9 @@ def _split_time(words: list[str]) -> tuple[float, list[str]]:
     Other words may be a part of the time that was not understood, as in "2026-12-22 10.30" or "10:30 PST". Then the
     time may be later than it seems. So it counts only if a zone has ended it, and no number follows.
     """
+    if len(words) == 1 and _AS_WRITTEN.fullmatch(words[0]):
+        with suppress(ValueError):  # This is many times faster, and a node reads the list in its event loop.
+            return datetime.fromisoformat(words[0]).timestamp(), []
     if not words or not _DAY.match(words[0]):
         return inf, words
     for count in range(min(len(words), _TIME_WORDS_MAX), 0, -1):
