@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, TypedDict, cast
@@ -49,10 +50,11 @@ def sign_head(report: VerifyReport, node: NodeConfig) -> str:
     key = signing_key(key_block_in(node.key, node.cert))
     head = {"cluster": report.cluster, "node": report.node, "number": report.last, "head": report.head.hex()}
     head |= {"time": datetime.now(UTC).isoformat(timespec="seconds"), "certificate": pem_of(shown).decode()}
-    signature = sign(key, _signed_bytes(head))
-    if not is_signed(shown[0], signature, _signed_bytes(head)):
-        raise foreign_key(node.key, node.cert)
-    return json.dumps(head | {"signature": signature.hex()})
+    with suppress(ValueError):
+        signature = sign(key, _signed_bytes(head))
+        if is_signed(shown[0], signature, _signed_bytes(head)):
+            return json.dumps(head | {"signature": signature.hex()})
+    raise foreign_key(node.key, node.cert)
 
 
 def signed_head(line: str, authorities: Sequence[x509.Certificate]) -> SignedHead | None:

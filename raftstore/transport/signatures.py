@@ -22,7 +22,7 @@ def belongs_to(key: SigningKey, cert: x509.Certificate) -> bool:
 
 
 def sign(key: SigningKey, data: bytes) -> bytes:
-    """Return a signature that `is_signed` accepts."""
+    """Return a signature that `is_signed` accepts. Raises ValueError if an RSA key is too small for one."""
     if isinstance(key, ec.EllipticCurvePrivateKey):
         return key.sign(data, ec.ECDSA(_HASH))
     if isinstance(key, rsa.RSAPrivateKey):

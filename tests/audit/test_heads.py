@@ -7,13 +7,13 @@ from types import SimpleNamespace
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from raftstore.audit import heads
 from raftstore.audit.heads import read_heads, sign_head, signed_head
 from raftstore.errors import StorageError, TransportError
 from raftstore.transport.pem import pem_of
-from tests.support.authorities import authority, holder
+from tests.support.authorities import Made, authority, holder
 from tests.support.edits import edited
 
 URI = "raftstore://test/vpn-1"
@@ -65,6 +65,13 @@ def test_a_key_in_the_file_of_the_certificate_stays_out_of_the_head(here):
 
 def test_nothing_is_signed_with_another_key(here):
     (here / "vpn-1.key").write_bytes((here / "ca.key").read_bytes())
+    with pytest.raises(TransportError, match="but holds another"):
+        signed(here)
+
+
+def test_nothing_is_signed_with_a_key_that_is_too_small_for_a_hash(here):
+    numbers = rsa.RSAPrivateNumbers(61, 53, 2_753, 53, 49, 38, rsa.RSAPublicNumbers(17, 3_233))
+    Made(holder(ROOT, URI).cert, numbers.private_key(unsafe_skip_rsa_key_validation=True)).save(here, "vpn-1")
     with pytest.raises(TransportError, match="but holds another"):
         signed(here)
 
