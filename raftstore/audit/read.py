@@ -77,12 +77,12 @@ def open_lines(path: Path, disk: Source = OS_DISK) -> BinaryIO:
     return io.BufferedReader(_Archived(path, raw) if path.suffix == ".gz" else raw, BISECT_BYTES_MIN)
 
 
-class DamagedArchiveError(OSError):
-    """An archived file cannot be unpacked."""
+class DamagedFileError(OSError):
+    """An audit file is so damaged that it cannot be read to its end."""
 
 
 class _Archived(io.RawIOBase):
-    """The content of an archived file. If that is damaged, reading raises DamagedArchiveError.
+    """The content of an archived file. If that is damaged, reading raises DamagedFileError.
 
     This is no subclass of `GzipFile`, because it depends on the release of Python which of its methods a reader calls.
     """
@@ -99,9 +99,7 @@ class _Archived(io.RawIOBase):
         try:
             return self._content.readinto(buffer)
         except (EOFError, zlib.error, gzip.BadGzipFile) as problem:
-            raise DamagedArchiveError(
-                errno.EIO, f"this archived file is damaged ({problem})", str(self._path)
-            ) from None
+            raise DamagedFileError(errno.EIO, f"this archived file is damaged ({problem})", str(self._path)) from None
 
     def close(self) -> None:
         self._content.close()

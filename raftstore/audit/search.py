@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Iterator, Sequence
+from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,6 +21,7 @@ from raftstore.audit.verify import VerifyReport
 from raftstore.ops import NUMBER_MAX
 
 BLOCK_BYTES = 1 << 16
+BEGINNING_LINES = 1000  # A file without an event among so many lines has no time, and is always searched.
 FOUND_BYTES_MAX = 256 << 20  # the memory for the lines of one session in one file
 FOUND_OVERHEAD_BYTES = 128  # what a line that was found needs beside its own bytes
 # No other event sets the owner of a session. The last one exists only in data format 1, where sticky sessions moved.
@@ -143,5 +145,5 @@ def _begins_ms(path: Path, disk: Source) -> int:
     """The time of the first event in a file."""
     with open_lines(path, disk) as file:
         layout = read_layout(path, file)
-        events = (event_in(line, layout) for line in lines_of(file))
+        events = (event_in(line, layout) for line in islice(lines_of(file), BEGINNING_LINES))
         return next((event["wall_ms"] for event in events if event and event["event"] != GAP_EVENT), 0)

@@ -13,6 +13,7 @@ with the node's status or with other nodes.
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import combinations
@@ -33,11 +34,12 @@ from raftstore.audit.lines import (
     parse_line,
     position_of,
 )
-from raftstore.audit.read import OS_DISK, Source, Trail, lines_of, open_lines, read_layout
+from raftstore.audit.read import OS_DISK, DamagedFileError, Source, Trail, lines_of, open_lines, read_layout
 from raftstore.ownership.events import Event, chain_next, pack_events
 from raftstore.system.plurals import counted
 
 PROBLEMS_MAX = 200  # Further problems are not listed, because they would tell nothing new.
+DAMAGE_MAX = 1_000_000  # problems in one file. A small archive can unpack to billions of lines.
 GAPS_MAX = 1000
 BATCH_BYTES_MAX = 32 << 20  # A longer batch is damaged. It must not fill the memory.
 
@@ -76,7 +78,7 @@ def verify_trail(trail: Trail) -> VerifyReport:
     report = verify_files(trail.paths, trail.disk)
     if trail.node and report.node not in ("", trail.node):
         report.problems.append(f"these are the files of {report.node!r}")
-    report.node = trail.node or report.node
+    report.node = trail.node or report.node or str(trail.paths[0].parent if trail.paths else "")
     return report
 
 
@@ -89,18 +91,26 @@ class _Walk(VerifyReport):
     batch: list[Event] = field(default_factory=list)  # the events since the last chain head
     batch_bytes: int = 0  # the length of their lines
     batch_is_whole: bool = True  # If a line of it is damaged, its chain head cannot be checked.
+    damage: int = 0  # how many problems the file has that is being read
     next_number: int = 0  # the number that the next event must have, or 0 if that is not known yet
 
     def file(self, path: Path, *, is_newest: bool) -> None:
         with open_lines(path, self.disk) as lines:
             self.place = f"{path.name}:1"
+            self.damage = 0
             self.header(path, lines.readline(LINE_BYTES_MAX), is_newest=is_newest)
             for count, line in enumerate(lines_of(lines), start=2):
                 self.place = f"{path.name}:{count}"
                 if not line.endswith(b"\n") and len(line) < LINE_BYTES_MAX and is_newest:
                     self.unfinished = f"{self.place}: torn line of {len(line)} bytes"
                     break
-                self.line(line)
+                if line.endswith(b"\n") or len(line) < LINE_BYTES_MAX:
+                    self.line(line)
+                else:
+                    self.damaged(f"the line is longer than {LINE_BYTES_MAX:,} bytes")
+                    next((rest for rest in lines_of(lines) if rest.endswith(b"\n")), None)  # Skip the rest of it.
+                if self.damage > DAMAGE_MAX:
+                    raise DamagedFileError(errno.EIO, f"more than {DAMAGE_MAX:,} lines are damaged", str(path))
         self.end_of_file(is_newest=is_newest)
 
     def header(self, path: Path, line: bytes, *, is_newest: bool) -> None:
@@ -230,6 +240,7 @@ class _Walk(VerifyReport):
         self.batch_is_whole = False
 
     def problem(self, what: str) -> None:
+        self.damage += 1
         if len(self.problems) < PROBLEMS_MAX:
             self.problems.append(f"{self.place}: {what}")
         elif len(self.problems) == PROBLEMS_MAX:

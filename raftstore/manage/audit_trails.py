@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, TypeVar
 
 from raftstore.audit.lines import first_of
-from raftstore.audit.read import PIECE_BYTES, DamagedArchiveError, Trail, list_files, with_archived
+from raftstore.audit.read import PIECE_BYTES, DamagedFileError, Trail, list_files, with_archived
 from raftstore.config import ClusterConfig
 from raftstore.errors import InvalidArgument, RaftstoreError
 from raftstore.manage.cluster import Cluster
@@ -53,7 +53,7 @@ class Trails:
             except (RaftstoreError, OSError) as problem:
                 if not self.through_api or isinstance(problem, NoRoomError):
                     raise
-                if isinstance(problem, DamagedArchiveError):
+                if isinstance(problem, DamagedFileError):
                     self.unreadable.add(trail.node)
                     self.absent[trail.node] = f"{_in_words(problem)}."
                 else:

@@ -80,10 +80,25 @@ def test_a_monstrous_line_gets_a_short_message(tmp_path, line, at):
         assert (result.exit_code, result.stderr.count("\n"), len(result.output) < 2000) == (1, 1, True)
 
 
-def test_an_archive_cannot_fill_the_memory(tmp_path, monkeypatch):
+def test_a_long_line_is_one_problem(tmp_path):
+    write(tmp_path, file_bytes_max=100_000)
+    [path] = list_files(tmp_path)
+    count = len(path.read_bytes().splitlines())
+    with path.open("ab") as file:
+        file.write(b"x" * 5_000_000 + b"\nx\n")
+    assert verify.verify_files([path]).problems[:2] == [
+        f"{path.name}:{count + 1}: the line is longer than 1,048,576 bytes",
+        f"{path.name}:{count + 2}: not an event",
+    ]
+
+
+def test_an_archive_cannot_take_all_memory_or_time(tmp_path, monkeypatch):
     monkeypatch.setattr(search, "FOUND_BYTES_MAX", 100_000)
     (tmp_path / "audit-0000000000000001.jsonl.gz").write_bytes(gzip.compress(b"{\n" * 100_000))
     assert "FOUND_BYTES_MAX" in ask(tmp_path, 15).stderr
+
+    monkeypatch.setattr(verify, "DAMAGE_MAX", 1000)
+    assert "more than 1,000 lines are damaged" in cli("audit", "verify", str(tmp_path)).stderr
 
     monkeypatch.setattr(verify, "BATCH_BYTES_MAX", 300)
     write(tmp_path / "long")
