@@ -25,6 +25,7 @@ from raftstore.local import free_ports, temporary_directory, write_cluster
 from raftstore.storage.identity import Identity, write_identity
 from raftstore.system.disk import OsDisk
 from raftstore.transport.certs import LEAF_LIFE, Issued, issue_node
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -78,6 +79,8 @@ def test_running_nodes_are_not_disturbed(directory: Path, caplog: pytest.LogCapt
         for node in nodes:
             await node.start(wait_ms=None)
         try:
+            await until(lambda: all(any(peer["connected"] for peer in node.status()["peers"]) for node in nodes))
+            caplog.clear()  # Nodes that dial each other at once may abort a handshake too.
             if not has_key:
                 config.node("vpn-3").key.unlink()
             return await asyncio.to_thread(examine, config, "vpn-3", timeout_s=60)
