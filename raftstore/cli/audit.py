@@ -26,11 +26,11 @@ from raftstore.client import NoAnswer
 from raftstore.manage.audit_trails import files_of
 from raftstore.system.plurals import counted
 from raftstore.system.time_options import PastTime
-from raftstore.system.times import format_time
+from raftstore.system.times import format_timestamp
 
 _COUNT = re.compile(r"[0-9]{1,16}")
 TAIL_DEFAULT = 20
-TIME_WIDTH = len("2026-12-17 03:12:00.000 CET")
+TIME_WIDTH = len("2026-12-17T03:12:00.000Z")  # for lines without a time
 
 
 @click.group(commands=[owner, head, verify])
@@ -109,7 +109,7 @@ def line_of(event: dict[str, Any]) -> str:
         lost = f"events {event.get('from')} to {event.get('to')} are not in the files of this node"
         return f"{number:>8} {'':{TIME_WIDTH}} AuditGap: {lost}"
     wall_ms = event.get("wall_ms")
-    when = format_time(wall_ms, "milliseconds") if isinstance(wall_ms, int) else "-"
+    when = format_timestamp(wall_ms) if isinstance(wall_ms, int) else "-"
     parts = [f"{number:>8} {when:{TIME_WIDTH}} {name}"]
     if event.get("session_id"):
         parts.append(str(event["session_id"]))

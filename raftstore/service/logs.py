@@ -7,17 +7,17 @@ import logging
 import sys
 from datetime import UTC, datetime
 
-from raftstore.system.times import format_time
+from raftstore.system.times import format_timestamp
 
 LOG_LEVELS = ("debug", "info", "warning", "error")
 LOG_FORMATS = ("text", "json")  # text for people, JSON objects for log collectors
 
 
 class TextFormatter(logging.Formatter):
-    """Prints the time as `audit tail` does, so that the two can be compared and `--at` reads it."""
+    """Prints the time as `logging` does, and adds its offset, so that `--at` reads it in any zone."""
 
     def formatTime(self, record: logging.LogRecord, datefmt: str | None = None) -> str:  # noqa: N802 - logging's name
-        return format_time(int(record.created * 1000), "milliseconds")
+        return format_timestamp(int(record.created * 1000)).replace("T", " ").replace(".", ",")
 
 
 class JsonFormatter(logging.Formatter):

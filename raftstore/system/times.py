@@ -96,7 +96,7 @@ def parse_time(text: str, now_ms: int) -> int:
     return moment_ms
 
 
-def format_time(moment_ms: int, timespec: Literal["auto", "seconds", "milliseconds"] = "auto") -> str:
+def format_time(moment_ms: int, timespec: Literal["auto", "seconds"] = "auto") -> str:
     """Return the local time with its zone, such as "2026-12-17 03:12:00 CET", or "-" if the calendar lacks it.
 
     With "auto" it has milliseconds unless they are zero, so that `parse_time` returns the very same moment.
@@ -105,10 +105,17 @@ def format_time(moment_ms: int, timespec: Literal["auto", "seconds", "millisecon
         local = _local(moment_ms)
     except _BEYOND_THE_CALENDAR:
         return "-"
-    if timespec == "auto":
-        timespec = "milliseconds" if local.microsecond else "seconds"
-    clock = local.replace(tzinfo=None).isoformat(" ", timespec)
+    has_fraction = timespec == "auto" and local.microsecond > 0
+    clock = local.replace(tzinfo=None).isoformat(" ", "milliseconds" if has_fraction else "seconds")
     return f"{clock} {local.tzname() if _name_tells_offset(local) else _offset_text(local)}"
+
+
+def format_timestamp(moment_ms: int) -> str:
+    """Return the local time as one word of ISO 8601, for lines that scripts split, or "-" if the calendar lacks it."""
+    try:
+        return _local(moment_ms).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    except _BEYOND_THE_CALENDAR:
+        return "-"
 
 
 def _local(moment_ms: int) -> datetime:
@@ -167,9 +174,8 @@ def _calendar_time(text: str, now_ms: int) -> int | None:
     dated = _DAY_AND_REST.fullmatch(text)
     if dated and not dated["rest"]:
         midnight = datetime.combine(_day(dated["day"], now_ms, None), datetime.min.time())
-        return (
-            round(midnight.timestamp()) * 1000
-        )  # This is the day's first moment also where clocks change at midnight.
+        # This is the day's first moment also where clocks change at midnight.
+        return round(midnight.timestamp()) * 1000
     if dated:
         clock = _CLOCK.fullmatch(dated["rest"]) or _COMPACT_CLOCK.fullmatch(dated["rest"])
     else:

@@ -15,7 +15,7 @@ import pytest
 
 from raftstore.client import Client, Forbidden
 from raftstore.config import Address, ApiEndpoint
-from raftstore.system.times import format_time
+from raftstore.system.times import format_timestamp
 from raftstore.transport.certs import issue_node
 from raftstore.transport.tls import server_context
 from raftstore.types import OpId
@@ -299,7 +299,7 @@ def test_audit_tail_shows_the_last_events(cluster: FakeCluster) -> None:
         cluster.call(lambda fields=fields: node.add_event(**fields))
     cluster.call(lambda: node.add_event(event="AuditGap", **{"from": 4, "to": 4}))
     shown = cluster.run("audit", "tail", "--lines", "2").stdout.splitlines()
-    assert shown[0] == f"       3 {format_time(0, 'milliseconds')} Detached  c  ATTACHED -> RECOVERING  epoch 2"
+    assert shown[0] == f"       3 {format_timestamp(0)} Detached  c  ATTACHED -> RECOVERING  epoch 2"
     assert "events 4 to 4 are not in the files" in shown[1]
     lines = cluster.run("audit", "tail", "--after", "0", "-o", "json").stdout.splitlines()
     assert len(lines) == 4

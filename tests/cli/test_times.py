@@ -12,8 +12,8 @@ def test_a_time_of_audit_tail_selects_that_very_event(cluster):
     for wall_ms in (1_761_438_600_047, 1_761_442_200_047, 1_761_442_200_049):  # 02:30 happened twice on that day.
         cluster.call(lambda wall_ms=wall_ms: node.add_event(session_id="alice", wall_ms=wall_ms))
     with local_zone("Europe/Berlin"):
-        times = re.findall(r"2025-\S+ \S+ \S+", cluster.run("audit", "tail").stdout)
-        assert times == ["2025-10-26 02:30:00.047 CEST", "2025-10-26 02:30:00.047 CET", "2025-10-26 02:30:00.049 CET"]
+        times = re.findall(r"2025-\S+", cluster.run("audit", "tail").stdout)
+        assert times == [f"2025-10-26T02:30:00.{end}" for end in ("047+02:00", "047+01:00", "049+01:00")]
         assert [len(cluster.run("audit", "tail", "--since", time).stdout.splitlines()) for time in times] == [3, 2, 1]
 
 

@@ -79,7 +79,7 @@ def test_running_nodes_are_not_disturbed(directory: Path, caplog: pytest.LogCapt
         for node in nodes:
             await node.start(wait_ms=None)
         try:
-            await until(lambda: all(any(peer["connected"] for peer in node.status()["peers"]) for node in nodes))
+            await until(lambda: all(node._runtime.links.current for node in nodes))
             caplog.clear()  # Nodes that dial each other at once may abort a handshake too.
             if not has_key:
                 config.node("vpn-3").key.unlink()

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from raftstore.ownership.events import time_of
 from raftstore.service.logs import TextFormatter
-from raftstore.system.times import ABBREVIATIONS, format_time, parse_time
+from raftstore.system.times import ABBREVIATIONS, format_time, format_timestamp, parse_time
 from tests.support.zones import local_zone
 
 seeded = settings(derandomize=True, database=None, deadline=None, max_examples=40)
@@ -121,7 +121,7 @@ def test_each_known_abbreviation_has_one_meaning_in_the_zone_database():
 def test_what_is_printed_is_read_back(zone, ms):
     record = logging.makeLogRecord({"created": (ms + 0.5) / 1000})
     with local_zone(zone):
-        printed = [format_time(ms), format_time(ms, "milliseconds"), time_of(ms), TextFormatter().formatTime(record)]
+        printed = [format_time(ms), format_timestamp(ms), time_of(ms), TextFormatter().formatTime(record)]
         assert {text: parse_time(text, NOW_MS) for text in printed} == dict.fromkeys(printed, ms)
         assert parse_time(format_time(ms, "seconds"), NOW_MS) == ms // 1000 * 1000
 
