@@ -178,14 +178,15 @@ class SimLoop:
 
     # --- what runs when --------------------------------------------------------------------------------------
     def run(self, callback: Callable[..., Any], *args: Any) -> None:
-        """Call something on this loop, now."""
+        """Call something on this loop, now. A task of this or another loop may be the caller."""
+        outer = asyncio._get_running_loop()
         asyncio._set_running_loop(self)  # type: ignore[arg-type]  # has what asyncio uses
         try:
             callback(*args)
         except Exception as problem:  # as on a real loop, the other callbacks go on and the failure is reported
             self._on_error(f"{type(problem).__name__}: {problem}")
         finally:
-            asyncio._set_running_loop(None)
+            asyncio._set_running_loop(outer)
 
     def call_soon(self, callback: Callable[..., Any], *args: Any, context: Any = None) -> Any:
         return self._scheduler.at(self._scheduler.now, self.run, callback, *args, life=self.life, on_loop=True)

@@ -210,8 +210,8 @@ BAD_BYTES = [
     (b'{"ttl_ms": -Infinity}', "body", "has -Infinity, which is not JSON"),
     (b'{"ttl_ms": 1, "ttl_ms": 2}', "ttl_ms", "given twice"),
     (b'{"ttl_ms": ' + b"9" * 5000 + b"}", "body", "digits"),
-    (b'{"ttl_ms":' + b"[" * 30_000, "body", "recursion"),
-    (b'{"a":' * 12_000, "body", "recursion"),
+    (b'{"ttl_ms":' + b"[" * 30_000, "body", "not JSON"),  # Whether this is too deep depends on the Python.
+    (b'{"a":' * 12_000, "body", "not JSON"),
     (b"\x1f\x8b\x08\x00", "body", "utf-8"),
 ]
 

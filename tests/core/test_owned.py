@@ -1,6 +1,7 @@
 """`owns`, which gateways ask for every packet: what makes it true, and everything that makes it false."""
 
 import gc
+import sys
 from collections.abc import Callable
 
 from raftstore.core.lease import Owned
@@ -130,7 +131,8 @@ def test_what_is_owned_is_nothing_that_the_garbage_collector_goes_through() -> N
     for number in range(1_000):
         owned.grant(f"s{number}", 2**53 - 1, FAR_NS + number)
     assert owned.epoch("s999") == 2**53 - 1
-    assert not gc.is_tracked(owned._held)
+    assert not any(map(gc.is_tracked, gc.get_referents(owned._held)))
+    assert sys.version_info >= (3, 14) or not gc.is_tracked(owned._held)  # From 3.14 on, every dict is tracked.
 
 
 def test_a_ttl_that_ended_before_the_clock_began_is_over() -> None:
