@@ -10,12 +10,12 @@ from pathlib import Path
 from jepsen_like.tunnel.balancer import HEALTH_PORT, Balancer, translate
 from jepsen_like.tunnel.networks import CARD, VXLAN, Lan, RoutedNetwork, addresses
 from jepsen_like.tunnel.site import LAN, ROUTED, TRANSLATING, ModeSite, Order, Setup
-from jepsen_like.tunnel.waiting import TrialError
+from raftstore import deploy
 from raftstore.config.tables import BALANCED, FLOATING, SHARED
 from raftstore.demo.network import CLIENTS, Network
 from raftstore.gateway_names import ADDRESS
 
-ANNOUNCE_ROUTE = Path(__file__).parents[2] / "examples" / "announce-route"
+ANNOUNCE_ROUTE = deploy.path("announce-route")
 
 
 class SharedSite(ModeSite):
@@ -36,7 +36,7 @@ class SharedSite(ModeSite):
 class FloatingSite(ModeSite):
     """One gateway holds the virtual IP.
 
-    On a LAN it says so by gratuitous ARP or NDP. In a routed network it runs `examples/announce-route`, which also
+    On a LAN it says so by gratuitous ARP or NDP. In a routed network it runs the example `announce-route`, which also
     moves the clients' ranges, so that the inside host's answers come to the same gateway.
     """
 
@@ -44,10 +44,6 @@ class FloatingSite(ModeSite):
     lacks = ("rehash", "outer")
 
     def __init__(self, setup: Setup, timing: Mapping[str, int] | None) -> None:
-        if setup.network == ROUTED and not ANNOUNCE_ROUTE.exists():
-            raise TrialError(
-                f"there is no {ANNOUNCE_ROUTE}; run this in a checkout of raftstore, or use --network {LAN}"
-            )
         net = RoutedNetwork(gateways=3) if setup.network == ROUTED else Lan(gateways=3)
         super().__init__(setup, timing, net, outer=CARD, inner=CARD)
         self._programs: dict[str, Path] = {}

@@ -46,6 +46,9 @@ COMMANDS = (
     LazyCommand("demo", "raftstore.cli.demo", "Break a cluster of three real nodes and see what it promises."),
     LazyCommand("doctor", "raftstore.cli.doctor", "Examine whether this machine can run its node."),
     LazyCommand("drain", "raftstore.cli.node", "Move all sessions off a node before you stop it."),
+    LazyCommand(
+        "example", "raftstore.cli.example", "Print a file to copy, such as the systemd unit or the alert rules."
+    ),
     LazyCommand("failover", "raftstore.cli.node", "Take over all sessions of a node that is gone."),
     LazyCommand("init", "raftstore.cli.init", "Write the configuration and certificates of a new cluster."),
     LazyCommand("leader", "raftstore.cli.node", "Hand the cluster's leadership to another node."),

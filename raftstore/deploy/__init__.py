@@ -1,0 +1,32 @@
+"""The files that operators copy to their machines, such as the systemd unit. `raftstore example` prints them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+UNIT = "raftstore@.service"
+
+# The name of each file in this folder, and what it is for.
+FILES = {
+    UNIT: "The systemd unit of a node.",
+    "cluster.conf.example": "Every key of cluster.conf, with its default and its meaning.",
+    "alerts.yml": "Alert rules for Prometheus.",
+    "announce-route": "A program for --announce, which moves the virtual IP on a Linux router.",
+    "conntrackd.conf": "Lets connections through NAT survive a failover.",
+    "conntrackd-override.conf": "What conntrackd.service lacks for that.",
+    "openvpn/hook": "A program for --hook, which stops clients of OpenVPN.",
+    "openvpn/client-connect": "For OpenVPN's option of that name.",
+    "openvpn/client-disconnect": "For OpenVPN's option of that name.",
+}
+
+
+def path(name: str) -> Path:
+    """Return where one of `FILES` is installed. Any other name raises `KeyError`."""
+    if name not in FILES:
+        raise KeyError(name)
+    return Path(__file__).parent / name
+
+
+def text(name: str) -> str:
+    """Return the content of one of `FILES`."""
+    return path(name).read_text(encoding="utf-8")
