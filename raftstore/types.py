@@ -25,7 +25,7 @@ class SessionState(IntEnum):
 
 
 class Reason(StrEnum):
-    """Why an operation was refused. Programs may rely on the names. `docs/trouble.md` explains each one."""
+    """Why an operation was refused. Programs may rely on the names. The manual's page "Troubleshooting" has each."""
 
     # The ownership machine refuses with these, and every replica with the same one. Snapshots hold their places in this
     # list (`ownership/snapshot.py`), so a new one goes to the end of this group.

@@ -1,4 +1,4 @@
-"""The files in deploy/ fit to the code, and the programs for which they are made accept them."""
+"""The files in raftstore/deploy/ fit to the code, and the programs for which they are made accept them."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from pathlib import Path
 
 import pytest
 
-from raftstore import local_cluster
+from raftstore import deploy, local_cluster
 from raftstore.admin.metrics import ApiMetrics
 from raftstore.manage.remarks import ORDINARY
 
 ROOT = Path(__file__).parents[1]
-ALERTS = ROOT / "deploy" / "alerts.yml"
-UNIT = ROOT / "deploy" / "raftstore@.service"
+ALERTS = deploy.path("alerts.yml")
+UNIT = deploy.path(deploy.UNIT)
 
 
 def test_every_metric_in_the_alert_rules_exists() -> None:

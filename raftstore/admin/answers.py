@@ -100,7 +100,8 @@ def _http_problem(request: web.Request, error: web.HTTPException) -> web.Respons
             response.headers["Allow"] = error.headers["Allow"]
             return response
         case web.HTTPNotFound():
-            return invalid("path", f"does not exist{_slashes(request)}; docs/http.md lists all paths", 404)
+            remedy = 'the page "HTTP API and status" of the manual lists all paths'
+            return invalid("path", f"does not exist{_slashes(request)}; {remedy}", 404)
         case _:
             return invalid("request", error.reason, error.status)
 

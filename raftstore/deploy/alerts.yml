@@ -64,7 +64,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: '{{ $labels.instance }} reports {{ $labels.kind }}'
-          description: 'docs/trouble.md explains each kind. A series begins with its first event, so `increase` would miss that one.'
+          description: 'The page "Troubleshooting" of the manual explains each kind. A series begins with its first event, so `increase` would miss that one.'
       - alert: RaftstoreSessionsFenced
         expr: 'raftstore_fenced_sessions_total - (raftstore_fenced_sessions_total offset 5m or raftstore_fenced_sessions_total * 0) > 0'
         labels: { severity: page }
@@ -77,7 +77,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: '{{ $labels.instance }} refuses callers: {{ $labels.reason }}'
-          description: 'docs/trouble.md says what each reason means.'
+          description: 'The page "Troubleshooting" of the manual says what each reason means.'
       - alert: RaftstoreOperationsTooLate
         expr: 'sum by (instance) (rate(raftstore_ops_total{outcome=~"DEADLINE_PASSED|REQUEST_EXPIRED"}[5m])) > 0.1'
         for: 5m

@@ -166,7 +166,7 @@ def _leave_marks(config: ClusterConfig, progress: Progress) -> bool:
 def _text_of(config: ClusterConfig) -> str:
     lines = [
         "# This file says how to bootstrap the cluster. Later `raftstore member` and `raftstore config set` change it.",
-        "# All other keys have defaults. docs/configuration.md explains every key.",
+        "# All other keys have defaults. `raftstore example cluster.conf.example` explains every key.",
         "# After each change, run: raftstore config check",
         "",
         f'cluster = "{config.cluster}"',

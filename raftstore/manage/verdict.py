@@ -150,6 +150,7 @@ def _divergence(views: Views) -> Verdict | None:
             continue
         first, first_head = seen.setdefault(index, (name, head))
         if head != first_head:
-            sentence = f"{first} and {name} DIFFER at log index {index}. See STATE_DIVERGENCE in docs/trouble.md"
+            remedy = 'See STATE_DIVERGENCE on the page "Troubleshooting" of the manual'
+            sentence = f"{first} and {name} DIFFER at log index {index}. {remedy}"
             return Verdict(Condition.ERROR, sentence)
     return None

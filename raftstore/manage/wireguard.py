@@ -214,8 +214,9 @@ async def change_table(client: Client, edit: Edit) -> dict[str, bytes]:
 def gateways_of(cluster: Cluster) -> WireguardTable:
     """Return what cluster.conf says about the gateways. Raises ConfigError if the nodes are none."""
     if cluster.config.wireguard is None:
-        problem = "the nodes are no WireGuard gateways. Add a table [wireguard], as docs/wireguard.md explains."
-        raise ConfigError(f"{cluster.config_path}: wireguard: {problem}")
+        problem = "the nodes are no WireGuard gateways. Add a table [wireguard]"
+        guide = 'the page "WireGuard gateways" of the manual'
+        raise ConfigError(f"{cluster.config_path}: wireguard: {problem}, as {guide} explains.")
     return cluster.config.wireguard
 
 

@@ -170,7 +170,8 @@ def check_forwarding(settings: WireguardTable) -> list[Finding]:
     if not versions or settings.outer == settings.inner:
         return []
     problem = f"this machine forwards {' and '.join(versions)} between all its networks, with or without the gateway"
-    return [Finding(Severity.NOTE, problem, "if it should not, switch that off, or see docs/firewalls.md")]
+    remedy = 'if it should not, switch that off, or see the page "Firewalls" of the manual'
+    return [Finding(Severity.NOTE, problem, remedy)]
 
 
 def check_routes(settings: WireguardTable) -> list[Finding]:

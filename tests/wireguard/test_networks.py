@@ -3,6 +3,7 @@
 import contextlib
 import re
 import shlex
+import sys
 import tomllib
 from pathlib import Path
 
@@ -85,7 +86,8 @@ def nat_with_conntrackd(net, mode, is_in_cloud=False):
     for gateway in net.gateways:
         own_files = "mount -t tmpfs tmpfs /etc/conntrackd; mount -t tmpfs tmpfs /etc/systemd"
         own_recipe = re.sub(r"(own=\S+)\.1", rf"\1.{net.number(gateway)}", recipe)
-        gateway.sh(f"{own_files}; cd {shlex.quote(str(ROOT))}; apt() {{ :; }}; systemctl() {{ :; }}\n{own_recipe}")
+        raftstore = f'raftstore() {{ {shlex.quote(sys.executable)} -m raftstore "$@"; }}'
+        gateway.sh(f"{own_files}; {raftstore}; apt() {{ :; }}; systemctl() {{ :; }}\n{own_recipe}")
         protect(gateway)
         start_conntrackd(gateway)
     return move

@@ -15,7 +15,7 @@ from raftstore.wireguard.firewall.model import Packet, Table
 from raftstore.wireguard.kernel import EVERYWHERE, Network, ip_versions, links
 
 _DNS_PORT = 53
-_GUIDE = "docs/firewalls.md shows how to keep that"
+_GUIDE = 'the page "Firewalls" of the manual shows how to keep that'
 # Another release of a program may print what is not expected here. That must not keep a gateway from serving.
 _UNREADABLE = (CommandError, ValueError, LookupError, TypeError, AttributeError)
 
@@ -54,7 +54,7 @@ def _own_addresses(settings: WireguardTable) -> list[Network]:
 
 
 def _unread(problem: Exception) -> Finding:
-    remedy = "compare them with docs/firewalls.md yourself"
+    remedy = 'compare them with the page "Firewalls" of the manual yourself'
     return Finding(Severity.NOTE, f"the firewall's rules cannot be read: {problem}", remedy)
 
 
