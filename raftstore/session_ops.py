@@ -13,6 +13,10 @@ from collections.abc import Awaitable
 from raftstore import ops
 from raftstore.types import Binding, Session
 
+PROMISE_MS = 250  # for how long `promise` keeps a session, unless the caller asks for another time
+PROMISE_MAX_MS = 1_000  # A move waits so long at most, which is half of the usual timeout of an operation.
+PROMISED_FOR = ops.Number("for_ms", 0, PROMISE_MAX_MS)
+
 
 class SessionOps(ABC):
     """The operations on one session. Each method returns the session exactly as this operation left it.

@@ -204,6 +204,14 @@ class Explanation(TypedDict):
     preferred_owner: NotRequired[str | None]  #: Where to create it. Only the HTTP API adds it, if there is no session.
 
 
+class Ownership(TypedDict):
+    """Whether a node may act for a session, and for how long no other one does. `Node.promise` returns it."""
+
+    owns: bool  #: Whether the node may act for the session, and under the epoch of the question if that named one.
+    epoch: int | None  #: The epoch under which it may act, or None if it may not.
+    valid_ms: int  #: For so long no other node acts for the session, counted from before the question was sent.
+
+
 class Outcome(TypedDict):
     """What became of an operation after `OutcomeUnknown`. `Node.outcome` returns it."""
 

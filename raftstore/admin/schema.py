@@ -26,7 +26,7 @@ from raftstore.errors import InvalidArgument
 from raftstore.members import ClusterMap, map_from_dict
 from raftstore.node.listing import LIST_LIMIT_MAX, state_of
 from raftstore.node.node import CONSISTENCY
-from raftstore.session_ops import SESSION_OPS, SessionOps
+from raftstore.session_ops import PROMISE_MAX_MS, SESSION_OPS, SessionOps
 from raftstore.types import Binding
 
 TIMEOUT_MS_MAX = 600_000
@@ -239,7 +239,10 @@ SESSION_QUERY: Mapping[str, Argument] = {
 }
 SNAPSHOT_QUERY: Mapping[str, Argument] = {"consistency": SESSION_QUERY["consistency"]}
 TABLE_QUERY: Mapping[str, Argument] = {**SNAPSHOT_QUERY, "after": Argument(lambda _, value: value)}
-OWNS_QUERY: Mapping[str, Argument] = {"epoch": Argument(number_text(1, ops.NUMBER_MAX))}
+OWNS_QUERY: Mapping[str, Argument] = {
+    "epoch": Argument(number_text(1, ops.NUMBER_MAX)),
+    "for_ms": Argument(number_text(0, PROMISE_MAX_MS)),
+}
 AUDIT_QUERY: Mapping[str, Argument] = {"after": Argument(number_text(0, ops.NUMBER_MAX)), "follow": Argument(flag_text)}
 AUDIT_FILE_QUERY: Mapping[str, Argument] = {"offset": Argument(number_text(0, ops.NUMBER_MAX))}
 HEALTH_QUERY: Mapping[str, Argument] = {"verbose": Argument(flag_text)}

@@ -21,6 +21,7 @@ from raftstore.errors import InvalidArgument, Rejected, Unavailable
 from raftstore.node.listing import Turns
 from raftstore.node.node import Node
 from raftstore.ops import SESSION_ID
+from raftstore.session_ops import PROMISE_MS
 from raftstore.transport.certs import GATEWAY, OPERATOR, READ
 from raftstore.types import Reason, Session, SessionState
 
@@ -115,15 +116,12 @@ class SessionHandlers:
         session_id = _session_id(request)
         return await self._told(session_id, self._node.get(session_id, **options))
 
-    async def owns(self, request: web.Request, epoch: int | None = None) -> web.Response:
-        """Whether this node may act for the session, and under which epoch.
+    async def owns(self, request: web.Request, epoch: int | None = None, for_ms: int = PROMISE_MS) -> web.Response:
+        """Whether this node may act for the session, under which epoch, and for how long no other node does.
 
-        The answer is already old when it arrives. So a program that forwards packets has to ask in the node's own
-        process, or let the receiver check the epoch.
+        Count `valid_ms` from before the request was sent. A move of the session waits until that time is over.
         """
-        session_id = _session_id(request)
-        owns = self._node.owns(session_id, epoch)
-        return answer({"owns": owns, "epoch": self._node.owned_epoch(session_id)})
+        return answer(await self._node.promise(_session_id(request), epoch, for_ms=for_ms))
 
     async def explain(self, request: web.Request) -> web.Response:
         """Who owns the session, and why a reattach here would be refused."""

@@ -40,8 +40,17 @@ from raftstore.compat.loopback import accepts_plain
 from raftstore.errors import InvalidArgument
 from raftstore.members import ClusterMap, map_as_dict, map_from_dict
 from raftstore.ops import Operation, not_bytes, revive
-from raftstore.session_ops import SessionOps
-from raftstore.status import DrainAnswer, Explanation, FailoverAnswer, IsolateAnswer, Outcome, Status, TransferAnswer
+from raftstore.session_ops import PROMISE_MS, SessionOps
+from raftstore.status import (
+    DrainAnswer,
+    Explanation,
+    FailoverAnswer,
+    IsolateAnswer,
+    Outcome,
+    Ownership,
+    Status,
+    TransferAnswer,
+)
 from raftstore.types import Binding, OpId, Session, SessionState, Table
 
 TIMEOUT_S = 10.0
@@ -140,8 +149,8 @@ class Client(SessionOps):
     async def owns(self, session_id: str, epoch: int | None = None) -> bool:
         """Whether the node may act for the session.
 
-        This was true when the node answered and may be over when you read it. Whoever forwards packets has to ask in
-        the node's own process.
+        This was true when the node answered and may be over when you read it. Whoever forwards packets needs `promise`.
+        The node makes the usual promise for this question too, so a move of the session may have to wait for that.
         """
         return bool((await self._json("GET", _of(session_id, "/owns"), query={"epoch": epoch}))["owns"])
 
@@ -152,6 +161,14 @@ class Client(SessionOps):
         """
         epoch = (await self._json("GET", _of(session_id, "/owns")))["epoch"]
         return epoch if isinstance(epoch, int) else None
+
+    async def promise(self, session_id: str, epoch: int | None = None, *, for_ms: int = PROMISE_MS) -> Ownership:
+        """Whether the node may act for the session, and for how long no other one does. See `Node.promise`.
+
+        Count `valid_ms` from before this call. A node of an earlier release promises nothing, and refuses `for_ms`.
+        """
+        query = {"epoch": epoch, "for_ms": None if for_ms == PROMISE_MS else for_ms}
+        return cast(Ownership, {"valid_ms": 0, **await self._json("GET", _of(session_id, "/owns"), query=query)})
 
     async def explain(self, session_id: str) -> Explanation:
         """Who owns the session, since when, and why a reattach at this node would be refused."""

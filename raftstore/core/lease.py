@@ -157,6 +157,10 @@ class Owned:
         epoch = self.epoch_held(session_id)
         return epoch if epoch is not None and self.owns(session_id, epoch) else None
 
+    def ends_ns(self, session_id: str) -> int:
+        """Return when the lease or the session's time to live ends, whichever comes first, or 0 if it is not listed."""
+        return min(self.lease_until_ns, self._held.get(session_id, 0) >> EPOCH_BITS)
+
     def __len__(self) -> int:
         return len(self._held)
 

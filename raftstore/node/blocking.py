@@ -168,6 +168,7 @@ class BlockingNode:
     wait_failed = _waits(Node.wait_failed)
     owns = _same(Node.owns)
     owned_epoch = _same(Node.owned_epoch)
+    promise = _waits(Node.promise)
     preferred_owner = _same(Node.preferred_owner)
     status = _same(Node.status)
     explain = _same(Node.explain)

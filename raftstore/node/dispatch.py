@@ -260,6 +260,7 @@ class Releases:
             node.core.owned.begin_release(session_id)
             try:
                 await self._release(session_id)
+                await node.promises.wait_for(request)
                 return await node.execute(request)
             finally:
                 node.core.replica.end_giving_up(session_id)

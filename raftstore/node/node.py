@@ -44,8 +44,8 @@ from raftstore.node.runtime import Runtime
 from raftstore.node.successors import placement_of, successors
 from raftstore.ownership import to_session
 from raftstore.routing import Placement
-from raftstore.session_ops import SessionOps
-from raftstore.status import DrainProgress, Explanation, FailoverResult, GatewayStatus, Outcome, Status
+from raftstore.session_ops import PROMISE_MS, PROMISED_FOR, SessionOps
+from raftstore.status import DrainProgress, Explanation, FailoverResult, GatewayStatus, Outcome, Ownership, Status
 from raftstore.storage.snapshot_format import SnapshotHeader, encode_file
 from raftstore.storage.wal_format import digest16
 from raftstore.system.clock import Clock, SystemClock
@@ -247,6 +247,8 @@ class Node(SessionOps):
             return Attachment(self, session_id, Binding(*binding), nonce).run(timeout)
         if request.gives_up and (runtime.dispatcher.on_release or request.asked_by):  # The program must hear of it.
             return self._give_up(runtime, request)
+        if request.gives_up and runtime.promises.would_break(request):
+            return self._give_up(runtime, request)
         return self._propose(runtime, request)
 
     async def _give_up(self, runtime: Runtime, request: Request) -> Session:
@@ -288,6 +290,19 @@ class Node(SessionOps):
         """The epoch under which this node may act for the session right now, or None if it may not."""
         runtime = self._runtime
         return runtime.owned.epoch(session_id) if runtime.is_open else None
+
+    async def promise(self, session_id: str, epoch: int | None = None, *, for_ms: int = PROMISE_MS) -> Ownership:
+        """Answer as `owns` does, and keep other nodes from acting for the session for the answer's `valid_ms`.
+
+        This is for a data path in another process. It counts that time from before it has asked. The node waits for so
+        long before it moves or ends the session, and before it leaves the cluster. `for_ms` is the most that you want.
+        """
+        ops.SESSION_ID.validate(session_id)
+        PROMISED_FOR.validate(for_ms)
+        runtime = self._runtime
+        if not runtime.is_open:
+            return {"owns": False, "epoch": None, "valid_ms": 0}
+        return await self._bridge.run(runtime.promises.make(session_id, epoch, for_ms))
 
     @property
     def lease_until_ns(self) -> int:

@@ -41,6 +41,7 @@ from raftstore.node.hand_over import hand_over
 from raftstore.node.holds import TAKES, why_held
 from raftstore.node.listing import EventStream, Listings
 from raftstore.node.persistence import LOOKS_PER_S, Persistence
+from raftstore.node.promises import PROMISED, Promises
 from raftstore.node.session_lists import living
 from raftstore.node.session_turns import SessionTurns
 from raftstore.node.steering import Steering
@@ -87,6 +88,7 @@ class Runtime(Admission):
         self.lacks_gate = False  # whether a gateway without a gate serves the sessions of this node
         self.steering = Steering()
         self.dispatcher = Dispatcher()
+        self.promises = Promises(self)
         self.releases = Releases(self)
         self.give_up = self.releases.give_up
         self.turns = SessionTurns()
@@ -241,6 +243,7 @@ class Runtime(Admission):
             # soon as the cluster has heard it. If any step fails, the node leaves silently, and the others wait until
             # its lease has ended.
             self.fenced(core.owned.give_up_all(), "NODE_STOPPING")
+            await self.promises.wait_for_all()
             can_leave = has_released and core.replica.is_joined and await waiting.regains_quorum(core, STOP_STEP_MS)
             # A binding may still be on its way. The application must hear of it, and that it is over already.
             if can_leave and await waiting.has_answered_all(core, STOP_STEP_MS) and await self._embedder_has_heard():
@@ -304,9 +307,14 @@ class Runtime(Admission):
 
     # --- steering --------------------------------------------------------------------------------------------------
     def submit(self, ticket: Ticket) -> None:
-        """Propose a caller's operation, unless it would take a client from a gateway without a gate. Never raises."""
+        """Propose a caller's operation, unless it breaks a promise or takes a client from a gateway without a gate.
+
+        Never raises.
+        """
         is_taking = ticket.request.op in TAKES and why_not_taken(self.core, ticket.request) is None
         refusal = why_held(self, ticket.request) if is_taking else None
+        if ticket.request.gives_up and self.promises.would_break(ticket.request):
+            refusal = PROMISED
         if refusal is None:
             super().submit(ticket)
         else:

@@ -332,9 +332,10 @@ async def reads(served: Served) -> None:
     assert served.node.calls[-1][2] == {"consistency": "local"}
     assert (await call("GET", "/v1/sessions/s1"))[0] == 200
     assert served.node.calls[-1][2] == {"consistency": "linearizable"}
-    assert await call("GET", "/v1/sessions/s1/owns") == (200, {"owns": True, "epoch": 1})
-    assert await call("GET", "/v1/sessions/s1/owns?epoch=2") == (200, {"owns": False, "epoch": 1})
-    assert await call("GET", "/v1/sessions/s0/owns") == (200, {"owns": False, "epoch": None})
+    assert await call("GET", "/v1/sessions/s1/owns") == (200, {"owns": True, "epoch": 1, "valid_ms": 250})
+    assert await call("GET", "/v1/sessions/s1/owns?for_ms=0") == (200, {"owns": True, "epoch": 1, "valid_ms": 0})
+    assert await call("GET", "/v1/sessions/s1/owns?epoch=2") == (200, {"owns": False, "epoch": 1, "valid_ms": 0})
+    assert await call("GET", "/v1/sessions/s0/owns") == (200, {"owns": False, "epoch": None, "valid_ms": 0})
     assert (await call("GET", "/v1/sessions/s0/explain"))[1]["owned_since_index"] == 17
     assert (await call("GET", "/v1/sessions/none/explain"))[1]["session"] is None
     _, page = await call("GET", "/v1/sessions?limit=2")
@@ -356,6 +357,7 @@ async def reads(served: Served) -> None:
         ("/v1/sessions?colour=red", "colour"),
         ("/v1/sessions/s?consistency=eventual", "consistency"),
         ("/v1/sessions/s/owns?epoch=-1", "epoch"),
+        ("/v1/sessions/s/owns?for_ms=1001", "for_ms"),
     ],
 )
 def test_queries_are_read_as_strictly_as_bodies(tmp_path: Path, path: str, field: str) -> None:

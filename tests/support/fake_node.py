@@ -11,7 +11,8 @@ from raftstore.config import ClusterConfig
 from raftstore.errors import InvalidArgument, Rejected, Unavailable
 from raftstore.members import ClusterMap, Member
 from raftstore.routing import Placement
-from raftstore.session_ops import SessionOps
+from raftstore.session_ops import PROMISE_MS, SessionOps
+from raftstore.status import Ownership
 from raftstore.types import OpId, Reason, Session, SessionState, Table
 
 NOW_MS = 1_000_000
@@ -126,6 +127,10 @@ class FakeNode(SessionOps):
         session = self.sessions.get(session_id)
         owned = session is not None and session.owner == self.node_id and session.state is SessionState.ATTACHED
         return session.epoch if owned and session is not None else None
+
+    async def promise(self, session_id: str, epoch: int | None = None, *, for_ms: int = PROMISE_MS) -> Ownership:
+        owns = self.owns(session_id, epoch)
+        return {"owns": owns, "epoch": self.owned_epoch(session_id), "valid_ms": for_ms if owns else 0}
 
     def preferred_owner(self, session_id: str) -> str | None:
         return self.places.preferred_node(session_id)
