@@ -20,6 +20,7 @@ from collections.abc import Collection, Mapping
 from typing import Any, Final, NamedTuple
 
 from raftstore.errors import Unavailable
+from raftstore.revoked_names import NOBODY, changes_in_words, pack_revoked, read_revoked_names
 from raftstore.types import Reason
 
 VOTER: Final = "voter"  # has a vote and owns sessions
@@ -42,6 +43,11 @@ Setting = int | str
 CLIENT_ADDRESSES: Final = "audit.client_addresses"  # the setting that can keep the clients' addresses out of the trail
 ADDRESS_CHOICES: Final = ("record", "omit")
 ADDRESSES_LEVEL: Final = 2  # From this protocol level on, audit events have a field for the client's address.
+
+# The revocations travel among the settings, so that a map keeps its form. They are no key of cluster.conf, though, and
+# the HTTP API shows them apart. So a command line that knows nothing of them can still change the settings.
+REVOKED: Final = "certificates.revoked"
+REVOKED_LEVEL: Final = 2
 
 
 class LaterSetting(NamedTuple):
@@ -109,6 +115,15 @@ class ClusterMap(NamedTuple):
         """How many of the new sessions should begin at each node, compared with the others."""
         return {member.node_id: member.weight * member.owns for member in self.members}
 
+    @property
+    def revoked(self) -> Mapping[str, int]:
+        """For each revoked name, the Unix time in seconds before which its certificates are refused."""
+        return read_revoked_names(str(dict(self.settings).get(REVOKED, ""))) or NOBODY
+
+    def with_revoked(self, revoked: Mapping[str, int]) -> ClusterMap:
+        """Return the next map, with these revocations in place of the present ones."""
+        return self.with_settings({REVOKED: pack_revoked(revoked)})
+
     def with_member(self, member: Member) -> ClusterMap:
         """Return the next map, in which this member is added or replaces the one with the same id."""
         others = [other for other in self.members if other.node_id != member.node_id]
@@ -129,6 +144,19 @@ class ClusterMap(NamedTuple):
         return self._replace(version=self.version + 1, settings=settings)
 
 
+def plain_settings(cluster_map: ClusterMap) -> dict[str, Setting]:
+    """Return the settings of a map without its revocations. These are the ones that cluster.conf has too."""
+    return {name: value for name, value in cluster_map.settings if name != REVOKED}
+
+
+def keeping_revoked(wanted: ClusterMap, former: ClusterMap) -> ClusterMap:
+    """Return `wanted` with the revocations of `former`, unless it says itself who is revoked."""
+    kept = {name: value for name, value in former.settings if name == REVOKED}
+    if not kept or REVOKED in dict(wanted.settings):
+        return wanted
+    return wanted.with_settings(kept)._replace(version=wanted.version)
+
+
 def why_level_too_low(applied: ClusterMap | None, level: int, feature: str) -> Unavailable | None:
     """Return the refusal of a feature that needs a protocol level which the cluster does not use yet, or None.
 
@@ -146,9 +174,13 @@ def why_level_too_low(applied: ClusterMap | None, level: int, feature: str) -> U
 
 
 def map_as_dict(cluster_map: ClusterMap) -> dict[str, object]:
-    """Return a map in plain JSON types, for people and for the HTTP API. Store ids are hexadecimal digits."""
+    """Return a map in plain JSON types, for people and for the HTTP API. Store ids are hexadecimal digits.
+
+    The key "revoked" is there from the first revocation on.
+    """
     members = [{**member._asdict(), "store_id": f"{member.store_id:016x}"} for member in cluster_map.members]
-    return {**cluster_map._asdict(), "members": members, "settings": dict(cluster_map.settings)}
+    shown = {**cluster_map._asdict(), "members": members, "settings": plain_settings(cluster_map)}
+    return shown | {"revoked": dict(cluster_map.revoked)} if REVOKED in dict(cluster_map.settings) else shown
 
 
 def map_from_dict(shown: Any) -> ClusterMap | None:
@@ -158,7 +190,14 @@ def map_from_dict(shown: Any) -> ClusterMap | None:
             [*({**member, "store_id": int(member["store_id"], 16)}[f] for f in Member._fields)]
             for member in shown["members"]
         ]
-        settings = [[name, value] for name, value in sorted(shown["settings"].items())]
+        by_name = dict(shown["settings"].items())
+        if REVOKED in by_name:
+            return None
+        if "revoked" in shown:
+            by_name[REVOKED] = pack_revoked(shown["revoked"])
+            if read_revoked_names(by_name[REVOKED]) != shown["revoked"]:
+                return None
+        settings = [[name, value] for name, value in sorted(by_name.items())]
         return read_map([shown["version"], shown["cluster_id"], shown["level"], members, settings])
     except (KeyError, TypeError, ValueError, AttributeError):
         return None
@@ -167,7 +206,7 @@ def map_from_dict(shown: Any) -> ClusterMap | None:
 def settings_in_force(cluster_map: ClusterMap) -> dict[str, Setting]:
     """Return the settings of a map by their names, with the defaults of the later ones that its level has."""
     defaults = {name: later.default for name, later in LATER_SETTINGS.items() if later.level <= cluster_map.level}
-    return dict(sorted({**defaults, **dict(cluster_map.settings)}.items()))
+    return dict(sorted({**defaults, **plain_settings(cluster_map)}.items()))
 
 
 def known_at(level: int, settings: Mapping[str, Setting]) -> dict[str, Setting]:
@@ -217,7 +256,8 @@ def difference(before: ClusterMap | None, after: ClusterMap) -> str:
             elif old != new:
                 changes.append(f"{name} of {member.node_id} is {new}")
     settings = dict(before.settings)
-    changes += [f"{name}={value}" for name, value in after.settings if settings.get(name) != value]
+    changes += [f"{name}={value}" for name, value in plain_settings(after).items() if settings.get(name) != value]
+    changes += changes_in_words(before.revoked, after.revoked)
     if before.level != after.level:
         changes.append(f"level={after.level}")
     return f"map {after.version}: {', '.join(changes) or 'nothing changed'}"
@@ -303,7 +343,12 @@ def _is_member(fields: object) -> bool:
 
 
 def _is_setting(pair: object) -> bool:
-    return type(pair) is list and len(pair) == 2 and _is_text(pair[0]) and (_is_number(pair[1]) or _is_text(pair[1]))
+    if type(pair) is not list or len(pair) != 2:
+        return False
+    name, value = pair
+    if name == REVOKED:
+        return type(value) is str and read_revoked_names(value) is not None
+    return _is_text(name) and (_is_number(value) or _is_text(value))
 
 
 class LeaderView(NamedTuple):
@@ -369,6 +414,8 @@ def why_not_change(now: ClusterMap, wanted: ClusterMap, leader: LeaderView) -> s
                 f"{name} needs protocol level {level}, but the cluster uses level {now.level}; when all nodes run a "
                 f"release that speaks level {level}, type `raftstore config set level {level} {name} {value}`"
             )
+    if REVOKED in dict(wanted.settings) and (too_low := why_level_too_low(wanted, REVOKED_LEVEL, "a revocation")):
+        return too_low.detail
     for node_id in wanted.node_ids if wanted.level > now.level else ():
         # A node may have gone back to an older release. So only what its present connection has said counts.
         if node_id not in leader.levels:

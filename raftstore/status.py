@@ -152,6 +152,8 @@ class Status(GatewayStatus):
     authority: str | None  #: The CA that has signed this node's certificate. None without TLS.
     authorities: list[str] | None  #: All CAs that this node trusts. None without TLS.
     revoked: NotRequired[list[str]]  #: Whose certificates this node refuses. A long list ends with how many more.
+    revoked_by_file: NotRequired[list[str]]  #: Those of them that its file `revoked` names.
+    revoked_by_cluster: NotRequired[list[str]]  #: Those of them that the newest cluster map in its log names.
     revoked_problems: NotRequired[list[str]]  #: The lines of its file `revoked` that it cannot understand.
     security_events: list[SecurityEvent]  #: The newest unusual events.
     unreleased: list[UnreleasedSession]  #: The sessions that the program could not release.

@@ -154,6 +154,10 @@ class SimLinks:
             return None
         return PeerInfo(end.peer.incarnation, peer_id, None, end.queued)
 
+    def certificate_start(self, _node_id: str) -> float:
+        """These connections have no certificates, so no revocation ends one."""
+        return float("inf")
+
     def too_old(self, level: int) -> list[str]:
         """The connected peers whose release does not speak this protocol level."""
         return [peer_id for peer_id, end in self._current.items() if end.peer and end.peer.level_max < level]

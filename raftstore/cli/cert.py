@@ -1,30 +1,39 @@
-"""`raftstore cert` issues further certificates with the cluster's private CA."""
+"""`raftstore cert` issues further certificates with the cluster's private CA, and revokes them."""
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+import asyncio
+from collections.abc import Iterator, Sequence
 from difflib import get_close_matches
 from pathlib import Path
 
 import click
 from click.core import ParameterSource
 
+from raftstore.cli.exits import Failure
 from raftstore.cli.output import print_progress
 from raftstore.cli.paths import TypedPath
-from raftstore.cli.target import Target, common_options, node_option
+from raftstore.cli.target import SLOW_TIMEOUT_S, Target, common_options, node_option, timeout_option
 from raftstore.compat.options import ca_key_option
-from raftstore.manage.certificates import certify, read_ca
+from raftstore.config import ClusterConfig
+from raftstore.manage.certificates import after_revocations, certify, read_ca
 from raftstore.manage.cluster import OPERATOR
+from raftstore.manage.revocation import (
+    Revoked,
+    forget_revocations,
+    revoke_certificates,
+    revoked_for_issuing,
+    share_revocations,
+)
 from raftstore.manage.rotation import rotate
-from raftstore.transport import certs
-from raftstore.transport.certs import GATEWAY, READ, ROLES, client_uri, issue_client, revoked_path
+from raftstore.transport.certs import GATEWAY, READ, ROLES, Issued, client_uri, issue_client, revoked_path
 
 
 @click.group()
 def cert() -> None:
-    """Issue certificates with the cluster's private CA.
+    """Issue and revoke certificates of the cluster's private CA.
 
-    Run these commands on the machine that keeps the CA's key.
+    Run the commands that issue one on the machine that keeps the CA's key.
     """
 
 
@@ -44,7 +53,7 @@ def renew(target: Target, names: tuple[str, ...], ca_key: Path | None) -> None:
     for name in names:
         if name != OPERATOR:
             target.config.node(name)  # This raises ConfigError if there is no such node.
-    ca = read_ca(target.config, ca_key, progress=print_progress)
+    ca = _issuer(target, names, ca_key)
     for name in names:
         cert_path, key_path = certify(ca, target.config, name)
         whose = "everybody who uses them" if name == OPERATOR else f"node {name}"
@@ -76,7 +85,7 @@ def client(target: Target, name: str, directory: Path, role: str, ca_key: Path |
         raise click.UsageError("Use --role gateway and --node together, or none of them.")
     if target.node_id is not None:
         target.config.node(target.node_id)  # This raises ConfigError if there is no such node.
-    ca = read_ca(target.config, ca_key, progress=print_progress)
+    ca = _issuer(target, [name], ca_key)
     issued = issue_client(ca, target.config.cluster, name, role, target.node_id)
     directory.mkdir(parents=True, exist_ok=True)
     pem = directory / f"{name}.pem"
@@ -88,20 +97,43 @@ def client(target: Target, name: str, directory: Path, role: str, ca_key: Path |
 
 
 @cert.command("revoke")
-@click.argument("names", metavar="NAME...", nargs=-1, required=True)
-@common_options()
-def revoke(target: Target, names: tuple[str, ...]) -> None:
+@click.argument("names", metavar="NAME...", nargs=-1)
+@click.option("--require-cluster", is_flag=True, help="Exit with 1 unless the cluster has committed the revocation.")
+@click.option(
+    "--from-file",
+    is_flag=True,
+    help="Add no lines, but commit those that the file has, with their times. Without a NAME, commit all of them.",
+)
+@common_options(timeout_option(SLOW_TIMEOUT_S))
+def revoke(target: Target, names: tuple[str, ...], require_cluster: bool, from_file: bool) -> None:
     """Refuse the certificates that these people, programs or nodes have now.
 
-    The command writes their names into the file `revoked`, beside the certificate of the CA. Copy the file to all
-    nodes. Each one reads it within a second, and ends the connections of those whom it names. Certificates that you
-    make for them afterwards count.
+    The command writes their names into the file `revoked`, beside the certificate of the CA, and commits them to the
+    cluster. Each node then ends their connections within a second. Certificates that you make for them afterwards
+    count.
+
+    If the cluster does not take it, for example without a majority, the command says so and still exits with 0. Then
+    copy the file to all nodes.
 
     \b
       raftstore cert revoke alice
+      raftstore cert revoke --from-file
     """
-    config = target.config
-    now = datetime.now(UTC)
+    if from_file:
+        done = asyncio.run(share_revocations(target, names, progress=print_progress))
+    elif names:
+        _warn_of_unknown(target.config, names)
+        done = asyncio.run(revoke_certificates(target, names, progress=print_progress))
+    else:
+        raise click.UsageError("Name whom you want to revoke, or use --from-file.")
+    for line in _report(target.config, done):
+        click.echo(line)
+    if require_cluster and done.problem is not None:
+        raise Failure(f"the cluster has not confirmed the revocation: {done.problem}")
+
+
+def _warn_of_unknown(config: ClusterConfig, names: tuple[str, ...]) -> None:
+    """Point to a name that may be mistyped."""
     known = {*config.node_ids, *(file.stem for file in config.ca_path.parent.rglob("*.pem"))}
     for name in names:
         client_uri(config.cluster, name, READ)  # This raises TransportError if nobody can have that name.
@@ -110,9 +142,54 @@ def revoke(target: Target, names: tuple[str, ...]) -> None:
             hint = f" Did you mean {near}?" if near else ""
             why = "because there may be a certificate elsewhere"
             click.echo(f"No node and no file here has the name {name}.{hint} It is revoked too, {why}.", err=True)
+
+
+def _report(config: ClusterConfig, done: Revoked) -> Iterator[str]:
+    """Say which nodes have a revocation, and what is left to do."""
     path = revoked_path(config.ca_path)
-    certs.add_revoked(config.ca_path, names, now)
-    click.echo(f"{path} names {', '.join(names)}. Copy it to all nodes, into the directory of their ca.pem.")
+    names = ", ".join(done.before)
+    if done.problem is None:
+        yield f"{path} names {names}, and the cluster has committed that."
+    else:
+        yield f"The cluster has NOT confirmed the revocation: {done.problem}."
+        yield f"{path} names {names}. Copy it to all nodes, into the directory of their ca.pem."
+        yield f"To commit it later, type: raftstore cert revoke --from-file {' '.join(done.before)}"
+    if done.confirmed:
+        yield f"Confirmed by {', '.join(done.confirmed)}."
+    if done.unconfirmed and done.problem is None:
+        yield (
+            f"Not confirmed by {', '.join(done.unconfirmed)}. A node gets it as soon as it hears from the leader. If "
+            "one runs and is cut off, copy the file into the directory of its ca.pem."
+        )
+    if nodes := [name for name in done.before if name in config.node_ids]:
+        yield (
+            f"Give the file also to everybody who types commands, so that they believe nobody with the old key of "
+            f"{' or '.join(nodes)}."
+        )
+    if renewable := [name for name in done.before if name == OPERATOR or name in config.node_ids]:
+        yield f"If there is no new certificate yet, type where ca.key is: raftstore cert renew {' '.join(renewable)}"
+
+
+@cert.command("forget")
+@click.argument("names", metavar="NAME...", nargs=-1, required=True)
+@common_options(timeout_option(SLOW_TIMEOUT_S))
+def forget(target: Target, names: tuple[str, ...]) -> None:
+    """Take names off the cluster's list of revoked certificates.
+
+    Their old certificates count again, unless the file `revoked` of a node names them. So do this only if these
+    certificates have expired, if their CA is gone, or if nobody has stolen them. The command changes no file.
+
+    \b
+      raftstore cert forget alice
+    """
+    asyncio.run(forget_revocations(target, names, progress=print_progress))
+    click.echo(f"The cluster map does not revoke {', '.join(names)}. A line in the file `revoked` still counts.")
+
+
+def _issuer(target: Target, names: Sequence[str], ca_key: Path | None) -> Issued:
+    """Return the CA, such that no revocation of these names that the cluster knows hits their new certificates."""
+    ca = read_ca(target.config, ca_key, progress=print_progress)
+    return after_revocations(ca, asyncio.run(revoked_for_issuing(target, names)))
 
 
 @cert.command("rotate-ca")

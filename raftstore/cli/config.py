@@ -27,9 +27,10 @@ from raftstore.errors import ConfigError, TransportError
 from raftstore.manage.certificate_hosts import missing_hosts
 from raftstore.manage.cluster_map import read_cluster_map
 from raftstore.manage.settings import change_settings, settings_of
+from raftstore.revoked_names import beyond, time_text
 from raftstore.system.text_files import QUOTES, with_plain_spaces
 from raftstore.system.time_options import MILLISECONDS
-from raftstore.transport.revocations import read_revocations, revoked_path
+from raftstore.transport.revocations import read_revocations, revoked_path, told_names
 from raftstore.transport.tls import TlsFiles, check_files
 
 
@@ -58,10 +59,18 @@ def check(target: Target, file: Path | None) -> None:
     asked = () if target.node_id is None else target.nodes
     certificates = {node.id: _certificate(found, node, required=node in asked) for node in found.nodes}
     revocations = read_revocations(found.ca_path)
-    _show(found, certificates, revocations.told_names(), target.output)
+    now = asyncio.run(target.map_if_known())
+    in_cluster = {} if now is None else now.revoked
+    _show(found, certificates, revocations.told_names(), told_names(in_cluster), target.output)
     for deprecated in found.deprecated:
         print_once(*deprecated)
-    now = asyncio.run(target.map_if_known())
+    for name, before in beyond(in_cluster, revocations.before).items():
+        if name in found.node_ids:
+            click.echo(
+                f"The cluster has revoked a certificate of {name}, but commands on this machine would believe its "
+                f"holder. Add this line to {revoked_path(found.ca_path)}: {name} {time_text(before)}",
+                err=True,
+            )
     for difference in () if now is None else (*found.differences(now), *found.other_addresses(now)):
         click.echo(f"{found.source}: {difference}. The cluster map counts.", err=True)
     for node in found.nodes:
@@ -139,7 +148,9 @@ def _certificate(config: ClusterConfig, node: NodeConfig, *, required: bool) -> 
     return "good"
 
 
-def _show(config: ClusterConfig, certificates: dict[str, str], revoked: list[str], output: str) -> None:
+def _show(
+    config: ClusterConfig, certificates: dict[str, str], revoked: list[str], in_cluster: list[str], output: str
+) -> None:
     about = {"file": config.source, "cluster": config.cluster, "strategy": config.strategy}
     nodes = [
         {"node": n.id, "peer": str(n.peer), "api": str(n.api), "certificate": certificates[n.id]} for n in config.nodes
@@ -147,5 +158,7 @@ def _show(config: ClusterConfig, certificates: dict[str, str], revoked: list[str
     rows = [(n.id, n.peer, n.bind, n.api, n.data_dir, certificates[n.id]) for n in config.nodes]
     table = table_of(("NODE", "PEER", "BIND", "API", "DATA", "CERTIFICATE"), rows)
     remarks = [f"Revoked: {', '.join(revoked)}."] if revoked else []
-    told = {**about, "digest": digest_of(config), "nodes": nodes, "revoked": revoked}
+    if in_cluster:
+        remarks.append(f"Revoked in the cluster map: {', '.join(in_cluster)}.")
+    told = {**about, "digest": digest_of(config), "nodes": nodes, "revoked": revoked, "revoked_by_cluster": in_cluster}
     show(output, told, table_of_one(about.items()), table, *remarks)

@@ -3,12 +3,17 @@
 `raftstore/members.py` explains the map and its rules. Only the leader changes the map, one change at a time. Other
 nodes send it the map that they want. Whoever asked learns from the own replica whether that map came into force. The
 leader gives and takes seats without being asked (`next_seat_change`).
+
+The map also holds the revoked certificates. Revoking that of a node only ends its connections, which the others cannot
+tell from a partition. It keeps its seat and its sessions, and its lease runs out as that of any node that is cut off.
+So a revocation grants nothing, and cannot make two owners.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
+from math import inf
 from typing import TYPE_CHECKING, Any
 
 from raftstore.config import Address
@@ -21,10 +26,12 @@ from raftstore.members import (
     MapEntry,
     next_seat_change,
     pack_map_entry,
+    plain_settings,
     read_map_entry,
     why_not_change,
 )
 from raftstore.raft.seams import LEADER
+from raftstore.revoked_names import beyond, why_not_listed
 from raftstore.system.plurals import counted
 
 if TYPE_CHECKING:
@@ -49,6 +56,8 @@ class Membership:
         self._core = core
         self.asked: dict[int, Refused] = {}  # by number, the changes that the leader has not answered yet
         self.begins_as_converted = False  # whether a cluster that this node founds has certificates without roles
+        # The `notBefore` of the certificate that this node uses, or with which another one is connected.
+        self.certificate_start: Callable[[str], float] = lambda _node_id: inf
         self._number = 0
         self._removals: dict[str, int] = {}  # which nodes refuse this one, and the version of their map, which lacks it
         self._removal_due_ns = 0  # when this node believes them
@@ -177,12 +186,39 @@ class Membership:
         if now is None or not raft.takes_proposals or not core.cluster_clock.is_live or not is_settled:
             return BUSY
         leader = LeaderView(core.node_id, raft.is_leader_ready, is_settled, raft.caught_up(), core.levels)
-        refusal = why_not_change(now, wanted, leader) or self._why_unfit(wanted)
+        refusal = (
+            why_not_change(now, wanted, leader)
+            or self._why_unfit(wanted)
+            or why_not_listed(now.revoked, wanted.revoked, asked_by, core.clock.wall_ms() / 1000)
+            or self._why_not_shut_out(now, wanted)
+        )
         if refusal is not None:
             return refusal
         entry = MapEntry(core.leader.stamp_ms(), core.clock.wall_ms(), asked_by, wanted)
         raft.propose_map(pack_map_entry(entry))
         core.ask_step()
+        return None
+
+    def _why_not_shut_out(self, now: ClusterMap, wanted: ClusterMap) -> str | None:
+        """Return why the cluster cannot do without the nodes whose certificates the new map revokes, or None.
+
+        A leader that is one of them hands the leadership over. Whoever has asked then asks the next leader.
+        """
+        core = self._core
+        if core.config.is_sticky or not beyond(wanted.revoked, now.revoked):
+            return None
+        shut_out = [name for name in wanted.node_ids if self.certificate_start(name) < wanted.revoked.get(name, 0)]
+        voters = {node_id for node_id, _ in wanted.seats.items() & core.raft.caught_up()}.difference(shut_out)
+        owners = [member.node_id for member in wanted.members if member.node_id in voters and member.owns]
+        if shut_out and (len(voters) <= len(wanted.seats) // 2 or not owners):
+            return (
+                f"without {' and '.join(shut_out)} the cluster would have no majority that can serve; bring the other "
+                "members back, or revoke and renew the certificates of one node after the other"
+            )
+        if core.node_id in shut_out:
+            if any(core.raft.transfer_leadership(owner) for owner in owners):
+                core.ask_step()
+            return BUSY
         return None
 
     def _change_as_asked(self, wanted: ClusterMap, asked_by: str) -> str | None:
@@ -211,12 +247,18 @@ class Membership:
             other = used.setdefault(member.address, member.node_id)
             if other != member.node_id:
                 return f"{other} and {member.node_id} would have the same address {member.address}; give each its own"
-        settings = dict(wanted.settings)
+        settings = plain_settings(wanted)
         try:
             self._core.config.check_settings(settings)
         except ConfigError as problem:
             return str(problem)
         config = self._core.config
+        size = len(pack_map_entry(MapEntry(0, 0, "", wanted)))
+        if wanted.revoked and size > config.with_settings(settings).limits.entry_bytes_max:
+            return (
+                f"with its revocations the cluster map has {size} bytes, which is more than limits.entry_bytes_max; "
+                "choose a larger limit, or take names off the list with 'raftstore cert forget'"
+            )
         answer_ns = self._core.raft.answer_times_ns()
         too_short = why_too_short(config.timing, config.with_settings(settings).timing, answer_ns)
         if too_short is not None:

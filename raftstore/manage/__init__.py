@@ -25,6 +25,7 @@ __all__ = [
     "RefusedError",
     "Removed",
     "Restored",
+    "Revoked",
     "Row",
     "SavedState",
     "Unanswered",
@@ -45,6 +46,7 @@ __all__ = [
     "export_wireguard_server",
     "fail_over",
     "find_owner",
+    "forget_revocations",
     "import_wireguard_clients",
     "list_members",
     "list_wireguard_clients",
@@ -59,8 +61,10 @@ __all__ = [
     "remove_wireguard_client",
     "replace_member",
     "restore_cluster",
+    "revoke_certificates",
     "save_backup",
     "settings_of",
+    "share_revocations",
     "show_wireguard_client",
     "transfer_leadership",
     "update_member",
@@ -92,6 +96,7 @@ if TYPE_CHECKING:
         update_member,
     )
     from raftstore.manage.recovery import Recovered, Restored, recover_cluster, restore_cluster
+    from raftstore.manage.revocation import Revoked, forget_revocations, revoke_certificates, share_revocations
     from raftstore.manage.settings import change_settings, settings_of
     from raftstore.manage.verdict import Condition, Verdict
     from raftstore.manage.views import Row, Unanswered
@@ -132,6 +137,7 @@ else:
         "Removed": "membership",
         "Updated": "membership",
         "Restored": "recovery",
+        "Revoked": "revocation",
         "Row": "views",
         "SavedState": "backup",
         "Unanswered": "views",
@@ -151,6 +157,7 @@ else:
         "export_wireguard_server": "wireguard_files",
         "fail_over": "maintenance",
         "find_owner": "audit_owner",
+        "forget_revocations": "revocation",
         "import_wireguard_clients": "wireguard_files",
         "list_members": "membership",
         "list_wireguard_clients": "wireguard_list",
@@ -165,8 +172,10 @@ else:
         "remove_wireguard_client": "wireguard",
         "replace_member": "membership",
         "restore_cluster": "recovery",
+        "revoke_certificates": "revocation",
         "save_backup": "backup",
         "settings_of": "settings",
+        "share_revocations": "revocation",
         "show_wireguard_client": "wireguard",
         "transfer_leadership": "maintenance",
         "update_member": "membership",

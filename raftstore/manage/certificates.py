@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.manage.cluster import OPERATOR
 from raftstore.manage.progress import Progress, silent
+from raftstore.revoked_names import beyond
 from raftstore.transport import certs
 from raftstore.transport.certs import Issued, issue_client, issue_node
 from raftstore.transport.tls import RENEW_BEFORE
@@ -20,6 +23,11 @@ def read_ca(config: ClusterConfig, key: Path | None = None, *, progress: Progres
     if end - datetime.now(UTC) < RENEW_BEFORE:
         progress(f"The CA expires on {end:%Y-%m-%d}. Replace it soon: raftstore cert rotate-ca")
     return ca
+
+
+def after_revocations(ca: Issued, revoked: Mapping[str, int]) -> Issued:
+    """Return the CA such that these revocations spare what it issues, as those of its file `revoked` do."""
+    return replace(ca, revoked={**ca.revoked, **beyond(revoked, ca.revoked)})
 
 
 def certify(ca: Issued, config: ClusterConfig, name: str) -> tuple[Path, Path]:

@@ -172,13 +172,19 @@ class Cluster:
             raise NoNodeAnswersError(reasons, RENEW)
         raise NoNodeAnswersError(reasons, f"Start one with `raftstore run -c {self.config_path} --node ID`")
 
+    @property
+    def identity(self) -> tuple[Path, Path]:
+        """The files with the certificate and the key that are shown to an API on a TCP port."""
+        directory = self.config.tls_dir
+        cert = expanded(self.cert_path or os.environ.get("RAFTSTORE_CERT") or directory / f"{OPERATOR}.pem")
+        key = expanded(self.key_path or os.environ.get("RAFTSTORE_KEY") or directory / f"{OPERATOR}.key")
+        return cert, key
+
     @functools.cached_property
     def _tls(self) -> ssl.SSLContext:
         from raftstore.transport.tls import TlsFiles, certificates_in, check_dates, client_context  # nor this one
 
-        directory = self.config.tls_dir
-        cert = expanded(self.cert_path or os.environ.get("RAFTSTORE_CERT") or directory / f"{OPERATOR}.pem")
-        key = expanded(self.key_path or os.environ.get("RAFTSTORE_KEY") or directory / f"{OPERATOR}.key")
+        cert, key = self.identity
         for path in (cert, key):
             if not path.exists():
                 raise ProcedureError(

@@ -30,7 +30,7 @@ from raftstore.founding import write_founder
 from raftstore.manage.backup import DISK, SavedState, load_backup, stopped_node
 from raftstore.manage.errors import ProcedureError
 from raftstore.manage.progress import Progress, silent
-from raftstore.members import CLIENT_ADDRESSES, Member
+from raftstore.members import CLIENT_ADDRESSES, Member, keeping_revoked
 from raftstore.ops import NUMBER_MAX
 from raftstore.ownership import Machine
 from raftstore.ownership.recovery import begin_again
@@ -189,6 +189,7 @@ def make_directory(
     if is_converted(found.cluster_map.cluster_id):
         cluster_id = as_converted(cluster_id)
     seatless = _keeping_privacy(config, found).first_map(cluster_id, found.cluster_map.level, dict.fromkeys(members, 0))
+    seatless = keeping_revoked(seatless, found.cluster_map)
     machine = begin_again(found.machine, seatless, wall_ms=wall_ms, above=above, end_sessions=end_sessions)
     source = f"entry {machine.index} with chain head {machine.head.hex()} of cluster {found.cluster_map.cluster_id}"
     index, term = found.end

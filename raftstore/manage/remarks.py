@@ -101,10 +101,17 @@ def _about_revoked(statuses: Mapping[str, Status]) -> Iterator[str]:
     nodes_by_names: dict[str, list[str]] = {}
     for name, status in statuses.items():
         if "revoked" in status:
-            nodes_by_names.setdefault(", ".join(status["revoked"]), []).append(name)
+            nodes_by_names.setdefault(_refused_by(status), []).append(name)
     if any(nodes_by_names):
         for names, nodes in nodes_by_names.items():
             yield f"Revoked at {', '.join(nodes)}: {names or 'nobody'}."
+
+
+def _refused_by(status: Status) -> str:
+    """The names that a node refuses, with their sources if it tells them."""
+    sources = {"cluster map": status.get("revoked_by_cluster"), "file": status.get("revoked_by_file")}
+    told = [f"{', '.join(names)} ({source})" for source, names in sources.items() if names]
+    return "; ".join(told) or ", ".join(status["revoked"])
 
 
 def _about_holders(statuses: Mapping[str, Status]) -> Iterator[str]:

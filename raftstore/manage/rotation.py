@@ -15,9 +15,10 @@ from typing import Literal
 
 from cryptography import x509
 
-from raftstore.manage.certificates import certify
+from raftstore.manage.certificates import after_revocations, certify
 from raftstore.manage.cluster import OPERATOR, Cluster
 from raftstore.manage.errors import ProcedureError
+from raftstore.manage.revocation import revoked_for_issuing
 from raftstore.manage.views import NOT_IN_FILE, Unanswered
 from raftstore.transport.certs import Issued, create_ca, has_name_of_our_ca, issue_node, write_certificates
 from raftstore.transport.chains import chain_to
@@ -80,8 +81,10 @@ class _Rotation:
         config = self._cluster.config
         if self._signer != new.certificates[0]:  # Otherwise this step has got past the check before.
             self._check_nodes(new.certificates[0], "authorities", f"Copy {self._ca_pem} there first")
-        for name in (*config.node_ids, OPERATOR):
-            certify(new, config, name)
+        names = (*config.node_ids, OPERATOR)
+        issuer = after_revocations(new, asyncio.run(revoked_for_issuing(self._cluster, names)))
+        for name in names:
+            certify(issuer, config, name)
         if former := [ca for ca in (*self._former, *self._trusted) if ca not in new.certificates]:
             write_certificates(self._former_pem, former)
         both = pem_of([*new.certificates, *self._trusted])

@@ -8,7 +8,7 @@ from typing import cast
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.cluster_map import change_map
 from raftstore.manage.progress import Progress, silent
-from raftstore.members import LATER_SETTINGS, ClusterMap, known_at, settings_in_force
+from raftstore.members import LATER_SETTINGS, ClusterMap, known_at, plain_settings, settings_in_force
 
 
 def settings_of(cluster_map: ClusterMap) -> dict[str, int | str]:
@@ -34,7 +34,7 @@ async def change_settings(
             new = (in_file.keys() & LATER_SETTINGS.keys()) - settings_in_force(now).keys()
             values = {name: in_file[name] for name in new} | values
         wanted = now._replace(level=level).with_settings(values)
-        cluster.config.check_settings(dict(wanted.settings))
+        cluster.config.check_settings(plain_settings(now) | values)
         return None if changes.items() <= settings_of(now).items() else wanted
 
     async with cluster.connect() as client:

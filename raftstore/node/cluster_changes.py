@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from raftstore.core.core import Core
 from raftstore.core.membership import BUSY
 from raftstore.errors import ChangeUnknown, Unavailable
-from raftstore.members import ClusterMap
+from raftstore.members import ClusterMap, keeping_revoked
 from raftstore.node.waiting import LOOK_AGAIN_S, becomes_true
 from raftstore.raft.seams import LEADER
 from raftstore.types import Reason
@@ -62,6 +62,8 @@ async def change_map(core: Core, wanted: ClusterMap, asked_by: str) -> ClusterMa
     into force. Meanwhile the leader is asked again and again. That cannot do the same change twice, because the map
     names its version.
 
+    A map that says nothing about revocations keeps those of the map before it. An older one than that may lack some.
+
     Raises Unavailable if the map will certainly not come into force, or ChangeUnknown if time is up before that is
     known.
     """
@@ -76,6 +78,8 @@ async def change_map(core: Core, wanted: ClusterMap, asked_by: str) -> ClusterMa
 
     while core.clock.now_ns() < deadline_ns and core.stopped is None:
         now = core.replica.machine.cluster_map
+        if now is not None and now.version >= wanted.version - 1:
+            wanted = keeping_revoked(wanted, now)
         if now is not None and now.version >= wanted.version:
             if now.as_asked() == wanted.as_asked():
                 return now

@@ -10,13 +10,15 @@ import logging
 import os
 import secrets
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from raftstore.audit.trail import AuditTrail
 from raftstore.config import ClusterConfig
 from raftstore.core.core import Core
+from raftstore.revoked_names import NOBODY
 from raftstore.storage.worker import StorageWorker
 from raftstore.system.clock import Clock
 from raftstore.system.disk import Disk, OsDisk
@@ -90,7 +92,17 @@ def make_links(
         clock=core.clock,
         limits=LinkLimits(send_queue_bytes_max=config.limits.send_queue_bytes_max),
         wait_for_address=wait_for_address,
+        revoked_in_cluster=partial(_revoked_in_log, core),
     )
+
+
+def _revoked_in_log(core: Core) -> Mapping[str, int]:
+    """Return the revocations of the newest cluster map in the log, committed or not.
+
+    After a start a node learns only from others what is committed. It must know before that whom to refuse.
+    """
+    newest = core.journal.map
+    return NOBODY if newest is None else newest.revoked
 
 
 def local_identity(config: ClusterConfig, core: Core) -> LocalIdentity:

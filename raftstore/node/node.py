@@ -24,7 +24,7 @@ from raftstore.config import ClusterConfig
 from raftstore.converted import is_converted
 from raftstore.core.proposals import Answer, Request, Requests, Ticket, error_of
 from raftstore.errors import InvalidArgument, Unavailable
-from raftstore.members import ClusterMap
+from raftstore.members import ClusterMap, plain_settings
 from raftstore.node import cluster_changes, status
 from raftstore.node.attach import Attachment
 from raftstore.node.bridge import INBOX_MAX, Bridge
@@ -222,7 +222,7 @@ class Node(SessionOps):
         me = self.config.node(self.node_id)
         if links.certificates is None:
             files = TlsFiles(self.config.ca_path, me.cert, me.key)
-            links.certificates = TlsContexts(files, self.config.cluster, me.id)
+            links.certificates = TlsContexts(files, self.config.cluster, me.id, links.revoked_in_cluster)
         return links.certificates
 
     @property
@@ -496,8 +496,11 @@ class Node(SessionOps):
         """
         runtime = self._opened()
         now = runtime.machine.cluster_map
-        if self.config.is_sticky and now is not None and wanted._replace(version=now.version, level=now.level) != now:
-            problem = "cannot change in the sticky strategy, except its level; edit cluster.conf and restart the node"
+        if self.config.is_sticky and now is not None and _from_file(wanted) != _from_file(now):
+            problem = (
+                "cannot change in the sticky strategy, except its level and its revocations; edit cluster.conf and "
+                "restart the node"
+            )
             raise InvalidArgument("map", problem)
         return await self._bridge.run(cluster_changes.change_map(runtime.core, wanted, self._asked_by()))
 
@@ -584,3 +587,8 @@ class Node(SessionOps):
     # --- deprecated --------------------------------------------------------------------------------------------------
     mapping = compat.mapping
     change_mapping = compat.change_mapping
+
+
+def _from_file(cluster_map: ClusterMap) -> tuple[object, ...]:
+    """Return the part of a sticky node's cluster map that no request may change."""
+    return cluster_map.cluster_id, cluster_map.members, plain_settings(cluster_map)

@@ -160,6 +160,7 @@ class Runtime(Admission):
         )
         if not self.core.raft.cluster_id:
             self.core.membership.begins_as_converted = is_authority_of_format_1(self.config.ca_path)
+        self.core.membership.certificate_start = self.links.certificate_start
         self.core.exchange.on_hand_over = self._hand_over
         self.core.exchange.on_take_over = lambda gone, by: self.takeovers.begin(gone, automatic=False, asked_by=by)
         self.owned: Owned = self.core.owned

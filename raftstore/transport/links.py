@@ -20,11 +20,13 @@ import asyncio
 import logging
 import random
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
+from math import inf
 
 from raftstore.errors import TransportError
 from raftstore.members import Hello
+from raftstore.revoked_names import NOBODY
 from raftstore.system.clock import Clock
 from raftstore.transport.connection import FAREWELL_S, Connection
 from raftstore.transport.counters import LinkEvent, Notices
@@ -33,7 +35,7 @@ from raftstore.transport.hello import NEEDS_UPGRADE, LocalIdentity, Origin, Refu
 from raftstore.transport.interfaces import Endpoint, LinkHandler, LinkLimits, PeerInfo
 from raftstore.transport.listener import Listener
 from raftstore.transport.sockets import Resolver, in_words
-from raftstore.transport.tls import TlsContexts, TlsFiles
+from raftstore.transport.tls import TlsContexts, TlsFiles, start_of
 
 log = logging.getLogger("raftstore.transport")
 
@@ -50,7 +52,7 @@ class PeerLinks:
     `peers` maps the id of each node in `cluster.conf` to its address. These are the peers until `follow` names others.
     `bind` is where this node listens. Without `tls` only addresses of this machine are allowed. `handler` gets the
     messages and hears of new and ended connections. With `wait_for_address` it is no error if this machine does not
-    have the address of `bind` yet.
+    have the address of `bind` yet. `revoked_in_cluster` is explained at `TlsContexts`.
     """
 
     def __init__(
@@ -64,7 +66,9 @@ class PeerLinks:
         clock: Clock,
         limits: LinkLimits,
         wait_for_address: bool = False,
+        revoked_in_cluster: Callable[[], Mapping[str, int]] = lambda: NOBODY,
     ) -> None:
+        self.revoked_in_cluster = revoked_in_cluster
         self.clock = clock
         self.limits = limits
         self.handler = handler
@@ -109,7 +113,8 @@ class PeerLinks:
             if not self._bind.is_loopback():
                 raise TransportError(f"{self.node_id} cannot listen on {self._bind}: {INSECURE}")
         else:
-            self.tls = self.certificates = TlsContexts(self._files, self.local.cluster, self.node_id)
+            self.tls = TlsContexts(self._files, self.local.cluster, self.node_id, self.revoked_in_cluster)
+            self.certificates = self.tls
         self._listener = Listener(
             self.node_id,
             self._bind_key,
@@ -190,6 +195,18 @@ class PeerLinks:
         if link is None or link.peer is None:
             return None
         return PeerInfo(link.peer.incarnation, link.address, link.rtt_us, link.queued_bytes)
+
+    def certificate_start(self, node_id: str) -> float:
+        """Return the `notBefore` of this node's certificate, or of the one with which a peer is connected.
+
+        Without TLS or without a connection it is later than all times, because no revocation could end anything.
+        """
+        if self.tls is None:
+            return inf
+        if node_id == self.node_id:
+            return self.tls.start
+        link = self.current.get(node_id)
+        return inf if link is None else start_of(link.tls)
 
     def follow(self, addresses: Mapping[str, tuple[Endpoint, ...]]) -> None:
         """Connect with exactly these nodes from now on. Each has the addresses that are tried, in this order.

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import codecs
 import re
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -47,12 +48,17 @@ class Revocations:
         self.before[name] = max(before, self.before.get(name, 0))
 
     def told_names(self) -> list[str]:
-        """Return the names in their alphabetical order, and after REVOKED_TOLD_MAX how many more there are."""
-        return _shortened(sorted(self.before))
+        """Return the names, shortened for a message."""
+        return told_names(self.before)
 
     def told_problems(self) -> list[str]:
-        """Return the problems, shortened in the same way."""
+        """Return the problems, shortened for a message."""
         return _shortened(self.problems)
+
+
+def told_names(names: Iterable[str]) -> list[str]:
+    """Return names in their alphabetical order, and after REVOKED_TOLD_MAX how many more there are."""
+    return _shortened(sorted(names))
 
 
 def revoked_path(ca_path: str | Path) -> Path:

@@ -15,7 +15,7 @@ import logging
 import os
 import ssl
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -27,12 +27,13 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
 from raftstore.errors import TransportError
+from raftstore.revoked_names import NOBODY
 from raftstore.system.text_files import expanded
 from raftstore.transport.certs import CLIENT_URI, GATEWAY, NODE_URI, OPERATOR, READ, has_name_of_our_ca, node_uri
 from raftstore.transport.chains import chain_to, extension_of, may_sign
 from raftstore.transport.loading import load_authorities, load_identity, reason_of
 from raftstore.transport.pem import certificates_in as certificates_in
-from raftstore.transport.revocations import Revocations, read_revocations, revoked_path
+from raftstore.transport.revocations import Revocations, read_revocations, revoked_path, told_names
 
 log = logging.getLogger("raftstore.transport")
 
@@ -108,25 +109,38 @@ def is_revoked(ssl_object: ssl.SSLObject | ssl.SSLSocket | None, name: str, revo
 
     `name` is the name in that certificate.
     """
+    return start_of(ssl_object) < revoked.get(name, 0)
+
+
+def start_of(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> float:
+    """Return the `notBefore` of the certificate that the other side has shown as Unix time, or 0 if there is none."""
     shown = None if ssl_object is None else ssl_object.getpeercert()
-    began = ssl.cert_time_to_seconds(str(shown["notBefore"])) if shown else 0
-    return began < revoked.get(name, 0)
+    return ssl.cert_time_to_seconds(str(shown["notBefore"])) if shown else 0
 
 
 class TlsContexts:
     """The two TLS contexts of a node. They are made again when a certificate file has changed.
 
-    The constructor checks the files, and raises TransportError if one cannot be used.
+    The constructor checks the files, and raises TransportError if one cannot be used. `revoked_in_cluster` returns
+    the revocations of the cluster map. They count beside those of the file, so neither can undo the other.
     """
 
-    def __init__(self, files: TlsFiles, cluster: str, node_id: str) -> None:
+    def __init__(
+        self,
+        files: TlsFiles,
+        cluster: str,
+        node_id: str,
+        revoked_in_cluster: Callable[[], Mapping[str, int]] = lambda: NOBODY,
+    ) -> None:
+        self.revoked_in_cluster = revoked_in_cluster
+        self._told_of_cluster = NOBODY
         self._files = files
         self._cluster = cluster
         self._node_id = node_id
         self._seen = self._stamps()
         self._check_at_s = 0.0  # when to read the files even if none has changed
         self._readings = 0
-        self.revocations = Revocations()
+        self.revocations = Revocations()  # of the file
         self._read()
 
     def server(self) -> ssl.SSLContext:
@@ -146,6 +160,10 @@ class TlsContexts:
         once a second. Then the log also says once a day that a certificate is about to end.
         """
         self._refresh()
+        if (shared := self.revoked_in_cluster()) != self._told_of_cluster:
+            self._told_of_cluster = shared
+            self._readings += 1
+            self._tell(shared, "the cluster map")
         return self._readings
 
     def user(self, ssl_object: ssl.SSLObject | ssl.SSLSocket | None, *, is_converted: bool = False) -> ApiUser | None:
@@ -154,7 +172,9 @@ class TlsContexts:
         Data format 1 had no roles. So in a cluster that `is_converted`, a certificate without one keeps all rights.
         """
         user = self._named_user(ssl_object, OPERATOR if is_converted else READ)
-        return None if is_revoked(ssl_object, user.name.removeprefix("node:"), self.revocations.before) else user
+        name = user.name.removeprefix("node:")
+        lists = (self.revocations.before, self.revoked_in_cluster())
+        return None if any(name in revoked and is_revoked(ssl_object, name, revoked) for revoked in lists) else user
 
     def _named_user(self, ssl_object: ssl.SSLObject | ssl.SSLSocket | None, without_role: str) -> ApiUser:
         """Return the user whom the certificate names, and what this user may do at the HTTP API.
@@ -192,17 +212,20 @@ class TlsContexts:
         self.checked = check_contents(self._files, self._cluster, self._node_id, datetime.now(UTC))
         if refusal := why_refused(self._files, *contexts):
             log.warning("%s", refusal)  # It is no error, because a node without peers serves with it.
+        self.start = own_certificates(self._files.cert)[0].not_valid_before_utc.timestamp()  # of its certificate
         self._server, self._client = contexts
         self._check_at_s = time.time() + DAY_S
 
     def _take_revocations(self, found: Revocations) -> None:
         if found != self.revocations:
-            log.info(
-                "%s refuses the revoked certificates of %s", self._node_id, ", ".join(found.told_names()) or "nobody"
-            )
+            self._tell(found.before, str(revoked_path(self._files.ca)))
         for problem in found.told_problems():
             log.warning("%s", problem)
         self.revocations = found
+
+    def _tell(self, revoked: Mapping[str, float], source: str) -> None:
+        names = ", ".join(told_names(revoked)) or "nobody"
+        log.info("%s refuses the revoked certificates of %s, as %s says", self._node_id, names, source)
 
     def _stamps(self) -> tuple[object, ...]:
         files = self._files

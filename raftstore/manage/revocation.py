@@ -1,0 +1,275 @@
+"""Revokes certificates: in the file `revoked` on this machine, and through the cluster map at all nodes.
+
+The file comes first, because it needs nobody's answer. So when the cluster does not take a revocation, that is no error
+here. The result says why, and which nodes have it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import NamedTuple
+
+from raftstore.client import Forbidden
+from raftstore.config import NodeConfig
+from raftstore.errors import ChangeUnknown, RaftstoreError, Unavailable
+from raftstore.manage.cluster import PROBE_TIMEOUT_S, Cluster
+from raftstore.manage.cluster_map import change_map
+from raftstore.manage.errors import ProcedureError, RefusedError
+from raftstore.manage.progress import Progress, silent
+from raftstore.members import REVOKED_LEVEL, ClusterMap, why_level_too_low
+from raftstore.revoked_names import REVOKED_AHEAD_MAX_S, REVOKED_NAMES_MAX, beyond
+from raftstore.transport import certs
+from raftstore.transport.revocations import read_revocations
+from raftstore.transport.tls import own_certificates, uris_in
+from raftstore.types import Reason
+
+REVOKE_RETRY_MAX_S = 5.0  # how long a revocation is tried again while there is no leader, or the map changes
+REVOKE_SPREAD_MAX_S = 3.0  # how long the nodes that answer have to apply it after the commit
+_LOOK_AGAIN_S = 0.1
+
+Answers = dict[str, ClusterMap | RaftstoreError]  # by node, the cluster map that it has applied, or why it is unknown
+
+
+class Revoked(NamedTuple):
+    """What has become of a revocation. The file `revoked` on this machine has it in any case."""
+
+    before: dict[str, int]
+    """For each name, the Unix time in seconds before which its certificates are refused."""
+    confirmed: list[str]
+    """The nodes that have said that their cluster map has all of it."""
+    unconfirmed: list[str]
+    """The other nodes, except those whose own certificate it revokes."""
+    problem: str | None
+    """None if the cluster has committed it. Otherwise this says why not, and you must copy the file to the nodes."""
+
+
+async def revoke_certificates(cluster: Cluster, names: Iterable[str], *, progress: Progress = silent) -> Revoked:
+    """Refuse the certificates that these people, programs or nodes have now. Later ones count.
+
+    This adds lines to the file `revoked`, and then commits them to the cluster. **Look at `problem` of the result**,
+    because it raises nothing if only the second step fails.
+    """
+    config = cluster.config
+    names = list(dict.fromkeys(names))
+    for name in names:
+        certs.client_uri(config.cluster, name, certs.READ)  # This raises TransportError if nobody can have that name.
+    in_file = certs.read_revoked(config.ca_path)
+    if any(in_file.get(name) == int(time.time()) for name in names):
+        await asyncio.sleep(1)  # A certificate that was made since then begins in this very second, and must go too.
+    now_s = int(time.time())
+    certs.add_revoked(config.ca_path, names, datetime.fromtimestamp(now_s, UTC))
+    return await _share(cluster, dict.fromkeys(names, now_s), progress)
+
+
+async def share_revocations(cluster: Cluster, names: Iterable[str] = (), *, progress: Progress = silent) -> Revoked:
+    """Commit the lines of the file `revoked` to the cluster, with the times that they have there.
+
+    So certificates that were made since stay valid. Without `names` this takes all lines whose time has come. A line
+    without a time stays a matter of the file, because no new certificate could undo it. Raises ProcedureError if the
+    file has an unclear line, or no such line for one of `names`.
+    """
+    ca_path = cluster.config.ca_path
+    found = read_revocations(ca_path)
+    if found.problems:
+        raise ProcedureError(f"{found.problems[0]}. Mend that first.")
+    now_s = time.time()
+    dated = {name: math.ceil(before) for name, before in found.before.items() if 0 < before <= now_s}
+    chosen = list(names) or sorted(dated)
+    lacking = [name for name in chosen if name not in dated]
+    if lacking or not chosen:
+        whom = ", ".join(lacking) or "anybody"
+        raise ProcedureError(f"{certs.revoked_path(ca_path)} does not revoke {whom} with a time that has come.")
+    if left_out := [name for name in found.before if name not in dated]:
+        progress(f"Only the file refuses {', '.join(left_out)}, because the time is missing or has not come.")
+    return await _share(cluster, {name: dated[name] for name in chosen}, progress)
+
+
+async def forget_revocations(cluster: Cluster, names: Iterable[str], *, progress: Progress = silent) -> None:
+    """Take names off the cluster's list. Their old certificates count again, unless a file `revoked` names them.
+
+    Do this when those certificates have expired, or their CA is gone. With the sticky strategy it asks each node.
+    """
+    forgotten = set(names)
+
+    def edit(now: ClusterMap) -> ClusterMap | None:
+        kept = {name: before for name, before in now.revoked.items() if name not in forgotten}
+        return None if kept == now.revoked else now.with_revoked(kept)
+
+    for node_id in [node.id for node in cluster.nodes] if cluster.config.is_sticky else [cluster.node_id]:
+        async with cluster.at(node_id).connect() as client:
+            await change_map(client, edit, progress)
+
+
+async def revoked_for_issuing(cluster: Cluster, names: Iterable[str]) -> dict[str, int]:
+    """Return from when new certificates of these names must be valid, as far as any node that answers knows.
+
+    They are usually valid from the past on. A revocation that was typed on another machine would refuse them then. A
+    node that lies can only make a certificate begin a little later.
+    """
+    now_s = int(time.time())
+    earliest = dict.fromkeys(names, 0)
+    for answer in (await _ask(cluster, cluster.config.nodes)).values():
+        for name, known in earliest.items():
+            if isinstance(answer, ClusterMap):
+                earliest[name] = max(known, min(answer.revoked.get(name, 0), now_s + REVOKED_AHEAD_MAX_S))
+            elif isinstance(answer, Forbidden):  # The caller is revoked, and so it cannot learn who else is.
+                earliest[name] = max(known, now_s)
+    return earliest
+
+
+async def _share(cluster: Cluster, before: dict[str, int], progress: Progress) -> Revoked:
+    """Commit the revocations, and find out which nodes have them."""
+    cluster = cluster.at(None)  # It concerns all nodes.
+    config = cluster.config
+    caller = _caller_without_way_back(cluster, before)
+    wanted = {name: moment for name, moment in before.items() if name != caller}
+    answers = await _ask(cluster, cluster.nodes)
+    if not wanted:
+        problem = None
+    elif config.is_sticky:
+        problem = await _commit_at_each(cluster, answers, wanted, progress)
+    else:
+        problem = await _why_not_committed(cluster, answers, wanted, progress)
+    if problem is None and caller is not None:
+        problem = (
+            f"{caller} is the certificate with which you ask, and without ca.key you could not make another one; let "
+            "another operator revoke it, or type this where ca.key is"
+        )
+
+    def has_it(node_id: str) -> bool:
+        answer = answers.get(node_id)
+        if isinstance(answer, Forbidden):  # The caller has just shut itself out, in one entry with the other names.
+            return problem is None and node_id in answering and _caller(cluster) in wanted
+        return isinstance(answer, ClusterMap) and not beyond(before, answer.revoked)
+
+    answering = [node_id for node_id, answer in answers.items() if isinstance(answer, ClusterMap)]
+    members = _members(cluster, answers)
+    deadline = time.monotonic() + (REVOKE_SPREAD_MAX_S if problem is None else 0)
+    while behind := [node_id for node_id in answering if not has_it(node_id)]:
+        answers |= await _ask(cluster, [config.node(node_id) for node_id in behind])
+        if time.monotonic() >= deadline or all(has_it(node_id) or node_id in before for node_id in behind):
+            break
+        await asyncio.sleep(_LOOK_AGAIN_S)
+    confirmed = [node_id for node_id in members if has_it(node_id)]
+    unconfirmed = [node_id for node_id in members if node_id not in confirmed and node_id not in before]
+    return Revoked(before, confirmed, unconfirmed, problem)
+
+
+async def _commit_at_each(
+    cluster: Cluster, answers: Answers, wanted: Mapping[str, int], progress: Progress
+) -> str | None:
+    """Commit the revocations at each sticky node, which is a cluster of its own. Returns why some have not."""
+    problems = [
+        f"{node_id} is sticky, so it hears nothing from the others, and {problem}"
+        for node_id, answer in answers.items()
+        if (problem := await _why_not_committed(cluster, {node_id: answer}, wanted, progress))
+    ]
+    return "; ".join(problems) or None
+
+
+async def _why_not_committed(
+    cluster: Cluster, answers: Answers, wanted: Mapping[str, int], progress: Progress
+) -> str | None:
+    """Commit the revocations through one of the nodes that have answered. Returns why that has failed, or None."""
+    known = {node_id: answer for node_id, answer in answers.items() if isinstance(answer, ClusterMap)}
+    if not known:
+        reasons = [f"{node_id} ({getattr(answer, 'detail', '') or answer})" for node_id, answer in answers.items()]
+        return f"no node can be asked: {', '.join(reasons)}"
+    # A node that is revoked may be cut off before it hears of the commit.
+    order = sorted(known, key=lambda node_id: (node_id in wanted, -known[node_id].version))
+    deadline = time.monotonic() + REVOKE_RETRY_MAX_S
+    while True:
+        for node_id in order:
+            try:
+                await _commit(cluster.at(node_id), wanted, progress)
+            except _FinalRefusalError as refusal:
+                return str(refusal)
+            except ChangeUnknown:
+                return f"{node_id} has not heard in time whether a majority has stored it"
+            except RaftstoreError as failure:
+                problem = f"{node_id} says: {getattr(failure, 'detail', '') or failure}"
+            else:
+                return None
+        if time.monotonic() >= deadline:
+            return problem
+        await asyncio.sleep(_LOOK_AGAIN_S)
+
+
+class _FinalRefusalError(RefusedError):
+    """The cluster refuses the revocations, and would do so again."""
+
+
+async def _commit(cluster: Cluster, wanted: Mapping[str, int], progress: Progress) -> None:
+    based_on = 0  # the version of the map from which the change was made
+
+    def edit(now: ClusterMap) -> ClusterMap | None:
+        nonlocal based_on
+        based_on = now.version
+        if too_low := why_level_too_low(now, REVOKED_LEVEL, "a revocation through the cluster"):
+            raise _FinalRefusalError(too_low.detail)
+        revoked = {**now.revoked, **beyond(wanted, now.revoked)}
+        if len(revoked) > REVOKED_NAMES_MAX:
+            raise _FinalRefusalError(
+                f"the cluster can hold {REVOKED_NAMES_MAX} revoked names; take those whose certificates have expired "
+                "off its list with `raftstore cert forget`"
+            )
+        return None if revoked == now.revoked else now.with_revoked(revoked)
+
+    async with cluster.connect() as client:
+        try:
+            await change_map(client, edit, progress)
+        except Unavailable as refusal:
+            now = await client.cluster_map()
+            if refusal.reason is Reason.CHANGE_REFUSED and now is not None and now.version == based_on:
+                raise _FinalRefusalError(refusal.detail) from None
+            raise
+
+
+async def _ask(cluster: Cluster, nodes: Collection[NodeConfig]) -> Answers:
+    """Ask these nodes at once for the cluster map that they have applied."""
+
+    async def map_of(node: NodeConfig) -> ClusterMap | RaftstoreError:
+        try:
+            async with cluster.client(node, min(cluster.timeout_s, PROBE_TIMEOUT_S)) as client:
+                return await client.cluster_map() or RefusedError("it belongs to no cluster yet")
+        except RaftstoreError as problem:
+            return problem
+
+    answers = await asyncio.gather(*map(map_of, nodes))
+    return {node.id: answer for node, answer in zip(nodes, answers, strict=True)}
+
+
+def _members(cluster: Cluster, answers: Answers) -> list[str]:
+    """Return the nodes that should have a revocation. cluster.conf here may lack one that was added elsewhere."""
+    maps = [answer for answer in answers.values() if isinstance(answer, ClusterMap)]
+    if cluster.config.is_sticky or not maps:
+        return list(cluster.config.node_ids)
+    return list(max(maps, key=lambda known: known.version).node_ids)
+
+
+def _caller(cluster: Cluster) -> str | None:
+    """Return the name in the certificate with which this machine asks, or None if it needs or has none."""
+    if all(node.api.kind != "tcp" for node in cluster.nodes):
+        return None
+    with suppress(RaftstoreError):
+        for uri in uris_in(own_certificates(cluster.identity[0])[0]):
+            if named := certs.CLIENT_URI.match(uri):
+                return named[2]
+    return None
+
+
+def _caller_without_way_back(cluster: Cluster, before: Mapping[str, int]) -> str | None:
+    """Return the caller's name if this would shut the caller out, who cannot make a new certificate here.
+
+    So whoever revokes either stays an operator or has the key of the CA, and the last operator is never lost.
+    """
+    caller = _caller(cluster)
+    if caller is None or caller not in before or cluster.config.ca_path.with_suffix(".key").exists():
+        return None
+    began = own_certificates(cluster.identity[0])[0].not_valid_before_utc.timestamp()
+    return caller if began < before[caller] else None

@@ -1,0 +1,311 @@
+"""A revocation reaches real nodes through the cluster. Each has a directory of its own, so no file tells it."""
+
+import asyncio
+import shutil
+from contextlib import asynccontextmanager
+from dataclasses import replace
+
+import pytest
+from click.testing import CliRunner
+
+from raftstore import Node, manage
+from raftstore.admin import server
+from raftstore.cli.main import main
+from raftstore.client import Forbidden
+from raftstore.config import ClusterConfig
+from raftstore.errors import ConfigError, RaftstoreError
+from raftstore.local import free_ports, write_cluster
+from raftstore.members import REVOKED, map_as_dict, map_from_dict
+from raftstore.node.environment import Environment
+from raftstore.transport.certs import Issued, issue_client, read_revoked
+from tests.support.waiting import BUSY_TIMING, until
+
+HOLDERS = {"operator": ("operator",), "alice": ("operator",), "radius": ("gateway", "vpn-1")}
+
+
+class Site:
+    """The machine of the operator, and one for each node."""
+
+    def __init__(self, root, size, settings):
+        self.root = root
+        self.here = root / "operator"
+        self.here.mkdir()
+        ports = iter(free_ports(2 * size))
+        tables = {
+            f"vpn-{number}": {"peer": f"127.0.0.1:{next(ports)}", "api": f"tcp:127.0.0.1:{next(ports)}"}
+            for number in range(1, size + 1)
+        }
+        self.config = write_cluster(self.here, tables, timing=BUSY_TIMING, **settings)
+        ca = Issued.read(self.here / "ca.pem", self.here / "ca.key")
+        for name, role in HOLDERS.items():
+            issue_client(ca, "local", name, *role).write(self.here / f"{name}.pem", self.here / f"{name}.key")
+        self.cluster = manage.Cluster(self.here / "cluster.conf", timeout_s=60)
+        self.nodes = {}
+        for node_id in tables:
+            self.copy(node_id, "cluster.conf", "ca.pem", f"{node_id}.pem", f"{node_id}.key")
+
+    def copy(self, machine, *files):
+        (self.root / machine).mkdir(exist_ok=True)
+        for file in files:
+            shutil.copy(self.here / file, self.root / machine)
+
+    def config_of(self, node_id):
+        return ClusterConfig.load(self.root / node_id / "cluster.conf")
+
+    async def start(self, node_id):
+        self.nodes[node_id] = Node(self.config_of(node_id), node_id, api=True, environment=Environment(keep_entries=1))
+        await self.nodes[node_id].start(wait_ms=None)
+
+    async def stop(self, *node_ids):
+        await asyncio.gather(*(self.nodes.pop(node_id).stop() for node_id in node_ids))
+
+    async def serving(self, *node_ids):
+        await until(lambda: all(self.nodes[node_id].status()["ready"] for node_id in node_ids), f"{node_ids} serve")
+
+    async def seated(self):
+        """Wait until the leader knows that all nodes have its log, which it needs to change the map."""
+
+        def is_known(node):
+            status = node.status()
+            return status["role"] == "leader" and all(peer.get("lag") == 0 for peer in status["peers"])
+
+        await self.serving(*self.nodes)
+        await until(lambda: any(map(is_known, self.nodes.values())), "all have caught up")
+
+    def client(self, holder, node_id):
+        files = {"cert_path": self.here / f"{holder}.pem", "key_path": self.here / f"{holder}.key"}
+        return replace(self.cluster, **files).client(self.config.node(node_id))
+
+    async def refusing(self, holder):
+        """Return the running nodes that refuse this holder."""
+        found = []
+        for node_id in sorted(self.nodes):
+            try:
+                async with self.client(holder, node_id) as client:
+                    await client.status()
+            except Forbidden:
+                found.append(node_id)
+        return found
+
+    async def type(self, *words):
+        return await asyncio.to_thread(CliRunner().invoke, main, [*words, "-c", str(self.here / "cluster.conf")])
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Run a test with a cluster that serves."""
+
+    @asynccontextmanager
+    async def running(size, settings):
+        site = Site(tmp_path, size, settings)
+        try:
+            for node_id in site.config.node_ids:
+                await site.start(node_id)
+            if not site.config.is_sticky:
+                await site.nodes["vpn-1"].bootstrap()
+            await site.seated()
+            yield site
+        finally:
+            await site.stop(*site.nodes)
+
+    def run(test, size=3, **settings):
+        async def whole():
+            async with running(size, settings) as site:
+                await test(site)
+
+        asyncio.run(whole())
+
+    return run
+
+
+def test_all_nodes_refuse_a_revoked_holder_also_after_a_stop(run):
+    async def test(site):
+        await site.stop("vpn-3")
+        await site.serving("vpn-1", "vpn-2")
+        async with site.client("alice", "vpn-2") as connected:
+            await connected.status()
+            told = await site.type("cert", "revoke", "alice", "--require-cluster")
+            with pytest.raises(RaftstoreError):
+                async with asyncio.timeout(60):
+                    while True:  # on the connection that is open
+                        await connected.status()
+        assert told.exit_code == 0, told.output
+        assert "Confirmed by vpn-1, vpn-2.\nNot confirmed by vpn-3." in told.stdout and "Copy it" not in told.stdout
+        assert await site.refusing("alice") == ["vpn-1", "vpn-2"]
+        assert "Revoked at vpn-1, vpn-2: alice (cluster map)." in (await site.type("status")).output
+        assert "Revoked in the cluster map: alice." in (await site.type("config", "check")).stdout
+        trail = (await site.type("audit", "tail", "-o", "json")).stdout.splitlines()
+        assert any("alice is revoked before" in line and '"operator"' in line for line in trail)
+
+        await site.start("vpn-3")
+        await site.serving("vpn-3")
+        assert await site.refusing("alice") == ["vpn-1", "vpn-2", "vpn-3"]
+
+        await site.stop(*site.nodes)
+        await site.start("vpn-3")
+        assert await site.refusing("alice") == ["vpn-3"], "it knows that without a majority"
+        assert await site.refusing("operator") == []
+
+    run(test)
+
+
+def test_a_revoked_leader_hands_over_and_comes_back_when_it_is_renewed(run):
+    async def test(site):
+        leader = site.nodes["vpn-1"].status()["leader"]
+        others = sorted(site.nodes.keys() - {leader})
+        await site.nodes[leader].create("client")
+
+        both = await manage.revoke_certificates(site.cluster, others)
+        assert "would have no majority" in both.problem and both.confirmed == []
+        (site.here / "revoked").unlink()
+
+        done = await manage.revoke_certificates(site.cluster, [leader])
+        assert (done.problem, done.confirmed, done.unconfirmed) == (None, others, [])
+        await until(lambda: not any(peer["connected"] for peer in site.nodes[leader].status()["peers"]))
+        await until(lambda: not site.nodes[leader].owns("client"), "its lease has run out")
+        await site.serving(*others)
+        second = await manage.revoke_certificates(site.cluster, others[:1])
+        assert "would have no majority" in second.problem
+        await site.nodes[others[0]].create("meanwhile")
+
+        (site.here / "revoked").unlink()  # as if the key of the CA were on another machine
+        assert f"Add this line to {site.here}/revoked: {leader} 2" in (await site.type("config", "check")).stderr
+        assert (await site.type("cert", "renew", leader)).exit_code == 0
+        site.copy(leader, f"{leader}.pem", f"{leader}.key")
+        await site.serving(*site.nodes)
+        assert await site.nodes[leader].get("meanwhile") is not None
+
+    run(test)
+
+
+def test_without_a_majority_the_file_counts_and_is_committed_later(run, monkeypatch):
+    async def test(site):
+        await site.stop("vpn-2", "vpn-3")
+        await until(lambda: not site.nodes["vpn-1"].status()["quorum"])
+        with monkeypatch.context() as patch:
+            patch.setattr("raftstore.manage.revocation.REVOKE_RETRY_MAX_S", 0)
+            told = await site.type("cert", "revoke", "alice", "vpn-2", "vpn-3")
+            assert told.exit_code == 0 and "NOT confirmed" in told.stdout and "Copy it to all nodes" in told.stdout
+            assert (await site.type("cert", "revoke", "--from-file", "--require-cluster")).exit_code == 1
+        assert await site.refusing("operator") == []
+
+        assert (await site.type("cert", "renew", "vpn-2", "vpn-3")).exit_code == 0
+        site.copy("vpn-1", "revoked")
+        for node_id in ("vpn-2", "vpn-3"):
+            site.copy(node_id, f"{node_id}.pem", f"{node_id}.key")
+            await site.start(node_id)
+        await site.seated()
+        assert await site.refusing("alice") == ["vpn-1"]
+
+        with (site.here / "revoked").open("a") as file:
+            file.write("radius\n")
+        told = await site.type("cert", "revoke", "--from-file", "--require-cluster")
+        assert told.exit_code == 0 and "Only the file refuses radius" in told.output
+        assert await site.refusing("alice") == ["vpn-1", "vpn-2", "vpn-3"]
+        assert site.nodes["vpn-2"].cluster_map().revoked.keys() == {"alice", "vpn-2", "vpn-3"}
+
+        assert (await site.type("cert", "forget", "alice")).exit_code == 0
+        await until(lambda: not any("alice" in node.cluster_map().revoked for node in site.nodes.values()))
+        assert await site.refusing("alice") == ["vpn-1"], "the cluster cannot undo a line of the file"
+
+    run(test)
+
+
+def test_other_changes_and_other_roles_leave_them_alone(run):
+    async def test(site):
+        node = site.nodes["vpn-1"]
+        revoked = (await manage.revoke_certificates(site.cluster, ["alice"])).before
+        async with site.client("operator", "vpn-1") as client:
+            shown = map_as_dict(node.cluster_map().with_settings({"sessions.sessions_max": 777}))
+            del shown["revoked"]  # as an earlier command line does
+            assert (await client.change_map(map_from_dict(shown))).revoked == revoked
+        assert (await manage.change_settings(site.cluster, {"sessions.sessions_max": 778})).revoked == revoked
+        with pytest.raises(ConfigError):
+            await manage.change_settings(site.cluster, {REVOKED: ""})
+        async with site.client("radius", "vpn-1") as client:
+            with pytest.raises(Forbidden):
+                await client.change_map(node.cluster_map().with_revoked({}))
+
+        assert (await site.type("cert", "client", "alice", str(site.here / "new"))).exit_code == 0
+        assert await site.refusing("new/alice") == []
+        assert (await manage.revoke_certificates(site.cluster, ["alice"])).problem is None
+        assert await site.refusing("new/alice") == ["vpn-1"], "even if all that has happened within a second"
+
+    run(test, 1)
+
+
+def test_operators_revoke_themselves_only_with_the_key_of_the_ca(run, monkeypatch):
+    monkeypatch.setattr(server, "REVOKED_LOOK_S", 600)  # Otherwise the node may hang up before its answer.
+
+    async def test(site):
+        (site.here / "ca.key").rename(site.root / "ca.key")
+        done = await manage.revoke_certificates(site.cluster, ["operator", "alice"])
+        assert "let another operator revoke it" in done.problem and done.confirmed == []
+        assert (await site.refusing("operator"), await site.refusing("alice")) == ([], ["vpn-1"])
+
+        (site.root / "ca.key").rename(site.here / "ca.key")
+        done = await manage.share_revocations(site.cluster, ["operator"])
+        assert (done.problem, done.confirmed, await site.refusing("operator")) == (None, ["vpn-1"], ["vpn-1"])
+        (site.here / "revoked").unlink()
+        assert (await site.type("cert", "renew", "operator")).exit_code == 0
+        assert await site.refusing("operator") == []
+
+    run(test, 1)
+
+
+def test_they_outlast_a_restore_and_a_recovery_and_reach_a_new_disk_in_a_snapshot(run):
+    async def test(site):
+        await manage.revoke_certificates(site.cluster, ["alice"])
+        await manage.save_backup(site.cluster, site.root / "backup")
+        await site.stop(*site.nodes)
+        for node_id in site.config.node_ids:
+            shutil.rmtree(site.config_of(node_id).node(node_id).data_dir)
+        manage.restore_cluster(site.config_of("vpn-1"), "vpn-1", site.root / "backup")
+        await site.start("vpn-1")
+        assert await site.refusing("alice") == ["vpn-1"]
+        await site.start("vpn-2")
+        await site.start("vpn-3")
+        await site.serving(*site.nodes)
+        assert await site.refusing("alice") == ["vpn-1", "vpn-2", "vpn-3"]
+
+        await site.stop(*site.nodes)
+        manage.recover_cluster(site.config_of("vpn-2"), "vpn-2", confirm="the others are gone")
+        await site.start("vpn-2")
+        assert await site.refusing("alice") == ["vpn-2"]
+
+    run(test)
+
+
+def test_each_sticky_node_is_asked(run):
+    async def test(site):
+        await site.stop("vpn-2")
+        done = await manage.revoke_certificates(site.cluster, ["alice"])
+        assert (done.confirmed, done.unconfirmed) == (["vpn-1"], ["vpn-2"]) and "vpn-2 is sticky" in done.problem
+        await site.start("vpn-2")
+        await site.serving("vpn-2")
+        assert await site.refusing("alice") == ["vpn-1"]
+        assert (await manage.share_revocations(site.cluster)).confirmed == ["vpn-1", "vpn-2"]
+        assert await site.refusing("alice") == ["vpn-1", "vpn-2"]
+
+    run(test, 2, strategy="sticky")
+
+
+def test_at_level_1_only_the_file_is_written(run, monkeypatch):
+    monkeypatch.setattr("raftstore.core.core.LEVEL_MAX", 1)
+
+    async def test(site):
+        done = await manage.revoke_certificates(site.cluster, ["alice"])
+        assert "raftstore config set level 2" in done.problem and done.unconfirmed == ["vpn-1"]
+        assert read_revoked(site.config.ca_path) == done.before and site.nodes["vpn-1"].cluster_map().version == 1
+
+    run(test, 1)
+
+
+@pytest.mark.parametrize(
+    ("lines", "problem"), [("", "does not revoke anybody"), ("alice 2999-01-01", "has come"), ("a b", "Mend that")]
+)
+def test_only_clear_lines_whose_time_has_come_are_committed(tmp_path, lines, problem):
+    site = Site(tmp_path, 1, {})
+    (site.here / "revoked").write_text(lines)
+    with pytest.raises(manage.ProcedureError, match=problem):
+        asyncio.run(manage.share_revocations(site.cluster))
