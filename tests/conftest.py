@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from raftstore import IS_COMPILED, calm_collector
+from raftstore.errors import RaftstoreError
 
 # Some environments forbid Python to keep compiled modules. Each node that a test starts would then compile all of
 # raftstore again, which takes longer than the rest of its start.
@@ -147,6 +148,16 @@ def restored_logging() -> Iterator[None]:
     if root.handlers != handlers or root.level != level:
         root.handlers[:] = handlers
         root.setLevel(level)
+
+
+@pytest.fixture
+def no_node_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the `cert` commands on this machine. They ask all nodes of cluster.conf for the cluster map."""
+
+    async def refuse(*_: Any, **__: Any) -> None:
+        raise RaftstoreError("this test has no nodes")
+
+    monkeypatch.setattr("raftstore.client.Client.cluster_map", refuse)
 
 
 @pytest.fixture

@@ -41,6 +41,7 @@ def test_a_renewed_certificate_fits_its_node(cluster: Path) -> None:
 
 
 @pytest.mark.parametrize(("api_host", "more"), [("api.example", ["api.example"]), ("0.0.0.0", []), ("gw1.example", [])])
+@pytest.mark.usefixtures("no_node_answers")
 def test_a_certificate_names_the_host_of_the_api(cluster, api_host, more):
     """Prometheus and curl compare it with the host that they have asked."""
     cluster.write_text(f'cluster = "c"\n[[node]]\nid = "a"\npeer = "gw1.example:7400"\napi = "tcp:{api_host}:7500"\n')

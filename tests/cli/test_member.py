@@ -114,6 +114,7 @@ def test_a_new_member_comes_with_instructions(begun: FakeCluster) -> None:
     assert now(begun).version == 2
 
 
+@pytest.mark.usefixtures("no_node_answers")
 def test_a_new_member_gets_its_files_where_the_authority_is(tmp_path: Path) -> None:
     """Its API is on a TCP port if the others have one. Files that exist stay as they are."""
     cli("init", str(tmp_path), *(part for i in (1, 2, 3) for part in ("--host", f"10.0.0.{i}")))
