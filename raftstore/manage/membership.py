@@ -120,7 +120,7 @@ async def add_member(
     wanted = _new_member(cluster, Member(node_id, address, role, weight))
     async with _connect(cluster) as client:
         now = await change_map(client, _adding(wanted), progress)
-    return Added(now, node_files.prepare(cluster, wanted, progress=progress))
+    return Added(now, node_files.prepare(cluster, wanted, revoked=now.revoked, progress=progress))
 
 
 async def remove_member(cluster: Cluster, node_id: str, *, lost: bool = False, progress: Progress = silent) -> Removed:
@@ -255,7 +255,8 @@ async def _replace(
     await probe(cluster, await client.status(), old, lost=lost)
     wanted = wanted._replace(role=former.role, weight=former.weight)
     await change_map(client, _adding(wanted), progress)
-    progress(f"{wanted.node_id} belongs to the cluster now. {node_files.prepare(cluster, wanted, progress=progress)}")
+    steps = node_files.prepare(cluster, wanted, revoked=now.revoked, progress=progress)
+    progress(f"{wanted.node_id} belongs to the cluster now. {steps}")
     if lost:
         await take_out(cluster, client, old, lost=lost, progress=progress)
         return await _wait_for_vote(client, wanted.node_id, progress)

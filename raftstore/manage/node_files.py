@@ -8,6 +8,7 @@ with the nodes of cluster.conf and waits for all of them.
 from __future__ import annotations
 
 import tomllib
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from raftstore.errors import ConfigError, RaftstoreError
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.progress import Progress, silent
 from raftstore.members import VOTER, WITNESS, Member
+from raftstore.revoked_names import NOBODY
 from raftstore.system.text_files import expanded
 
 
@@ -48,13 +50,16 @@ def _new_table(config: ClusterConfig, wanted: Member) -> list[str]:
     return node_table(wanted.node_id, peer, _api_like_the_others(config, peer), wanted.role, wanted.weight)
 
 
-def prepare(cluster: Cluster, wanted: Member, *, progress: Progress = silent) -> str:
+def prepare(
+    cluster: Cluster, wanted: Member, *, revoked: Mapping[str, int] = NOBODY, progress: Progress = silent
+) -> str:
     """Write the files of a new member that are missing, and return what the operator has to do next.
 
-    A second call returns the same. What cannot be written here becomes a step for the operator.
+    A second call returns the same. What cannot be written here becomes a step for the operator. `revoked` is that of
+    the cluster map, because the name may have been used before.
     """
     # These need a large library, and other procedures do not.
-    from raftstore.manage.certificates import certify, read_ca
+    from raftstore.manage.certificates import after_revocations, certify, read_ca
     from raftstore.transport.certs import revoked_path
 
     node_id = wanted.node_id
@@ -71,12 +76,12 @@ def prepare(cluster: Cluster, wanted: Member, *, progress: Progress = silent) ->
     if not (config.tls_dir / f"{node_id}.pem").exists():
         try:
             config = ClusterConfig.load(file)  # which names the node now
-            certify(read_ca(config, progress=progress), config, node_id)
+            certify(after_revocations(read_ca(config, progress=progress), revoked), config, node_id)
         except (RaftstoreError, OSError):
             steps.append(f"Make its certificate, where ca.key is: raftstore cert renew {node_id}")
     if not peer.is_loopback():
-        revoked = revoked_path(config.ca_path)
-        also = f" {revoked.name}," if revoked.exists() else ""
+        listed = revoked_path(config.ca_path)
+        also = f" {listed.name}," if listed.exists() else ""
         steps.append(f"Copy {file.name}, ca.pem,{also} {node_id}.pem and {node_id}.key from here to its machine.")
     steps.append(f"Type{'' if peer.is_loopback() else ' there'}: raftstore run --node {node_id}")
     return "\n".join(["Start it with an empty data directory:", *(f"  {n}. {step}" for n, step in enumerate(steps, 1))])

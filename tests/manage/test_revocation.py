@@ -17,6 +17,7 @@ from raftstore.errors import ConfigError, RaftstoreError
 from raftstore.local import free_ports, write_cluster
 from raftstore.members import REVOKED, map_as_dict, map_from_dict
 from raftstore.node.environment import Environment
+from raftstore.revoked_names import REVOKED_NAMES_MAX
 from raftstore.transport.certs import Issued, issue_client, read_revoked
 from tests.support.waiting import BUSY_TIMING, until
 
@@ -92,8 +93,9 @@ class Site:
 
 
 @pytest.fixture
-def run(tmp_path):
+def run(tmp_path, monkeypatch):
     """Run a test with a cluster that serves."""
+    monkeypatch.setattr("raftstore.node.runtime.STOP_STEP_MS", 300)  # The last nodes would wait for a majority.
 
     @asynccontextmanager
     async def running(size, settings):
@@ -186,7 +188,6 @@ def test_without_a_majority_the_file_counts_and_is_committed_later(run, monkeypa
             patch.setattr("raftstore.manage.revocation.REVOKE_RETRY_MAX_S", 0)
             told = await site.type("cert", "revoke", "alice", "vpn-2", "vpn-3")
             assert told.exit_code == 0 and "NOT confirmed" in told.stdout and "Copy it to all nodes" in told.stdout
-            assert (await site.type("cert", "revoke", "--from-file", "--require-cluster")).exit_code == 1
         assert await site.refusing("operator") == []
 
         assert (await site.type("cert", "renew", "vpn-2", "vpn-3")).exit_code == 0
@@ -276,6 +277,38 @@ def test_they_outlast_a_restore_and_a_recovery_and_reach_a_new_disk_in_a_snapsho
     run(test)
 
 
+def test_a_new_member_with_a_revoked_name_joins_and_refuses_the_others(run):
+    async def test(site):
+        await manage.revoke_certificates(site.cluster, ["alice", "vpn-2"])
+        (site.here / "revoked").unlink()  # as if that was typed on another machine
+        peer, api = free_ports(2)
+        with (site.here / "cluster.conf").open("a") as file:
+            file.write(f'[[node]]\nid = "vpn-2"\npeer = "127.0.0.1:{peer}"\napi = "tcp:127.0.0.1:{api}"\n')
+            file.write('role = "learner"\n')
+        site.cluster = replace(site.cluster)
+        site.config = site.cluster.config
+        await manage.add_member(site.cluster, "vpn-2", f"127.0.0.1:{peer}", role="learner")
+        site.copy("vpn-2", "cluster.conf", "ca.pem", "vpn-2.pem", "vpn-2.key")
+        await site.start("vpn-2")
+        await site.serving("vpn-2")
+        assert await site.refusing("alice") == ["vpn-1", "vpn-2"]
+
+    run(test, 1)
+
+
+def test_a_list_that_is_too_long_stays_in_the_file(run):
+    async def test(site):
+        names = [f"{number:064}" for number in range(REVOKED_NAMES_MAX + 1)]
+        assert f"can hold {REVOKED_NAMES_MAX}" in (await manage.revoke_certificates(site.cluster, names)).problem
+        assert (await manage.share_revocations(site.cluster, names[1:])).problem is None
+        with pytest.raises(RaftstoreError, match="cert forget"):
+            await manage.change_settings(site.cluster, {"limits.entry_bytes_max": 4_096})
+        await manage.forget_revocations(site.cluster, names[1:2])
+        assert (await manage.share_revocations(site.cluster, names[:1])).problem is None
+
+    run(test, 1)
+
+
 def test_each_sticky_node_is_asked(run):
     async def test(site):
         await site.stop("vpn-2")
@@ -297,6 +330,7 @@ def test_at_level_1_only_the_file_is_written(run, monkeypatch):
         done = await manage.revoke_certificates(site.cluster, ["alice"])
         assert "raftstore config set level 2" in done.problem and done.unconfirmed == ["vpn-1"]
         assert read_revoked(site.config.ca_path) == done.before and site.nodes["vpn-1"].cluster_map().version == 1
+        assert (await site.type("cert", "revoke", "--from-file", "--require-cluster")).exit_code == 1
 
     run(test, 1)
 
