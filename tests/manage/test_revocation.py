@@ -161,8 +161,10 @@ def test_a_revoked_leader_hands_over_and_comes_back_when_it_is_renewed(run):
         assert "would have no majority" in both.problem and both.confirmed == []
         (site.here / "revoked").unlink()
 
+        term = site.nodes[leader].status()["term"]
         done = await manage.revoke_certificates(site.cluster, [leader])
         assert (done.problem, done.confirmed, done.unconfirmed) == (None, others, [])
+        assert site.nodes[leader].status()["term"] > term, "it has seen the election, before it was cut off"
         await until(lambda: not any(peer["connected"] for peer in site.nodes[leader].status()["peers"]))
         await until(lambda: not site.nodes[leader].owns("client"), "its lease has run out")
         await site.serving(*others)
@@ -183,7 +185,7 @@ def test_a_revoked_leader_hands_over_and_comes_back_when_it_is_renewed(run):
 def test_without_a_majority_the_file_counts_and_is_committed_later(run, monkeypatch):
     async def test(site):
         await site.stop("vpn-2", "vpn-3")
-        await until(lambda: not site.nodes["vpn-1"].status()["quorum"])
+        await until(lambda: site.nodes["vpn-1"].status()["leader"] is None)
         with monkeypatch.context() as patch:
             patch.setattr("raftstore.manage.revocation.REVOKE_RETRY_MAX_S", 0)
             told = await site.type("cert", "revoke", "alice", "vpn-2", "vpn-3")
