@@ -1,8 +1,10 @@
-"""A Sphinx extension that generates the references of commands, metrics and status keys from the code."""
+"""A Sphinx extension that generates the references of commands, metrics, status keys and the HTTP API from the code."""
 
 import ast
 import inspect
+import json
 from collections.abc import Iterable, Iterator
+from typing import Any
 
 import click
 from docutils import nodes
@@ -13,6 +15,7 @@ from sphinx.util.docutils import SphinxDirective
 
 from raftstore import status
 from raftstore.admin.metrics import describe_metrics
+from raftstore.admin.openapi import document
 from raftstore.cli.main import LazyCommand, main
 
 
@@ -83,7 +86,148 @@ class StatusReference(Generated):
             yield from table(("key", "type", "meaning"), rows)
 
 
+Json = dict[str, Any]
+
+BOUNDS = {
+    ("minimum", "maximum"): "",
+    ("minLength", "maxLength"): " characters",
+    ("minItems", "maxItems"): " items",
+    ("minProperties", "maxProperties"): " keys",
+}
+
+
+def heading(title: str, line: str) -> Iterator[str]:
+    """Yield a heading in reStructuredText."""
+    yield from (title, line * len(title), "")
+
+
+def type_of(schema: Json) -> str:
+    """Return in a few words what a schema allows, with links to the named types."""
+    if "$ref" in schema:
+        name = schema["$ref"].rpartition("/")[2]
+        return f":ref:`{name} <http-{name}>`"
+    if choices := schema.get("allOf") or schema.get("oneOf"):
+        words = " or ".join(map(type_of, choices))
+    elif "enum" in schema:
+        words = " or ".join(f'`"{value}"`' for value in schema["enum"] if value is not None)
+    elif "x-extensible-enum" in schema:
+        words = ":doc:`reason code <trouble>`"
+    elif "items" in schema:
+        words = f"list of {type_of(schema['items'])}"
+    elif "additionalProperties" in schema:
+        words = f"object of {type_of(schema['additionalProperties'])}"
+    else:
+        words = "Base64" if schema.get("format") == "byte" else schema.get("type", "anything")
+    return f"{words} or null" if schema.get("nullable") else words
+
+
+def bounds_of(schema: Json) -> Iterator[str]:
+    """Yield what else a schema says about a value."""
+    for (low, high), unit in BOUNDS.items():
+        if high in schema:
+            yield f"{schema.get(low, 0)} to {schema[high]:,}{unit}".replace(f"{2**53 - 1:,}", "2^53 - 1")
+    if "pattern" in schema:
+        yield f"`{schema['pattern']}`"
+    if "default" in schema:
+        yield f"by default `{json.dumps(schema['default'])}`"
+
+
+def row_of(name: str, schema: Json, description: str, remark: str) -> tuple[str, str, str]:
+    """Return the row of a key or an argument."""
+    return f"`{name}` {remark}", ", ".join([type_of(schema), *bounds_of(schema)]), description
+
+
+def rows_of(schema: Json, *, if_required: str = "", otherwise: str = "") -> list[tuple[str, str, str]]:
+    """Return a row for each key of an object."""
+    required = schema.get("required", ())
+    return [
+        row_of(name, key, key["description"], if_required if name in required else otherwise)
+        for name, key in schema["properties"].items()
+    ]
+
+
+def answer_row(status: str, answer: Json) -> tuple[str, str, str]:
+    """Return the row of an answer."""
+    bodies = []
+    for media_type, content in answer["content"].items():
+        lines = f" with lines of {type_of(content['x-line-schema'])}" if "x-line-schema" in content else ""
+        bodies.append(type_of(content["schema"]) if media_type == "application/json" else f"`{media_type}`{lines}")
+    headers = [f"`{name}`: {header['description']}" for name, header in answer.get("headers", {}).items()]
+    return status, " or ".join(bodies), " ".join([answer["description"], *headers])
+
+
+class HttpReference(Generated):
+    """All that the OpenAPI document says: the rules, the errors, the requests and the types."""
+
+    def run(self) -> list[nodes.Node]:
+        """Tell Sphinx the labels too, because MyST passes on none that stand inside a section."""
+        sections = super().run()
+        for section in sections:
+            for target in section.findall(nodes.target):
+                self.env.domains.standard_domain.note_hyperlink_target(
+                    target["names"][0], self.env.docname, target["ids"][0]
+                )
+        return sections
+
+    def lines(self) -> Iterator[str]:
+        api = document()
+        types = api["components"]["schemas"]
+        requests = [(method.upper(), path, one) for path, at in api["paths"].items() for method, one in at.items()]
+        yield from heading("Callers, roles and rules", "-")
+        yield from (*api["info"]["description"].splitlines(), "")
+        yield from heading("Errors", "-")
+        yield from ("Each request below names those of these that it can get.", "")
+        errors = sorted(api["components"]["responses"].items())
+        yield from table(("status", "body", "meaning"), (answer_row(name[-3:], error) for name, error in errors))
+        yield from heading("Requests", "-")
+        overview = [
+            (f":ref:`{method} {path} <http-{one['operationId']}>`", one["x-role"], one["summary"])
+            for method, path, one in requests
+        ]
+        yield from table(("request", "role", "what it does"), overview)
+        bodies = set()
+        for method, path, one in requests:
+            if body := one.get("requestBody", {}).get("content", {}).get("application/json"):
+                name = body["schema"]["$ref"].rpartition("/")[2]
+                bodies.add(name)
+                body = {**body, "schema": types[name]}
+            yield from self.request(f"{method} {path}", one, body)
+        yield from heading("Types", "-")
+        for name, schema in types.items():
+            if name not in bodies:
+                yield from (f".. _http-{name}:", "", *heading(name, "~"))
+                yield from (*schema.get("description", "").splitlines(), "")
+                yield from table(("key", "type", "meaning"), rows_of(schema, otherwise="(optional)"))
+
+    def request(self, title: str, operation: Json, body: Json | None) -> Iterator[str]:
+        name = operation["operationId"]
+        yield from (f".. _http-{name}:", "", *heading(title, "~"))
+        yield from ("**Deprecated.** " * operation.get("deprecated", False) + f"{operation['summary']} (`{name}`).", "")
+        yield from (*operation["description"].splitlines(), "")
+        rows = [
+            row_of(one["name"], one["schema"], one["description"], f"({one['in']})")
+            for one in operation.get("parameters", ())
+        ]
+        rows += rows_of(body["schema"], if_required="(required)") if body else []
+        if rows:
+            yield from table(("argument", "type", "meaning"), rows)
+        if body and body["example"]:
+            yield from (".. code-block:: json", "", f"   {json.dumps(body['example'])}", "")
+        answers = operation["responses"]
+        if own := [answer_row(status, answer) for status, answer in answers.items() if "$ref" not in answer]:
+            yield from table(("status", "body", "meaning"), own)
+        yield from (f"Errors: {', '.join(status for status, answer in answers.items() if '$ref' in answer)}.", "")
+
+
+def write_openapi(app: Sphinx, failure: Exception | None) -> None:
+    """Put the OpenAPI document beside the pages, so that readers can download it."""
+    if failure is None:
+        (app.outdir / "openapi.json").write_text(json.dumps(document(), indent=2) + "\n")
+
+
 def setup(app: Sphinx) -> None:
     app.add_directive("command-reference", CommandReference)
+    app.connect("build-finished", write_openapi)
+    app.add_directive("http-reference", HttpReference)
     app.add_directive("metrics-reference", MetricsReference)
     app.add_directive("status-reference", StatusReference)

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from raftstore.status import BindingJson, SessionJson
 
-_OP_ID: Final = re.compile(r"([a-z0-9-]{1,32}):([0-9a-f]{16}):([0-9]{1,19})\Z")
+OP_ID_FORM: Final = re.compile(r"([a-z0-9-]{1,32}):([0-9a-f]{16}):([0-9]{1,19})\Z")
 
 POLICIES: Final = ("deny", "terminate")  # what becomes of a session when its owner is lost
 
@@ -129,7 +129,7 @@ class OpId(NamedTuple):
     @classmethod
     def parse(cls, text: str) -> OpId:
         """Read the text that `str` makes of an OpId. Raises ValueError if the text has another form."""
-        match = _OP_ID.match(text)
+        match = OP_ID_FORM.match(text)
         if match is None:
             raise ValueError("must have the form NODE:INCARNATION:SEQ, as the earlier answer named it")
         return cls(match[1], int(match[2], 16), int(match[3]))

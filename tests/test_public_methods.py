@@ -9,7 +9,7 @@ import inspect
 from typing import Any
 
 from raftstore import BlockingNode, Node
-from raftstore.admin.schema import OPS
+from raftstore.admin.session_routes import OPS
 from raftstore.client import Client
 from tests.support.fake_node import FakeNode
 
@@ -82,9 +82,9 @@ def test_clients_have_the_methods_of_a_node() -> None:
 def test_the_api_takes_the_arguments_of_the_methods() -> None:
     """A field of the request is required exactly if the argument has no default."""
     node = methods(Node)
-    for op, fields in OPS.items():
+    for op, route in OPS.items():
         expected = {name: default is inspect.Parameter.empty for name, _, default in arguments(node[op])[2:]}
-        assert {name: field.required for name, field in fields.items()} == expected, op
+        assert {name: field.required for name, field in route.takes.items()} == expected, op
 
 
 def test_the_node_of_the_api_tests_is_like_a_real_one() -> None:

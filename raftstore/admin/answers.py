@@ -1,15 +1,6 @@
 """Turns what became of a request into an HTTP answer with a status and a JSON object.
 
-| status | meaning |
-|---|---|
-| 200 | The operation was committed, or the read succeeded. |
-| 400 | The input is not valid. The answer names the field. |
-| 403 | The caller's role does not allow the request, or a web page has sent it. |
-| 404, 409 | The operation was rejected. 404 means SESSION_NOT_FOUND. |
-| 413 | The body is too long. |
-| 503 | The node refused before it proposed anything, so nothing has happened. |
-| 504 | The outcome is unknown. The caller can ask later with the op id in the answer, or look at the cluster map. |
-| 500 | The node has a bug, and its log has the details. What became of the operation is unknown. |
+`routes.py` says what each status means, and `bodies.py` has the types of the objects.
 
 Each session is shown with `preferred_owner`, the node where it had better be. If the session does not exist, the answer
 itself has that field, so that the caller learns where to begin the session.
@@ -24,6 +15,7 @@ from typing import TypedDict
 
 from aiohttp import web
 
+from raftstore.admin.bodies import ErrorAnswer, ForbiddenAnswer, InvalidAnswer, UnknownAnswer
 from raftstore.admin.roles import Forbidden
 from raftstore.errors import ChangeUnknown, InvalidArgument, OutcomeUnknown, Rejected, Unavailable
 from raftstore.status import SessionJson
@@ -59,7 +51,7 @@ def with_preference(body: _AboutSession, preferred_owner: str | None) -> dict[st
 
 def invalid(field: str, problem: str, status: int = 400) -> web.Response:
     """The answer to a request with a mistake in `field`, which `problem` explains."""
-    return answer({"outcome": "invalid", "field": field, "problem": problem}, status)
+    return answer(InvalidAnswer(outcome="invalid", field=field, problem=problem), status)
 
 
 @web.middleware
@@ -79,16 +71,16 @@ async def outcomes(request: web.Request, handler: Handler) -> web.StreamResponse
     except OutcomeUnknown as outcome:
         return answer(outcome.as_dict(), 504)
     except Forbidden as problem:
-        return answer({"outcome": "forbidden", "problem": str(problem)}, 403)
+        return answer(ForbiddenAnswer(outcome="forbidden", problem=str(problem)), 403)
     except ChangeUnknown as outcome:
-        return answer({"outcome": "unknown", "op_id": None, "detail": str(outcome)}, 504)
+        return answer(UnknownAnswer(outcome="unknown", op_id=None, detail=str(outcome)), 504)
     except web.HTTPException as error:
         return _http_problem(request, error)
     except ConnectionError:
         return web.Response(status=CALLER_GONE)  # the caller has left; its operation goes on
     except Exception:
         log.exception("%s %s failed", request.method, request.path)
-        return answer({"outcome": "error", "problem": "internal error, and the node's log says more"}, 500)
+        return answer(ErrorAnswer(outcome="error", problem="internal error, and the node's log says more"), 500)
 
 
 def _http_problem(request: web.Request, error: web.HTTPException) -> web.Response:
@@ -100,8 +92,7 @@ def _http_problem(request: web.Request, error: web.HTTPException) -> web.Respons
             response.headers["Allow"] = error.headers["Allow"]
             return response
         case web.HTTPNotFound():
-            remedy = 'the page "HTTP API and status" of the manual lists all paths'
-            return invalid("path", f"does not exist{_slashes(request)}; {remedy}", 404)
+            return invalid("path", f"does not exist{_slashes(request)}; GET /v1/openapi.json lists all paths", 404)
         case _:
             return invalid("request", error.reason, error.status)
 

@@ -26,17 +26,17 @@ from pathlib import Path
 import orjson
 from aiohttp import web
 
-from raftstore.admin import schema
+from raftstore.admin import node_routes
 from raftstore.admin.answers import answer, invalid
+from raftstore.admin.bodies import AuditFiles, ErrorAnswer, SignedHead
 from raftstore.admin.roles import caller_of
-from raftstore.admin.routes import Route
+from raftstore.admin.routes import Served
 from raftstore.audit.heads import sign_head
 from raftstore.audit.lines import FILE_NAME, TIME_ENDS, layout_of, parse_line, position_of
 from raftstore.audit.read import PIECE_BYTES
 from raftstore.audit.verify import VerifyReport
-from raftstore.errors import InvalidArgument, RaftstoreError, Unavailable
+from raftstore.errors import RaftstoreError, Unavailable
 from raftstore.node.node import Node
-from raftstore.transport.certs import READ
 from raftstore.types import Reason
 
 FILES_LISTED_MAX = 20_000  # of a directory. Older ones are left out.
@@ -57,12 +57,12 @@ class AuditFileHandlers:
         self._worker = ThreadPoolExecutor(1, "raftstore-audit-files")  # If the disk hangs, only these requests wait.
         self._jobs: Counter[str] = Counter()  # by the names of the callers
 
-    def routes(self) -> list[Route]:
+    def routes(self) -> list[Served]:
         """The requests that this class answers."""
         return [
-            Route("GET", "/v1/audit/files", READ, schema.NOTHING, self.files),
-            Route("GET", "/v1/audit/files/{name}", READ, schema.AUDIT_FILE_QUERY, self.piece),
-            Route("GET", "/v1/audit/head", READ, schema.NOTHING, self.head),
+            Served(node_routes.AUDIT_FILES, self.files),
+            Served(node_routes.AUDIT_PIECE, self.piece),
+            Served(node_routes.AUDIT_HEAD, self.head),
         ]
 
     def close(self) -> None:
@@ -74,20 +74,17 @@ class AuditFileHandlers:
 
         def job() -> web.Response:
             files = _sizes(self._archive, ".gz") | _sizes(self._own.audit_dir, ".jsonl")
-            return web.Response(body=orjson.dumps({"files": files}) + b"\n", content_type="application/json")
+            return web.Response(body=orjson.dumps(AuditFiles(files=files)) + b"\n", content_type="application/json")
 
         return await self._do(request, job)
 
-    async def piece(self, request: web.Request, offset: int = 0) -> web.Response:
+    async def piece(self, request: web.Request, name: str, offset: int) -> web.Response:
         """Up to PIECE_BYTES of a file."""
-        name = request.match_info["name"]
-        if not FILE_NAME.fullmatch(name):
-            raise InvalidArgument("name", "must be a name that GET /v1/audit/files lists")
         path = (self._archive if name.endswith(".gz") else self._own.audit_dir) / name
 
         def job() -> web.Response:
             try:
-                return web.Response(body=_read(path, offset), content_type="application/octet-stream")
+                return web.Response(body=_read(path, offset), content_type=node_routes.BYTES)
             except FileNotFoundError:
                 return invalid("name", f"{name} is not here; it may have been archived or deleted just now", 404)
 
@@ -95,7 +92,7 @@ class AuditFileHandlers:
 
     async def head(self, request: web.Request) -> web.Response:
         """The newest chain head in the files, signed. The caller has no say in what is signed."""
-        return await self._do(request, lambda: answer({"signed": sign_head(self._end(), self._own)}))
+        return await self._do(request, lambda: answer(SignedHead(signed=sign_head(self._end(), self._own))))
 
     async def _do(self, request: web.Request, job: Callable[[], web.Response]) -> web.Response:
         user = caller_of(request).user.name
@@ -132,7 +129,7 @@ def _paced(job: Callable[[], web.Response]) -> web.Response:
     try:
         return job()
     except (OSError, RaftstoreError) as problem:
-        return answer({"outcome": "error", "problem": str(problem)}, 500)
+        return answer(ErrorAnswer(outcome="error", problem=str(problem)), 500)
     finally:
         time.sleep(JOB_PAUSE_S)
 

@@ -12,13 +12,12 @@ import json
 
 from aiohttp import web
 
-from raftstore.admin import schema
+from raftstore.admin import node_routes
 from raftstore.admin.callers import ApiConnection
 from raftstore.admin.roles import caller_of
-from raftstore.admin.routes import Route
+from raftstore.admin.routes import Served
 from raftstore.errors import Unavailable
 from raftstore.node.node import Node
-from raftstore.transport.certs import READ
 from raftstore.types import Reason
 
 READERS_MAX = 32  # streams at once; a further one is refused with OVERLOADED
@@ -34,16 +33,16 @@ class AuditStream:
         self._node = node
         self._readers: set[ApiConnection] = set()
 
-    def routes(self) -> list[Route]:
+    def routes(self) -> list[Served]:
         """The request that this class answers."""
-        return [Route("GET", "/v1/audit", READ, schema.AUDIT_QUERY, self.stream, is_stream=True)]
+        return [Served(node_routes.AUDIT_STREAM, self.stream)]
 
     def stop(self) -> None:
         """End every stream, because the server closes."""
         for reader in self._readers:
             reader.left.cancel()
 
-    async def stream(self, request: web.Request, after: int = 0, follow: bool = False) -> web.StreamResponse:
+    async def stream(self, request: web.Request, after: int, follow: bool) -> web.StreamResponse:
         """Send the events after number `after`."""
         reader = caller_of(request)
         user = reader.user.name
@@ -52,7 +51,7 @@ class AuditStream:
             problem = f"{of_one} audit streams are open for {user}, and {len(self._readers)} in all"
             raise Unavailable(Reason.OVERLOADED, f"{problem}, so try again later")
         last = None if follow else self._node.audit_end()
-        response = web.StreamResponse(headers={"Content-Type": "application/x-ndjson", "X-Accel-Buffering": "no"})
+        response = web.StreamResponse(headers={"Content-Type": node_routes.JSON_LINES, "X-Accel-Buffering": "no"})
         self._readers.add(reader)
         try:
             await response.prepare(request)

@@ -10,17 +10,17 @@ from heapq import nsmallest
 
 from aiohttp import web
 
-from raftstore.admin import schema
+from raftstore.admin import node_routes
 from raftstore.admin.answers import answer
+from raftstore.admin.bodies import TablePage, TableVersion
 from raftstore.admin.roles import asked
-from raftstore.admin.routes import Route
-from raftstore.errors import InvalidArgument, Unavailable
+from raftstore.admin.routes import Served
+from raftstore.errors import Unavailable
 from raftstore.members import ClusterMap, map_as_dict
 from raftstore.node.listing import Turns
 from raftstore.node.node import Node
 from raftstore.status import DrainAnswer, FailoverAnswer, IsolateAnswer, TransferAnswer
-from raftstore.transport.certs import OPERATOR, READ
-from raftstore.types import OpId, Reason
+from raftstore.types import Reason
 
 TABLE_PAGE = 256  # entries in one answer. With the longest values they take about 360 KB.
 SNAPSHOT_MAX_S = 600.0  # how long a caller may take to read a snapshot
@@ -38,48 +38,30 @@ class NodeHandlers:
         self._debug_faults = debug_faults
         self._snapshot_reader = asyncio.Lock()
 
-    def routes(self) -> list[Route]:
+    def routes(self) -> list[Served]:
         """The requests that this class answers."""
         routes = [
-            Route("GET", "/v1/status", READ, schema.NOTHING, self.status),
-            Route("GET", "/v1/ops/{op_id}", READ, schema.NOTHING, self.outcome),
-            Route("POST", "/v1/node/drain", OPERATOR, schema.DRAIN, self.drain),
-            Route("POST", "/v1/failover", OPERATOR, schema.FAILOVER, self.failover),
-            Route("POST", "/v1/leader/transfer", OPERATOR, schema.LEADER_TRANSFER, self.transfer),
-            Route("GET", "/v1/map", READ, schema.NOTHING, self.cluster_map),
-            Route("POST", "/v1/map", OPERATOR, schema.MAP, self.change_map),
-            Route("POST", "/v1/bootstrap", OPERATOR, schema.NOTHING, self.bootstrap),
-            Route("GET", "/v1/table", READ, schema.TABLE_QUERY, self.table),
-            Route("POST", "/v1/table", OPERATOR, schema.CHANGE_TABLE, self.change_table),
-            Route("GET", "/v1/snapshot", OPERATOR, schema.SNAPSHOT_QUERY, self.snapshot, is_stream=True),
-            Route("GET", "/livez", READ, schema.HEALTH_QUERY, self.livez),
-            Route("GET", "/readyz", READ, schema.HEALTH_QUERY, self.readyz),
+            Served(node_routes.STATUS, self.status),
+            Served(node_routes.DRAIN, self.drain),
+            Served(node_routes.FAILOVER, self.failover),
+            Served(node_routes.TRANSFER, self.transfer),
+            Served(node_routes.MAP, self.cluster_map),
+            Served(node_routes.CHANGE_MAP, self.change_map),
+            Served(node_routes.BOOTSTRAP, self.bootstrap),
+            Served(node_routes.READ_TABLE, self.table),
+            Served(node_routes.CHANGE_TABLE, self.change_table),
+            Served(node_routes.SNAPSHOT, self.snapshot),
+            Served(node_routes.LIVEZ, self.livez),
+            Served(node_routes.READYZ, self.readyz),
         ]
         if self._debug_faults:
-            routes.append(Route("POST", "/v1/debug/isolate", OPERATOR, schema.ISOLATE, self.isolate))
+            routes.append(Served(node_routes.ISOLATE, self.isolate))
         return routes
 
     async def status(self, request: web.Request) -> web.Response:
         """What the node knows about itself and the cluster. It waits for its turn, because writing it takes a while."""
         await self._turns.next()
         return answer(self._node.status())
-
-    async def outcome(self, request: web.Request) -> web.Response:
-        """What became of an operation whose outcome was unknown.
-
-        The status 404 means that this node never knew the operation, or has forgotten it.
-        """
-        try:
-            op_id = OpId.parse(request.match_info["op_id"])
-        except ValueError as problem:
-            raise InvalidArgument("op_id", str(problem)) from None
-        found = self._node.outcome(op_id)
-        if found is None:
-            return answer({"outcome": "not known here", "op_id": str(op_id)}, 404)
-        session = found["session"]
-        if session is not None:
-            session["preferred_owner"] = self._node.preferred_owner(session["session_id"])
-        return answer({"op_id": str(op_id), **found})
 
     async def drain(self, request: web.Request, **options: int) -> web.Response:
         """Move all sessions away. The answer comes when that is done, or at once from a sticky node."""
@@ -115,13 +97,13 @@ class NodeHandlers:
         await self._turns.next()
         names = nsmallest(TABLE_PAGE, (name for name in entries if name > after))
         shown = {name: b64encode(entries[name]).decode() for name in names}
-        return answer({"version": version, "entries": shown, "next": names[-1] if len(names) == TABLE_PAGE else None})
+        return answer(TablePage(version=version, entries=shown, next=names[-1] if len(names) == TABLE_PAGE else None))
 
     async def change_table(
         self, request: web.Request, expected_version: int, changes: Mapping[str, bytes | None]
     ) -> web.Response:
         """Change some entries of the table at once."""
-        return answer({"version": await asked(self._node, request).change_table(expected_version, changes)})
+        return answer(TableVersion(version=await asked(self._node, request).change_table(expected_version, changes)))
 
     async def snapshot(self, request: web.Request, **options: str) -> web.StreamResponse:
         """The state of the whole cluster as a file.
@@ -131,7 +113,7 @@ class NodeHandlers:
         """
         if self._snapshot_reader.locked():
             raise Unavailable(Reason.OVERLOADED, "somebody else is saving a snapshot at this moment")
-        response = web.StreamResponse(headers={"Content-Type": "application/octet-stream"})
+        response = web.StreamResponse(headers={"Content-Type": node_routes.BYTES})
         pieces = self._node.snapshot(**options)
         try:
             async with self._snapshot_reader, asyncio.timeout(SNAPSHOT_MAX_S), aclosing(pieces):
@@ -149,15 +131,11 @@ class NodeHandlers:
         self._node.isolate(set(peers))
         return answer(IsolateAnswer(outcome="isolated", peers=peers))
 
-    async def livez(self, request: web.Request, verbose: bool = False) -> web.Response:
-        """Whether this process works: its event loop turns, and its disk answers.
-
-        A supervisor restarts the node if this check fails. So the check does not look at the majority, because a
-        restart cannot bring that back.
-        """
+    async def livez(self, request: web.Request, verbose: bool) -> web.Response:
+        """Whether this process works: its event loop turns, and its disk answers."""
         return _health(self._node.alive(), verbose)
 
-    async def readyz(self, request: web.Request, verbose: bool = False) -> web.Response:
+    async def readyz(self, request: web.Request, verbose: bool) -> web.Response:
         """Whether operations that are sent here can succeed now. Load balancers use this check."""
         return _health(self._node.ready(), verbose)
 

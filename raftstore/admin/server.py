@@ -23,10 +23,11 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Self
 
+import orjson
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
-from raftstore.admin import schema
+from raftstore.admin import node_routes, openapi
 from raftstore.admin.answers import Handler, invalid, outcomes
 from raftstore.admin.audit_files import AuditFileHandlers
 from raftstore.admin.audit_stream import AuditStream
@@ -34,13 +35,12 @@ from raftstore.admin.callers import ApiConnection, ConnectionSlots
 from raftstore.admin.metrics import ApiMetrics
 from raftstore.admin.nodes import NodeHandlers
 from raftstore.admin.roles import identify
-from raftstore.admin.routes import Route
+from raftstore.admin.routes import Served
 from raftstore.admin.sessions import SessionHandlers
 from raftstore.compat import api as compat
 from raftstore.compat.config import PLAIN_TCP
 from raftstore.node.listing import Turns
 from raftstore.node.node import Node
-from raftstore.transport.certs import READ
 from raftstore.transport.counters import Notices
 from raftstore.transport.interfaces import AcceptLimits
 from raftstore.transport.listener import Listener
@@ -128,6 +128,8 @@ class AdminServer:
             wait_for_address=wait_for_address,
         )
         self._turns = Turns()
+        self._description = b""  # made when the first caller asks for it
+        self._describing = asyncio.Lock()
         self._audit = AuditStream(node)
         self._audit_files = AuditFileHandlers(node)
         middlewares = [self._count, outcomes, self._guard]
@@ -138,13 +140,14 @@ class AdminServer:
             *NodeHandlers(node, self._turns, debug_faults=debug_faults).routes(),
             *self._audit.routes(),
             *self._audit_files.routes(),
-            Route("GET", "/metrics", READ, schema.NOTHING, self._metrics_page),
+            Served(node_routes.METRICS, self._metrics_page),
+            Served(node_routes.DESCRIPTION, self._description_page),
             *compat.old_routes(node),
         ]
         if endpoint.kind == PLAIN_TCP:
             app.middlewares.append(compat.loopback_hosts_only)
             routes = compat.plain_routes(routes)
-        app.add_routes(route.on(node.node_id) for route in routes)
+        app.add_routes(served.on(node.node_id) for served in routes)
         self._runner = web.AppRunner(
             app,
             access_log=None,
@@ -225,3 +228,11 @@ class AdminServer:
         """The page for Prometheus. It waits for its turn, because writing it takes a while."""
         await self._turns.next()
         return web.Response(body=self._metrics.page(), headers={"Content-Type": METRICS_TYPE})
+
+    async def _description_page(self, request: web.Request) -> web.Response:
+        """The OpenAPI document. Another thread makes it, once, because that reads files and takes a while."""
+        async with self._describing:
+            if not self._description:
+                self._description = orjson.dumps(await asyncio.to_thread(openapi.document)) + b"\n"
+        await self._turns.next()
+        return web.Response(body=self._description, content_type="application/json")

@@ -53,6 +53,7 @@ COMMANDS = (
     LazyCommand("init", "raftstore.cli.init", "Write the configuration and certificates of a new cluster."),
     LazyCommand("leader", "raftstore.cli.node", "Hand the cluster's leadership to another node."),
     LazyCommand("member", "raftstore.cli.member", "Add, remove and replace nodes while the cluster serves."),
+    LazyCommand("openapi", "raftstore.cli.openapi", "Print the description of the HTTP API, for client generators."),
     LazyCommand("outcome", "raftstore.cli.node", "Show what became of an operation whose outcome was unknown."),
     LazyCommand("page", "raftstore.cli.page", "Watch the cluster in your browser."),
     LazyCommand("recover", "raftstore.cli.snapshot", "Go on from one node after the others are gone for good."),

@@ -9,15 +9,15 @@ it cannot read a backup.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, TypedDict
 
 from aiohttp import web
 from prometheus_client.metrics_core import GaugeMetricFamily, Metric
 
-from raftstore.admin import schema
+from raftstore.admin import values
 from raftstore.admin.answers import Handler, answer, invalid
 from raftstore.admin.roles import Forbidden
-from raftstore.admin.routes import Route
+from raftstore.admin.routes import BAD_REQUEST, Answer, Route, Served
 from raftstore.compat.loopback import is_loopback_host
 from raftstore.compat.mapping import answer_of, refusal
 from raftstore.compat.notices import log_once
@@ -27,9 +27,45 @@ from raftstore.transport.tls import ApiUser
 
 PLAIN_USER = ApiUser("loopback:anybody", OPERATOR)
 
-_MAPPING_CHANGE = {
-    name: schema.Argument(lambda _name, value: value) for name in ("nodes", "draining", "lost", "epoch")
-}  # Any values are taken, so that each caller gets the sentence that says what to do instead.
+
+class MappingWeight(TypedDict):
+    """A node of the mapping."""
+
+    node_id: str  #: Its id.
+    weight: int  #: How many of the new sessions should begin there, compared with the others.
+    draining: bool  #: Always false.
+
+
+class MappingAnswer(TypedDict):
+    """The weights of the nodes. A sticky node adds the other keys of its first release, which never change."""
+
+    node: str  #: The id of the node that answers.
+    strategy: str  #: "shared" or "sticky".
+    epoch: int  #: Always 1.
+    nodes: list[MappingWeight]  #: All nodes.
+
+
+_MAPPING = Route(
+    "getMapping",
+    "GET",
+    "/v1/mapping",
+    READ,
+    "Read the weights of the nodes",
+    Answer(200, "The one mapping that there is.", MappingAnswer),
+    description="Use `GET /v1/map`, or the weights of cluster.conf in the sticky strategy.",
+)
+_CHANGE_MAPPING = Route(
+    "changeMapping",
+    "POST",
+    "/v1/mapping",
+    OPERATOR,
+    "Change the mapping, which is always refused",
+    BAD_REQUEST,
+    description="Steer new sessions with the weights of the nodes, and empty a node with `POST /v1/node/drain`.",
+    # Any values are taken, so that each caller gets the sentence that says what to do instead.
+    takes={name: values.Argument(values.ANYTHING, "Not read.") for name in ("nodes", "draining", "lost", "epoch")},
+)
+OLD_ROUTES = (_MAPPING, _CHANGE_MAPPING)
 
 # The operators' routes that plain TCP serves. No cluster could start or lose a node without the last two.
 _PLAIN_OPERATOR_PATHS = (
@@ -42,7 +78,7 @@ _PLAIN_OPERATOR_PATHS = (
 )
 
 
-def old_routes(node: Node) -> list[Route]:
+def old_routes(node: Node) -> list[Served]:
     """Return the routes of the mapping."""
 
     async def mapping(request: web.Request) -> web.Response:
@@ -52,10 +88,7 @@ def old_routes(node: Node) -> list[Route]:
     async def change_mapping(request: web.Request, **_change: object) -> web.Response:
         raise refusal()
 
-    return [
-        Route("GET", "/v1/mapping", READ, schema.NOTHING, mapping),
-        Route("POST", "/v1/mapping", OPERATOR, _MAPPING_CHANGE, change_mapping),
-    ]
+    return [Served(_MAPPING, mapping), Served(_CHANGE_MAPPING, change_mapping)]
 
 
 def old_metrics(status: Mapping[str, Any]) -> Iterator[Metric]:
@@ -81,15 +114,15 @@ def plain_user(_info: object) -> ApiUser:
     return PLAIN_USER
 
 
-def plain_routes(routes: list[Route]) -> list[Route]:
+def plain_routes(routes: list[Served]) -> list[Served]:
     """Return these routes for an API over plain TCP. Those that it does not serve answer 403."""
 
     async def forbidden(request: web.Request, **_arguments: object) -> web.Response:
         raise Forbidden('this needs an API that knows its callers, so use api = "unix:PATH" or "tcp:host:port"')
 
     return [
-        route if route.role != OPERATOR or route.path in _PLAIN_OPERATOR_PATHS else route._replace(handler=forbidden)
-        for route in routes
+        Served(route, handler if route.role != OPERATOR or route.path in _PLAIN_OPERATOR_PATHS else forbidden)
+        for route, handler in routes
     ]
 
 
