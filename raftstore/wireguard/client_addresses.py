@@ -20,6 +20,19 @@ from raftstore.wireguard.kernel import MAIN_TABLE, MARK, Network
 from raftstore.wireguard.neighbours import ARP, ASKS, BROADCAST, OVERRIDE, advertisement, arp, ndp_socket
 
 
+def proxy_entries(device: str) -> dict[str, bool]:
+    """Return the address of each proxy entry of a device, and whether it is marked."""
+    entries = kernel.ip_json("neigh", "show", "proxy", "dev", device)
+    return {entry["dst"]: entry.get("protocol") == str(MARK) for entry in entries}
+
+
+def routed_elsewhere(tunnel: str) -> set[str]:
+    """Return the single addresses that have a route through another device."""
+    routes = [route for version in kernel.ip_versions() for route in kernel.routes(version, without=tunnel)]
+    hosts = [r.destination for r in routes if r.table == MAIN_TABLE and r.destination.num_addresses == 1]
+    return {str(host.network_address) for host in hosts}
+
+
 class ClientAddresses:
     """Routes through the device `tunnel` and proxy entries on the device `inner`. Those of others stay as they are."""
 
@@ -36,10 +49,8 @@ class ClientAddresses:
         earlier process was of the release that marked none. An address that is routed to another device belongs to
         another gateway on this machine.
         """
-        routes = [route for version in kernel.ip_versions() for route in kernel.routes(version, without=self._tunnel)]
-        hosts = [r.destination for r in routes if r.table == MAIN_TABLE and r.destination.num_addresses == 1]
-        elsewhere = {str(host.network_address) for host in hosts}
-        entries = self._proxy_entries()
+        elsewhere = routed_elsewhere(self._tunnel)
+        entries = proxy_entries(self._inner)
         left = {a for a, is_marked in entries.items() if is_marked or any(ip_address(a) in n for n in unmarked_in)}
         adopted = (left - elsewhere) | (entries.keys() & of_peers)
         run("ip", "-batch", "-", text="\n".join(self._proxy_command(a) for a in adopted if not entries[a]))
@@ -70,12 +81,7 @@ class ClientAddresses:
 
     def claimed(self) -> set[str]:
         """Ask the kernel for which clients' addresses this machine answers."""
-        return {address for address, is_marked in self._proxy_entries().items() if is_marked}
-
-    def _proxy_entries(self) -> dict[str, bool]:
-        """Return the address of each proxy entry, and whether it is marked."""
-        entries = kernel.ip_json("neigh", "show", "proxy", "dev", self._inner)
-        return {entry["dst"]: entry.get("protocol") == str(MARK) for entry in entries}
+        return {address for address, is_marked in proxy_entries(self._inner).items() if is_marked}
 
     def routed(self) -> set[str]:
         """Ask the kernel which addresses it sends into the tunnel. It forgets them when the tunnel is switched off."""

@@ -44,6 +44,31 @@ def restore_forwarding(settings: WireguardTable, clients: Collection[Network]) -
     return changed
 
 
+def has_remains() -> bool:
+    """Return whether a gateway has left a switch or a rule."""
+    return bool(_marked_switches()) or any(_words_of(rule) for v in kernel.ip_versions() for rule in kernel.rules(v))
+
+
+def end_forwarding() -> None:
+    """Switch off what gateways have switched on, and only then remove the rules. No gateway may run on this machine."""
+    # The switch for all of IPv6 also clears these, which somebody else has set.
+    forced = [name for name in _switches("ipv6/conf/*/force_forwarding") if kernel.setting(name)]
+    for name in _marked_switches():
+        kernel.ensure_setting(name, 0)
+    for name in forced:
+        kernel.ensure_setting(name, 1)
+    for version in kernel.ip_versions():
+        _set_rules(version, [], [])
+
+
+def _marked_switches() -> list[str]:
+    return [name for name in _switches("ipv[46]/conf/*/forwarding") if kernel.setting(name) == MARK]
+
+
+def _switches(pattern: str) -> list[str]:
+    return [str(path.relative_to(kernel.SETTINGS)) for path in kernel.SETTINGS.glob(pattern)]
+
+
 def _rules_to_clients(version: int, clients: Iterable[Network]) -> list[str]:
     """The networks are those of all gateways on this machine, so that none removes the rule of another."""
     to_ranges = [_to_range(network) for network in clients if network.version == version]

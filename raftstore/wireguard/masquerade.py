@@ -38,7 +38,7 @@ def restore_masquerade(settings: WireguardTable) -> list[str]:
     """
     if missing := check_masquerade(settings):
         raise CommandError(str(missing[0]))
-    table = f"inet raftstore-{settings.device}"
+    table = _table_of(settings.device)
     wanted = _definition(table, settings) if settings.masquerade else ""
     present = _listing(table)
     if present.split() == wanted.split():
@@ -52,6 +52,15 @@ def restore_masquerade(settings: WireguardTable) -> list[str]:
         raise
     # Another release of `nft` may print the same rules in other words. That is no change.
     return [] if _listing(table) == present else [f"the nftables table {table}"]
+
+
+def has_table(device: str) -> bool:
+    """Return whether the kernel has the table of the gateway with this device."""
+    return bool(_listing(_table_of(device)))
+
+
+def _table_of(device: str) -> str:
+    return f"inet raftstore-{device}"
 
 
 def _listing(table: str) -> str:

@@ -164,13 +164,17 @@ class NoSourceRoutes:
         changed = []
         for version in kernel.ip_versions():
             if rules := [rule for rule in kernel.rules(version) if _is_rule_for(self._port, rule)]:
-                tables = {int(rule.fields["table"]) for rule in rules}
+                tables = {int(rule.fields["table"]) for rule in rules} - _tables_of_others(version, self._port)
                 routes = [route for route in kernel.routes(version, without=self._tunnel) if route.table in tables]
                 lines = [f"route del {_place(route)}" for route in routes if route.source and route.is_kept]
                 lines += [f"rule del {_rule_words(self._port, rule.priority, rule.fields['table'])}" for rule in rules]
                 kernel.ip_batch(version, lines)
                 changed = ["the source of handshake initiations"]
         return changed
+
+    def has_remains(self) -> bool:
+        """Return whether `restore` would remove something."""
+        return any(_is_rule_for(self._port, rule) for version in kernel.ip_versions() for rule in kernel.rules(version))
 
     def findings(self) -> list[Finding]:
         """Return nothing, because the machine's own routes are the operator's matter."""
@@ -186,6 +190,18 @@ def source_routes_of(settings: WireguardTable) -> SourceRoutes | NoSourceRoutes:
     if not settings.address:
         return NoSourceRoutes(settings.device, settings.port)
     return SourceRoutes(settings.outer, settings.device, settings.address, settings.port)
+
+
+def is_source_for_others(address: str, port: int) -> bool:
+    """Return whether a gateway on this machine sends from this virtual IP, and has another port."""
+    version = ip_address(address).version
+    tables = _tables_of_others(version, port)
+    return bool(tables) and any(route.table in tables and route.source == address for route in kernel.routes(version))
+
+
+def _tables_of_others(version: int, port: int) -> set[int]:
+    others = (rule for rule in kernel.rules(version) if not _is_rule_for(port, rule))
+    return {int(rule.fields.get("table", 0)) for rule in others}.intersection(SOURCE_TABLES)
 
 
 def _is_rule_for(port: int, rule: Rule) -> bool:

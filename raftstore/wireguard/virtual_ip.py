@@ -43,7 +43,9 @@ class VirtualIp:
         if self._address not in (address.ip for address in kernel.links()["lo"].addresses):
             # Without "nodad", an IPv6 address can be no source of a route until the kernel has looked for duplicates.
             flags = ["nodad"] if self._address.version == 6 else []
-            run("ip", "address", "add", str(self._address), "dev", "lo", *flags, ignore=error_texts.ADDRESS_EXISTS)
+            # The metric tells it from an address that an operator has added.
+            words = (str(self._address), "dev", "lo", "metric", str(kernel.MARK), *flags)
+            run("ip", "address", "add", *words, ignore=error_texts.ADDRESS_EXISTS)
             changed.append(f"the virtual IP {self._address}")
         return changed
 
@@ -90,8 +92,7 @@ class SharedIp(AnsweredIp):
 
     def __init__(self, outer: str, address: str) -> None:
         super().__init__(outer, address)
-        # Microsoft's load balancing uses 03:bf as well. Switches flood it, while they may filter the multicast of IP.
-        self._mac = b"\x03\xbf" + self._address.packed[-4:]
+        self._mac = multicast_mac(self._address)
 
     def _mac_to_tell(self) -> bytes:
         return self._mac
@@ -99,16 +100,24 @@ class SharedIp(AnsweredIp):
     def restore(self) -> list[str]:
         """Also let the network card listen to the multicast address."""
         changed = super().restore()
-        if not self._listens():
+        if not listens_to(self._outer, self._mac):
             # A driver without a multicast filter, such as Xen's, calls this invalid. It passes everything on anyway.
             mac = self._mac.hex(":")
             run("ip", "maddress", "add", mac, "dev", self._outer, ignore=error_texts.MAC_ADDRESS_NOT_ADDED)
-            changed += [f"the multicast address {mac}"] if self._listens() else []
+            changed += [f"the multicast address {mac}"] if listens_to(self._outer, self._mac) else []
         return changed
 
-    def _listens(self) -> bool:
-        entries = [line.split() for line in (kernel.TABLES / "dev_mcast").read_text(errors="replace").splitlines()]
-        return any((entry[1], entry[-1]) == (self._outer, self._mac.hex()) for entry in entries)
+
+def multicast_mac(address: kernel.Address) -> bytes:
+    """Return the MAC address that belongs to the virtual IP in the mode `shared`."""
+    # Microsoft's load balancing uses 03:bf as well. Switches flood it, while they may filter the multicast of IP.
+    return b"\x03\xbf" + address.packed[-4:]
+
+
+def listens_to(device: str, mac: bytes) -> bool:
+    """Return whether the network card takes packets for this multicast address."""
+    entries = [line.split() for line in (kernel.TABLES / "dev_mcast").read_text(errors="replace").splitlines()]
+    return any((entry[1], entry[-1]) == (device, mac.hex()) for entry in entries)
 
 
 class FloatingIp(AnsweredIp):
