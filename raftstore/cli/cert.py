@@ -16,6 +16,7 @@ from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import SLOW_TIMEOUT_S, Target, common_options, node_option, timeout_option
 from raftstore.compat.options import ca_key_option
 from raftstore.config import ClusterConfig
+from raftstore.manage.bundles import offer_bundle, refresh_bundles
 from raftstore.manage.certificates import after_revocations, certify, read_ca
 from raftstore.manage.cluster import OPERATOR
 from raftstore.manage.revocation import (
@@ -44,8 +45,8 @@ def cert() -> None:
 def renew(target: Target, names: tuple[str, ...], ca_key: Path | None) -> None:
     """Write new certificates and keys for these nodes over the old ones.
 
-    Copy both files to their node. The node uses them for its next connections, without a restart. The name "operator"
-    stands for the certificate with which you type commands.
+    Install the new bundle of each node, or copy both files to it. The node uses them for its next connections, without
+    a restart. The name "operator" stands for the certificate with which you type commands.
 
     \b
       raftstore cert renew vpn-1 vpn-2 vpn-3 operator
@@ -57,7 +58,14 @@ def renew(target: Target, names: tuple[str, ...], ca_key: Path | None) -> None:
     for name in names:
         cert_path, key_path = certify(ca, target.config, name)
         whose = "everybody who uses them" if name == OPERATOR else f"node {name}"
-        click.echo(f"{cert_path} and {key_path} are new. Copy both to {whose}.")
+        command = None if name == OPERATOR else offer_bundle(target.config_path, name)
+        also = f" Or install its new bundle, which has them: {command}" if command else ""
+        click.echo(f"{cert_path} and {key_path} are new. Copy both to {whose}.{also}")
+
+
+def _refresh_bundles(target: Target) -> None:
+    if note := refresh_bundles(target.config_path):
+        click.echo(note)
 
 
 @cert.command("client")
@@ -128,6 +136,7 @@ def revoke(target: Target, names: tuple[str, ...], require_cluster: bool, from_f
         raise click.UsageError("Name whom you want to revoke, or use --from-file.")
     for line in _report(target.config, done):
         click.echo(line)
+    _refresh_bundles(target)
     if require_cluster and done.problem is not None:
         raise Failure(f"the cluster has not confirmed the revocation: {done.problem}")
 
@@ -206,3 +215,4 @@ def rotate_ca(target: Target) -> None:
       raftstore cert rotate-ca
     """
     click.echo(rotate(target))
+    _refresh_bundles(target)

@@ -24,6 +24,7 @@ from raftstore.compat.config import digest_of
 from raftstore.compat.notices import print_once
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.errors import ConfigError, TransportError
+from raftstore.manage.bundles import bundle_path, stale_bundles
 from raftstore.manage.certificate_hosts import missing_hosts
 from raftstore.manage.cluster_map import read_cluster_map
 from raftstore.manage.settings import change_settings, settings_of
@@ -80,6 +81,9 @@ def check(target: Target, file: Path | None) -> None:
                 f"there. Type: raftstore cert renew {node.id}",
                 err=True,
             )
+    for node_id in stale_bundles(found):
+        remedy = f"Type: raftstore bundle {node_id}" if node_id in found.node_ids else "Delete it."
+        click.echo(f"{bundle_path(found, node_id)} does not hold the files as they are now. {remedy}", err=True)
     bad = [problem for problem in certificates.values() if problem not in ("good", "not here")]
     for unclear in revocations.told_problems():
         click.echo(unclear, err=True)

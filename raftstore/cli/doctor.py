@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 
 import click
 
@@ -47,10 +48,15 @@ def doctor(target: Target, no_gate: bool, gates: list[GatedPlace]) -> None:
         has_gate=not no_gate,
         timeout_s=target.timeout_s,
     )
-    width = max(len(check.name) for check in report.checks)
-    show(target.output, report.as_dict(), *(_line(check, width) for check in report.checks), _summary(report))
+    show(target.output, report.as_dict(), *check_lines(report.checks), _summary(report))
     if report.has_problems:
         raise click.exceptions.Exit(ERROR)
+
+
+def check_lines(checks: Sequence[Check]) -> list[str]:
+    """Return one line for each check, in columns."""
+    width = max((len(check.name) for check in checks), default=0)
+    return [_line(check, width) for check in checks]
 
 
 def _line(check: Check, name_width: int) -> str:

@@ -15,6 +15,7 @@ from raftstore.cli.target import STDIN, file_or_stdin, strategy_option
 from raftstore.config import WireguardTable
 from raftstore.config.pasted_addresses import read_host
 from raftstore.config.tables import BALANCED, MODES
+from raftstore.manage.bundles import has_own_machine, how_to_install
 from raftstore.manage.cluster import OPERATOR
 from raftstore.manage.new_cluster import CA_NAME, CONFIG_NAME, NewCluster, create_cluster, is_on_loopback, node_tables
 from raftstore.system.plurals import counted
@@ -99,8 +100,8 @@ def init(
 ) -> None:
     """Write the configuration and certificates of a new cluster into DIR.
 
-    These are cluster.conf, a private certificate authority (CA), a certificate for each node and one for operators. The
-    command never overwrites a file.
+    These are cluster.conf, a private certificate authority (CA), a certificate for each node and one for operators.
+    Each node with a host of its own also gets a bundle, for `raftstore install`. The command never overwrites a file.
 
     If all nodes are on one machine, it also leaves a mark in each data directory. Then the cluster bootstraps itself
     when all nodes run. On several machines you type `raftstore bootstrap`.
@@ -182,12 +183,17 @@ def _say_how_to_replace(gateways: WireguardTable, old_file: str) -> None:
 def _say_what_next(directory: Path, made: NewCluster, old_file: str | None) -> None:
     config, is_marked = made
     path = directory / CONFIG_NAME
+    option = f" --config {shlex.quote(str(path))}"
+    has_bundles = all(has_own_machine(config, node_id) for node_id in config.node_ids)
     if config.wireguard is not None:
         click.echo(f"\nFirst, make sure that outer, inner and networks in {path} fit your machines.")
+        if has_bundles:
+            click.echo(f"If you edit it, write the bundles anew:\n  raftstore bundle{option}")
         if old_file is not None:
             _say_how_to_replace(config.wireguard, old_file)
-    if is_on_loopback(config):
-        option = f" --config {path}"
+    if has_bundles:
+        click.echo("\nNext, install each bundle on its machine, which needs raftstore. Bundles hold private keys.")
+    elif is_on_loopback(config):
         click.echo("\nNext, start each node in a terminal of its own:")
     else:
         option = ""
@@ -197,10 +203,16 @@ def _say_what_next(directory: Path, made: NewCluster, old_file: str | None) -> N
             f"to type commands, put {OPERATOR}.pem and {OPERATOR}.key beside them. They may do everything.{server_key} "
             f"Keep {CA_NAME}.key here or in a safer place. Then type there, where {CONFIG_NAME} is:"
         )
-    for node in config.nodes:
-        click.echo(f"  raftstore run{option} --node {node.id}")
+    for node_id in config.node_ids:
+        click.echo(f"  {how_to_install(config, node_id) if has_bundles else f'raftstore run{option} --node {node_id}'}")
     if is_marked and is_on_loopback(config):
         click.echo("The cluster bootstraps itself when all of them run.")
+    elif has_bundles and not config.is_sticky:
+        where = "here" if config.nodes[0].api.path is None else "there as root"
+        option = option if config.nodes[0].api.path is None else ""
+        click.echo(
+            f"When all of them run, type this {where}, once in the cluster's life:\n  raftstore bootstrap{option}"
+        )
     elif is_marked:
         click.echo(
             f"If they run in {directory} on this machine, the cluster bootstraps itself. Otherwise type this, "

@@ -41,6 +41,7 @@ class LazyCommand(click.Command):
 COMMANDS = (
     LazyCommand("audit", "raftstore.cli.audit", "Read or verify the trail of ownership changes and refusals."),
     LazyCommand("bootstrap", "raftstore.cli.member", "Bootstrap a new cluster, once in its life."),
+    LazyCommand("bundle", "raftstore.cli.install", "Write one file for each machine, with all that its node needs."),
     LazyCommand("cert", "raftstore.cli.cert", "Issue and revoke certificates of the cluster."),
     LazyCommand("config", "raftstore.cli.config", "Check the configuration, and change the shared settings."),
     LazyCommand("demo", "raftstore.cli.demo", "Break a cluster of three real nodes and see what it promises."),
@@ -51,6 +52,7 @@ COMMANDS = (
     ),
     LazyCommand("failover", "raftstore.cli.node", "Take over all sessions of a node that is gone."),
     LazyCommand("init", "raftstore.cli.init", "Write the configuration and certificates of a new cluster."),
+    LazyCommand("install", "raftstore.cli.install", "Make this machine the node of a bundle, and start it."),
     LazyCommand("leader", "raftstore.cli.node", "Hand the cluster's leadership to another node."),
     LazyCommand("member", "raftstore.cli.member", "Add, remove and replace nodes while the cluster serves."),
     LazyCommand("openapi", "raftstore.cli.openapi", "Print the description of the HTTP API, for client generators."),
@@ -62,6 +64,7 @@ COMMANDS = (
     LazyCommand("session", "raftstore.cli.session", "Look at sessions, and create, move or end them."),
     LazyCommand("snapshot", "raftstore.cli.snapshot", "Save the state of a cluster to a file, and restore it."),
     LazyCommand("status", "raftstore.cli.status", "Show the state of every node, and what needs attention."),
+    LazyCommand("uninstall", "raftstore.cli.install", "Remove the node from this machine, and keep its data."),
     LazyCommand("upgrade", "raftstore.cli.upgrade", "Convert the data of the first release."),
     LazyCommand("wal", "raftstore.cli.wal", "Look into the data directory of a node, even while it runs."),
     LazyCommand("wireguard", "raftstore.cli.wireguard", "Add, show, move and remove clients of WireGuard gateways."),
@@ -96,6 +99,12 @@ def main() -> None:
       raftstore init mycluster && cd mycluster
       raftstore run --node vpn-1        # then vpn-2 and vpn-3, each in a terminal of its own
       raftstore status --watch
+
+    \b
+    Start a cluster on three machines:
+      raftstore init gw --host gw1 --host gw2 --host gw3 && cd gw
+      ssh gw1 sudo raftstore install - < vpn-1.bundle        # and so on for each machine
+      raftstore bootstrap
 
     \b
     Create a session, move it, and see who owns it:

@@ -101,7 +101,7 @@ def remove(target: Target, member_id: str, lost: bool) -> None:
     news = _joined(
         f"{member_id} does not belong to the cluster any more.",
         removed.file_note,
-        "Stop its service, if it still runs.",
+        "Stop its service, if it still runs. `raftstore uninstall` on its machine does that.",
         _failover_hint(member_id, removed.sessions_left),
     )
     _show(target, removed.cluster_map, news)

@@ -15,7 +15,7 @@ from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import Option, Target, common_options, node_option
 from raftstore.compat.options import insecure_option
 from raftstore.config import ClusterConfig, NodeConfig
-from raftstore.config.tables import FLOATING, SHARED
+from raftstore.config.tables import SHARED
 from raftstore.gate import Gate
 from raftstore.gateway import Gateway
 from raftstore.hook import GatedPlace, Hook
@@ -23,6 +23,7 @@ from raftstore.members import WITNESS
 from raftstore.node.node import Node
 from raftstore.service import GaveUpError, configure_logging, serve
 from raftstore.service.logs import LOG_FORMATS, LOG_LEVELS
+from raftstore.service.options import RunOptions
 
 
 def gate_option(text: str) -> Option:
@@ -37,24 +38,38 @@ def gate_option(text: str) -> Option:
     )
 
 
+_GATEWAY_OPTIONS: tuple[Option, ...] = (
+    click.option(
+        "--drain", is_flag=True, help="Before stopping, move all sessions to other nodes. Not for sticky nodes."
+    ),
+    click.option(
+        "--no-gate", is_flag=True, help="Be a gateway without eBPF. If it is lost, its clients wait for an operator."
+    ),
+    click.option(
+        "--hook",
+        type=TypedPath(exists=True, dir_okay=False, executable=True, resolve_path=True),
+        metavar="PROGRAM",
+        help="Be a gateway for any VPN. The program lets clients pass, or stops them.",
+    ),
+    gate_option("With --hook: let packets pass here only while this node holds its lease. Repeat it for each device."),
+    click.option(
+        "--announce",
+        type=TypedPath(exists=True, dir_okay=False, executable=True, resolve_path=True),
+        metavar="PROGRAM",
+        help='With the mode "floating": the program that moves the virtual IP here. It gets address, node and epoch.',
+    ),
+)
+
+
+def gateway_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the options that `RunOptions` holds to a command."""
+    for option in reversed(_GATEWAY_OPTIONS):
+        command = option(command)
+    return command
+
+
 @click.command()
-@click.option("--drain", is_flag=True, help="Before stopping, move all sessions to other nodes. Not for sticky nodes.")
-@click.option(
-    "--no-gate", is_flag=True, help="Be a gateway without eBPF. If it is lost, its clients wait for an operator."
-)
-@click.option(
-    "--hook",
-    type=TypedPath(exists=True, dir_okay=False, executable=True, resolve_path=True),
-    metavar="PROGRAM",
-    help="Be a gateway for any VPN. The program lets clients pass, or stops them.",
-)
-@gate_option("With --hook: let packets pass here only while this node holds its lease. Repeat it for each device.")
-@click.option(
-    "--announce",
-    type=TypedPath(exists=True, dir_okay=False, executable=True, resolve_path=True),
-    metavar="PROGRAM",
-    help='With the mode "floating": the program that moves the virtual IP here. It gets address, node and epoch.',
-)
+@gateway_options
 @click.option("--debug-faults", is_flag=True, help="Let the API cut connections to nodes. For demonstrations only.")
 @click.option("--log-level", type=click.Choice(LOG_LEVELS), default="info", help="How much to log.")
 @click.option("--log-format", type=click.Choice(LOG_FORMATS), default="text", help="Log text or JSON objects.")
@@ -96,7 +111,7 @@ def run(
     """
     config = target.config
     [node] = target.nodes
-    gateway = _gateway_maker(config, node, hook, gates, announce, has_gate=not no_gate)
+    gateway = _gateway_maker(config, node, RunOptions(hook, tuple(gates), announce, no_gate, drain))
     configure_logging(node.id, log_level, log_format)
     devices = [place.device for place in gates]
     if config.wireguard is not None:
@@ -124,39 +139,19 @@ def _gated_place(text: str) -> GatedPlace:
 
 
 def _gateway_maker(
-    config: ClusterConfig,
-    node: NodeConfig,
-    hook: str | None,
-    gates: list[GatedPlace],
-    announce: str | None,
-    *,
-    has_gate: bool,
+    config: ClusterConfig, node: NodeConfig, options: RunOptions
 ) -> Callable[[Node], Gateway | Hook] | None:
     """Return what makes the gateway of --hook or of cluster.conf, or None if the node is none.
 
     If the options do not fit together, say what is wrong.
     """
-    is_witness = node.role == WITNESS
-    if announce is not None and (config.wireguard is None or config.wireguard.mode != FLOATING):
-        raise click.UsageError('--announce needs mode = "floating" in the table [wireguard] of cluster.conf.')
-    if hook is None:
-        if gates:
-            raise click.UsageError("--gate needs --hook. A WireGuard gateway finds its devices in cluster.conf.")
-        if is_witness or config.wireguard is None:
-            return None
-        from raftstore.wireguard.gateway import WireguardGateway
+    if mistake := options.mistake(config, node):
+        raise click.UsageError(mistake)
+    if options.hook is not None:
+        return partial(Hook, program=options.hook, places=[] if options.no_gate else options.gates)
+    if node.role == WITNESS or config.wireguard is None:
+        return None
+    from raftstore.wireguard.gateway import WireguardGateway
 
-        gate = Gate.open if has_gate else None
-        return partial(WireguardGateway, settings=config.wireguard, gate=gate, announce=announce)
-    if is_witness:
-        raise click.UsageError("This node is a witness, which serves no clients. Leave --hook out.")
-    if config.wireguard is not None:
-        raise click.UsageError("The table [wireguard] in cluster.conf makes a gateway already. Remove it, or --hook.")
-    if config.is_sticky:
-        raise click.UsageError('--hook needs strategy = "shared", because sticky sessions never move.')
-    if gates and all(place.port is None for place in gates):
-        raise click.UsageError(
-            "Name the port of the VPN too, such as --gate eth0:1194/udp. Otherwise a dead gateway would go on to "
-            "answer its clients, and they would never leave it."
-        )
-    return partial(Hook, program=hook, places=gates if has_gate else [])
+    gate = None if options.no_gate else Gate.open
+    return partial(WireguardGateway, settings=config.wireguard, gate=gate, announce=options.announce)

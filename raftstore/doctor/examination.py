@@ -6,6 +6,7 @@ import os
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
+from dataclasses import replace
 from functools import partial
 
 from raftstore.config import ClusterConfig, NodeConfig
@@ -32,13 +33,14 @@ def examine(
     *,
     gated_devices: Sequence[str] = (),
     has_gate: bool = True,
+    needs_others: bool = True,
     timeout_s: float = TIMEOUT_S,
 ) -> Report:
     """Examine this machine for the node `node_id`, or for the nodes of `config` that it seems to be.
 
     `gated_devices` are the devices of `--gate`, and `has_gate` is false for `--no-gate`. This blocks for about
     `timeout_s` seconds at most. What has not ended by then is reported as unchecked. Raises ConfigError if `config` has
-    no such node.
+    no such node. Without `needs_others`, another node that has no name yet or does not answer is only a warning.
     """
     end_s = time.monotonic() + timeout_s
     own: tuple[NodeConfig, ...] = () if node_id is None else (config.node(node_id),)
@@ -48,13 +50,14 @@ def examine(
         own, how_found = find_own_nodes(config, names)
         checks.append(how_found)
     left_s = max(0.0, end_s - time.monotonic())
+    probe = partial(_probe, config, own, left_s, needs_others=needs_others)
     jobs = [
-        Job("address", partial(check_names, config, own, names)),
+        Job("address", partial(check_names, config, own, names, needs_others=needs_others)),
         *(Job("certificate", partial(check_certificates, config, node)) for node in own),
         *(Job("disk", partial(check_disk, config, node)) for node in own),
         Job("clock", check_clock),
         *_gateway_jobs(config, own, gated_devices, has_gate=has_gate),
-        *(Job("port", partial(_probe, config, own, port, left_s)) for port in _ports(config, own, names)),
+        *(Job("port", partial(probe, port)) for port in _ports(config, own, names)),
     ]
     for job, future in zip(jobs, run_within(left_s, [job.run for job in jobs]), strict=True):
         checks += _outcome(job, future, timeout_s)
@@ -85,8 +88,12 @@ def _ports(config: ClusterConfig, own: Sequence[NodeConfig], names: Names) -> It
                     yield Port(node, key, address, resolved, is_own=False)
 
 
-def _probe(config: ClusterConfig, own: Sequence[NodeConfig], port: Port, timeout_s: float) -> Iterator[Check]:
-    return check_port(config.cluster, port, probing_context(config, own), timeout_s)
+def _probe(
+    config: ClusterConfig, own: Sequence[NodeConfig], timeout_s: float, port: Port, *, needs_others: bool
+) -> Iterator[Check]:
+    for check in check_port(config.cluster, port, probing_context(config, own), timeout_s):
+        is_forgiven = check.verdict is Verdict.PROBLEM and not (port.is_own or needs_others)
+        yield replace(check, verdict=Verdict.WARNING) if is_forgiven else check
 
 
 def _outcome(job: Job, future: Future[list[Check]], timeout_s: float) -> list[Check]:

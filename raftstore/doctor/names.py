@@ -57,7 +57,9 @@ def reached_at(config: ClusterConfig, node: NodeConfig) -> dict[str, Address]:
     return {**peer, "api": api}
 
 
-def check_names(config: ClusterConfig, own: Sequence[NodeConfig], names: Names) -> Iterator[Check]:
+def check_names(
+    config: ClusterConfig, own: Sequence[NodeConfig], names: Names, *, needs_others: bool = True
+) -> Iterator[Check]:
     """Check that this machine has the addresses of its own nodes, and that the names of the others lead elsewhere."""
     for node in config.nodes:
         is_own = node in own
@@ -65,7 +67,8 @@ def check_names(config: ClusterConfig, own: Sequence[NodeConfig], names: Names) 
             what = f"{key} of {node.id}, {address},"
             if (why := names.why_unresolved(address)) is not None:
                 remedy = f"Add {address.host} to DNS or /etc/hosts, or start the name server."
-                yield Check(NAME, Verdict.PROBLEM, f"{what} does not resolve: {why}", remedy)
+                verdict = Verdict.PROBLEM if is_own or needs_others else Verdict.WARNING
+                yield Check(NAME, verdict, f"{what} does not resolve: {why}", remedy)
             elif own_address.resolves_to_loopback(address, names.resolved(address)):
                 yield _loopback(config, what, address, names)
             elif is_own:

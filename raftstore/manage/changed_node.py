@@ -43,6 +43,8 @@ def plan_change(cluster: Cluster, node_id: str, peer: Address | None, weight: in
 
 def write_change(cluster: Cluster, change: TableChange | None) -> str:
     """Write the values into the node's table, and say that, or what is left to do about it."""
+    from raftstore.manage.bundles import refresh_bundles  # This needs a large library.
+
     if change is None or not change.keys:
         return ""
     file = cluster.config_path
@@ -51,13 +53,15 @@ def write_change(cluster: Cluster, change: TableChange | None) -> str:
         found = ConfigFile.read(file)
         if changed := found.with_node_keys(change.node.id, change.keys):
             found.saved.overwrite(expanded(file), changed)
-            return f"{file} says so too: {lines}."
+            return f"{file} says so too: {lines}. {refresh_bundles(file)}".rstrip()
     return f"Write this into its [[node]] table in {file}: {lines}."
 
 
 def steps_to_move(cluster: Cluster, node_id: str, peer: Address, change: TableChange | None) -> str:
     """Return what the operator has to do until the node runs at its new address."""
-    from raftstore.manage.certificate_hosts import missing_hosts  # This needs a large library.
+    # These need a large library.
+    from raftstore.manage.bundles import bundle_path
+    from raftstore.manage.certificate_hosts import missing_hosts
 
     steps = []
     files = cluster.config_path.name
@@ -67,7 +71,9 @@ def steps_to_move(cluster: Cluster, node_id: str, peer: Address, change: TableCh
         steps.append(f"Make a certificate that names the new address, where ca.key is: raftstore cert renew {node_id}")
         files += f", {node_id}.pem and {node_id}.key"
     if not peer.is_loopback():
-        steps.append(f"Copy {files} to its machine.")
+        bundle = bundle_path(cluster.config, node_id)
+        also = f" Or give {bundle} to `raftstore install` there." if expanded(bundle).exists() else ""
+        steps.append(f"Copy {files} to its machine.{also}")
     steps.append(f"Restart {node_id}.")
     return "\n".join(["To finish the move:", *(f"  {n}. {step}" for n, step in enumerate(steps, 1))])
 

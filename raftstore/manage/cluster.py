@@ -73,7 +73,10 @@ class Cluster:
     timeout_s: float = TIMEOUT_DEFAULT_S
     """How long to wait for each answer. Allow a minute or more for a drain, a failover or a change of the members."""
     cert_path: Path | None = None
-    """The client certificate for an API on a TCP port. The default is RAFTSTORE_CERT, or else the operator's."""
+    """The client certificate for an API on a TCP port. The default is RAFTSTORE_CERT, or else the operator's.
+
+    On a machine without that, the certificate of its node is used, which may read but not change the cluster.
+    """
     key_path: Path | None = None
     """Its key. The default is RAFTSTORE_KEY, or else the operator's."""
 
@@ -151,8 +154,16 @@ class Cluster:
         majority. NoNodeAnswersError says for each node why it did not answer.
         """
         node = self.nodes[0] if len(self.nodes) == 1 else await self._choose_node(avoid)
-        async with self.client(node) as client:
-            yield client
+        try:
+            async with self.client(node) as client:
+                yield client
+        except Forbidden as refusal:
+            if self._own_node is None:
+                raise
+            raise Forbidden(
+                f"{refusal}. This machine has only the certificate of its node. Type this where you ran `raftstore "
+                f"init`, or copy {OPERATOR}.pem and {OPERATOR}.key from there into {self.config.tls_dir}."
+            ) from None
 
     async def _choose_node(self, avoid: str | None) -> NodeConfig:
         silent: dict[str, Unanswered] = {}
@@ -175,10 +186,21 @@ class Cluster:
     @property
     def identity(self) -> tuple[Path, Path]:
         """The files with the certificate and the key that are shown to an API on a TCP port."""
+        if self._own_node is not None:
+            return self._own_node.cert, self._own_node.key
         directory = self.config.tls_dir
         cert = expanded(self.cert_path or os.environ.get("RAFTSTORE_CERT") or directory / f"{OPERATOR}.pem")
         key = expanded(self.key_path or os.environ.get("RAFTSTORE_KEY") or directory / f"{OPERATOR}.key")
         return cert, key
+
+    @functools.cached_property
+    def _own_node(self) -> NodeConfig | None:
+        """The node whose certificate is used, because this is its machine and there is no other certificate."""
+        named = (self.cert_path, self.key_path, os.environ.get("RAFTSTORE_CERT"), os.environ.get("RAFTSTORE_KEY"))
+        if any(named) or os.path.exists(self.config.tls_dir / f"{OPERATOR}.key"):
+            return None
+        here = [node for node in self.config.nodes if os.path.exists(node.key)]
+        return here[0] if len(here) == 1 else None
 
     @functools.cached_property
     def _tls(self) -> ssl.SSLContext:
@@ -192,5 +214,7 @@ class Cluster:
                     f"{key.name} from the machine where you ran `raftstore init`."
                 )
         command = f"{'renew' if cert.stem == OPERATOR else 'client'} {cert.stem}"
+        if self._own_node is not None:
+            command = f"renew {self._own_node.id}"
         check_dates(cert, certificates_in(cert)[0], command, datetime.now(UTC))
         return client_context(TlsFiles(self.config.ca_path, cert, key))

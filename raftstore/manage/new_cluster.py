@@ -1,4 +1,4 @@
-"""Writes the files of a new cluster: cluster.conf, the private CA, the certificates and the gateways' key."""
+"""Writes the files of a new cluster: cluster.conf, the private CA, certificates, the gateways' key and bundles."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from raftstore.config import GATEWAY_TIMING, Address, ClusterConfig, WireguardTable
 from raftstore.errors import ConfigError
+from raftstore.manage.bundles import ENDING, has_own_machine, write_bundle
 from raftstore.manage.certificates import certify
 from raftstore.manage.cluster import OPERATOR
 from raftstore.manage.errors import ProcedureError
@@ -81,9 +82,14 @@ def create_cluster(
     if wireguard is not None:
         config = _config_of(plan | {"wireguard": dict(wireguard)}, directory)
     config.check_founding()
-    for existing in (path for ending in (CONFIG_NAME, "*.pem", "*.key") for path in directory.glob(ending)):
+    for existing in (
+        path for ending in (CONFIG_NAME, "*.pem", "*.key", f"*{ENDING}") for path in directory.glob(ending)
+    ):
         raise ProcedureError(f"{existing}: exists already. Choose another directory, or move the file away.")
     _write(directory, config, private_key)
+    for node_id in config.node_ids:
+        if has_own_machine(config, node_id):
+            write_bundle(directory / CONFIG_NAME, node_id)
     return NewCluster(config, _is_on_one_machine(config) and not config.is_sticky and _leave_marks(config, progress))
 
 

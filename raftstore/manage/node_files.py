@@ -1,8 +1,8 @@
 """Keeps the files on the operator's machine in step with the cluster when a node comes or goes.
 
-A new node gets a [[node]] table in cluster.conf and a certificate, which the operator then copies to its machine. The
-table of a removed node goes. It would do harm if somebody restored a backup later, because a restored cluster begins
-with the nodes of cluster.conf and waits for all of them.
+A new node gets a [[node]] table in cluster.conf, a certificate and a bundle, which the operator installs on its
+machine. The table of a removed node goes. It would do harm if somebody restored a backup later, because a restored
+cluster begins with the nodes of cluster.conf and waits for all of them.
 """
 
 from __future__ import annotations
@@ -59,6 +59,7 @@ def prepare(
     the cluster map, because the name may have been used before.
     """
     # These need a large library, and other procedures do not.
+    from raftstore.manage.bundles import offer_bundle, refresh_bundles
     from raftstore.manage.certificates import after_revocations, certify, read_ca
     from raftstore.transport.certs import revoked_path
 
@@ -79,11 +80,17 @@ def prepare(
             certify(after_revocations(read_ca(config, progress=progress), revoked), config, node_id)
         except (RaftstoreError, OSError):
             steps.append(f"Make its certificate, where ca.key is: raftstore cert renew {node_id}")
-    if not peer.is_loopback():
+    command = offer_bundle(file, node_id)
+    refresh_bundles(file)  # They hold cluster.conf. The others need not install them, because the map tells them.
+    if command is not None:
+        steps.append(f"Install its bundle on its machine: {command}")
+    elif peer.is_loopback():
+        steps.append(f"Type: raftstore run --node {node_id}")
+    else:
         listed = revoked_path(config.ca_path)
         also = f" {listed.name}," if listed.exists() else ""
         steps.append(f"Copy {file.name}, ca.pem,{also} {node_id}.pem and {node_id}.key from here to its machine.")
-    steps.append(f"Type{'' if peer.is_loopback() else ' there'}: raftstore run --node {node_id}")
+        steps.append(f"Type there: raftstore run --node {node_id}")
     return "\n".join(["Start it with an empty data directory:", *(f"  {n}. {step}" for n, step in enumerate(steps, 1))])
 
 
@@ -96,6 +103,8 @@ def _append(file: Path, lines: list[str]) -> None:
 
 def forget(cluster: Cluster, node_id: str) -> str:
     """Delete the [[node]] table of a removed member, and say what is left to do about it."""
+    from raftstore.manage.bundles import refresh_bundles  # This needs a large library.
+
     file = cluster.config_path
     if node_id not in cluster.config.node_ids:
         return ""
@@ -103,7 +112,7 @@ def forget(cluster: Cluster, node_id: str) -> str:
         found = ConfigFile.read(file)
         if changed := found.without_node(node_id):
             found.saved.overwrite(expanded(file), changed)
-            return f"{file} does not name {node_id} any more."
+            return f"{file} does not name {node_id} any more. {refresh_bundles(file)}".rstrip()
     return f"Delete its [[node]] table in {file}."
 
 

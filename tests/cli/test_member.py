@@ -121,7 +121,7 @@ def test_a_new_member_gets_its_files_where_the_authority_is(tmp_path: Path) -> N
     file = tmp_path / "cluster.conf"
     target = Target(file)
     steps = prepare(target, Member("vpn-4", "10.0.0.4:7410"))
-    assert "Copy cluster.conf, ca.pem, vpn-4.pem and vpn-4.key from here" in steps
+    assert f"ssh 10.0.0.4 sudo raftstore install - < {tmp_path}/vpn-4.bundle" in steps
     written = {path: path.read_bytes() for path in tmp_path.iterdir()}
     config = ClusterConfig.load(file)
     assert str(config.node("vpn-4").api) == "tcp:10.0.0.4:7510"
@@ -130,7 +130,8 @@ def test_a_new_member_gets_its_files_where_the_authority_is(tmp_path: Path) -> N
     assert prepare(again, Member("vpn-4", "10.0.0.4:7410")) == steps
     assert {path: path.read_bytes() for path in tmp_path.iterdir()} == written
     cli("cert", "revoke", "alice", "-c", str(file))
-    assert "Copy cluster.conf, ca.pem, revoked, vpn-4.pem" in prepare(again, Member("vpn-4", "10.0.0.4:7410"))
+    on_a_used_host = Member("vpn-5", "10.0.0.4:7420")
+    assert "Copy cluster.conf, ca.pem, revoked, vpn-5.pem and vpn-5.key from here" in prepare(again, on_a_used_host)
 
 
 def test_a_removed_member_leaves_cluster_conf(tmp_path: Path) -> None:

@@ -1,0 +1,140 @@
+"""Plans how the files of a bundle get into their places, without the loss of anything that the operator has made."""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from raftstore.config import ClusterConfig
+from raftstore.install.machine import InstallError, Machine
+from raftstore.install.places import file_places
+from raftstore.install.record import Record
+from raftstore.manage.bundle_format import (
+    ARCHIVE_BYTES_MAX,
+    AUTHORITY,
+    CERTIFICATE,
+    KEY,
+    REVOKED,
+    SERVER_KEY,
+    Bundle,
+)
+from raftstore.system.atomic_files import write_atomically
+from raftstore.system.steps import Step
+from raftstore.system.text_files import decode, read_bytes
+from raftstore.transport.revocations import REVOKED_BYTES_MAX, with_lines
+from raftstore.wireguard.clients import read_key
+
+PUBLIC = 0o644  # The scripts of a VPN may run as another user, and need these files.
+PRIVATE = 0o600
+
+
+class File(NamedTuple):
+    """What a file should be."""
+
+    path: Path
+    data: bytes
+    mode: int = PUBLIC
+
+    def write(self) -> None:
+        """Put the file in its place."""
+        make_directory(self.path.parent)
+        write_atomically(self.path, self.data, self.mode)
+
+
+def content_of(path: Path) -> bytes | None:
+    """Return what a file holds, or None if there is none. Raises InstallError if it is no plain file."""
+    if not os.path.lexists(path):
+        return None
+    if not path.is_file():
+        raise InstallError(f"{path} is in the way, and is no file. Move it away.")
+    with path.open("rb") as file:
+        return read_bytes(file, str(path), ARCHIVE_BYTES_MAX)
+
+
+def make_directory(path: Path, mode: int = 0o755) -> None:
+    """Make a directory and those above it, whatever the umask is. Those that exist stay as they are."""
+    if not path.is_dir():
+        make_directory(path.parent)
+        path.mkdir(mode)
+        path.chmod(mode)
+
+
+def steps_for(file: File, machine: Machine) -> Iterator[Step]:
+    """Yield what it takes to make a file what it should be. A stricter mode is the operator's choice, and stays."""
+    path = file.path
+    try:
+        present = content_of(path)
+    except PermissionError:
+        yield Step(f"write {path}, unless it is the same (only root can tell)", file.write)
+        return
+    if present is None:
+        yield Step(f"write {path}", file.write)
+    elif present != file.data:
+        if path.is_symlink():
+            raise InstallError(f"{path} is a link, so something else looks after it. Remove it, or update its target.")
+        yield Step(f"replace {path}", file.write)
+    elif not path.is_symlink():
+        about = path.stat()
+        if about.st_uid != machine.owner or stat.S_IMODE(about.st_mode) & ~file.mode:
+            yield Step(f"give {path} to root, with the mode {file.mode:o}", file.write)
+
+
+def directory_steps(directories: list[Path]) -> Iterator[Step]:
+    """Yield the steps that make the missing ones. The sandbox can open only what exists."""
+    for path in directories:
+        if not os.path.exists(path):
+            yield Step(f"make the directory {path}", partial(make_directory, path, 0o700))
+
+
+def credentials(bundle: Bundle, config: ClusterConfig) -> Iterator[File]:
+    """Yield the authority, the certificate and the key. A running node needs the new authority first.
+
+    The certificate comes before the key, so a key without a certificate is never one of an interrupted `install`.
+    """
+    node = config.node(bundle.node_id)
+    files = bundle.files
+    yield File(config.ca_path, files[AUTHORITY])
+    if node.cert == node.key:
+        yield File(node.key, files[CERTIFICATE] + files[KEY], PRIVATE)
+        return
+    if not node.cert.exists() and content_of(node.key) not in (None, files[KEY]):
+        raise InstallError(
+            f"{node.key} exists, and no certificate shows that it is the key of {node.id}. Move it away."
+        )
+    yield File(node.cert, files[CERTIFICATE])
+    yield File(node.key, files[KEY], PRIVATE)
+
+
+def revoked_file(bundle: Bundle, config: ClusterConfig) -> File | None:
+    """Return the machine's list with the lines that only the bundle has, or None if neither has a list."""
+    path = file_places(config, config.node(bundle.node_id))[REVOKED]
+    present = content_of(path)
+    brought = decode(bundle.files.get(REVOKED, b""), f"the bundle's {REVOKED}").splitlines()
+    known = set(with_lines(config.ca_path, []).decode().splitlines()) if brought else set()
+    missing = [line for line in brought if line.strip() and line not in known]
+    if not missing:
+        return None if present is None else File(path, present)
+    merged = with_lines(config.ca_path, missing)
+    if len(merged) > REVOKED_BYTES_MAX:
+        raise InstallError(f"{path} would have more than {REVOKED_BYTES_MAX:,} bytes. Delete the lines that are old.")
+    return File(path, merged)
+
+
+def server_key_file(bundle: Bundle, config: ClusterConfig, record: Record) -> File | None:
+    """Return the gateways' key, or None if the node needs none. A key that no bundle has brought is never replaced."""
+    path = file_places(config, config.node(bundle.node_id)).get(SERVER_KEY)
+    brought = bundle.files.get(SERVER_KEY)
+    if path is None or brought is None:
+        return None
+    with suppress(PermissionError):  # in a dry run
+        present = content_of(path)
+        if present is not None and not record.has_brought(SERVER_KEY, present):
+            if read_key(path) != brought.decode().strip():
+                raise InstallError(f"{path} is another key than the bundle's. If no client needs it, move it away.")
+            return File(path, present, PRIVATE)
+    return File(path, brought, PRIVATE)

@@ -1,0 +1,265 @@
+"""`install` puts the node of a bundle on this machine, and starts it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from raftstore.config import ClusterConfig
+from raftstore.doctor import Report, Verdict
+from raftstore.errors import ConfigError, RaftstoreError
+from raftstore.install import files, occupant, places, unit
+from raftstore.install.files import File, content_of, steps_for
+from raftstore.install.machine import InstallError, Machine, no_node_running
+from raftstore.install.record import Record, checksum, read_record, record_path
+from raftstore.install.service import Service
+from raftstore.install.staging import config_in, examine_staged, staged
+from raftstore.manage.bundle_format import CONFIG, REVOKED, SERVER_KEY, Bundle
+from raftstore.manage.cluster import Cluster
+from raftstore.manage.progress import Progress, silent
+from raftstore.manage.views import Unanswered
+from raftstore.service.options import RunOptions
+from raftstore.status import Status
+from raftstore.system.steps import Step, take_steps
+
+_OF_THE_BUNDLE = ("certificate", "key")  # the checks whose problems would also harm a node that runs
+
+
+@dataclass(frozen=True)
+class Installed:
+    """What `install` has done, or would do."""
+
+    steps: tuple[str, ...]
+    """The changes, for people. There are none if the bundle was installed already."""
+    notes: tuple[str, ...]
+    """What the operator should know or do, for people."""
+    status: Status | None
+    """What the node says about itself, or None if it was not asked or did not answer."""
+
+
+def install(
+    bundle: Bundle,
+    machine: Machine | None = None,
+    *,
+    options: RunOptions | None = None,
+    allowed: Iterable[Path] = (),
+    allow_older: bool = False,
+    start: bool = True,
+    dry_run: bool = False,
+    progress: Progress = silent,
+    examined: Callable[[Report], None] = lambda report: None,
+) -> Installed:
+    """Put the files of a bundle in place, install the systemd unit, and start the node.
+
+    `options` are for the service, and without them those of the last call stay. `allowed` are directories into which
+    the bundle's cluster.conf may point. `examined` gets the checks of `raftstore doctor`, which come before any change.
+    Without `start` there are no such checks, and the service is neither enabled nor started.
+
+    A node that runs is never restarted, because a script that updates all machines would stop the whole cluster. It
+    reads new certificates by itself. Raises InstallError, BundleError or ConfigError.
+    """
+    machine = machine or Machine()
+    with machine.changing("install", dry_run=dry_run), staged(bundle) as stage:
+        plan = _Plan(bundle, machine, options, allowed)
+        if not allow_older:
+            plan.check_is_not_older()
+        steps = list(plan.file_steps())
+        if start:
+            report = plan.examine(stage)
+            examined(report)
+            plan.check_may_start(report)
+            steps += plan.service_steps()
+        taken = take_steps(steps, progress, dry_run=dry_run)
+        status = plan.wait_for_node() if start and not dry_run else None
+        return Installed(tuple(taken), tuple(plan.notes), status)
+
+
+class _Plan:
+    """Looks at the bundle and the machine, and says which steps lead from the one to the other. It takes none."""
+
+    def __init__(self, bundle: Bundle, machine: Machine, options: RunOptions | None, allowed: Iterable[Path]) -> None:
+        self.notes: list[str] = []
+        self._bundle = bundle
+        self._machine = machine
+        self._has_new_options = options is not None
+        self._service = Service(machine, bundle.node_id)
+        self._state = self._service.state()
+
+        brought = config_in(bundle, machine)
+        self._present_text = content_of(machine.config_path)
+        present = None if self._present_text is None else ClusterConfig.load(machine.config_path)
+        record = read_record(machine)
+        occupant.check_names(bundle, machine, record, present)
+        self._former = record or Record(bundle.cluster, bundle.node_id)
+        self._options = self._former.options if options is None else options
+        self._allowed = sorted({*self._former.allowed, *(str(path.absolute()) for path in allowed)})
+        self._check_paths(brought, present)
+
+        self._config = present if present is not None and self._is_config_edited() else brought
+        self._node = self._config.node(bundle.node_id)
+        places.check_usable(self._config, self._node, machine)
+        occupant.check_files(bundle, machine, self._config)
+        if present is not None and bundle.node_id in present.node_ids:
+            occupant.check_files(bundle, machine, present)  # The bundle may name other places for the same files.
+            occupant.check_data_stays(present.node(bundle.node_id), self._node)
+        if mistake := self._options.mistake(self._config, self._node):
+            raise ConfigError(mistake)
+
+    def _is_config_edited(self) -> bool:
+        text = self._present_text
+        return text is not None and text != self._bundle.files[CONFIG] and not self._former.has_brought(CONFIG, text)
+
+    def _check_paths(self, brought: ClusterConfig, present: ClusterConfig | None) -> None:
+        """The paths in the machine's own cluster.conf are allowed, because root has put them there."""
+        node_id = self._bundle.node_id
+        allowed = [Path(path) for path in self._allowed]
+        if present is not None and node_id in present.node_ids:
+            allowed += places.paths_of(present, present.node(node_id)).values()
+        places.check_allowed(brought, brought.node(node_id), self._machine, allowed)
+        directory = self._machine.directory
+        if directory.exists() and directory.stat().st_uid != self._machine.owner:
+            raise InstallError(
+                f"{directory} must belong to root, or the node cannot write. Type: chown -R root {directory}"
+            )
+
+    def check_is_not_older(self) -> None:
+        """Raise InstallError if the bundle would undo a newer one."""
+        if why := occupant.why_older(self._bundle, self._config, self._former):
+            raise InstallError(
+                f"The bundle is older than what is installed: {why}. Make a new one with `raftstore bundle`. To go "
+                "back on purpose, add --allow-older."
+            )
+
+    # --- files
+    def file_steps(self) -> Iterator[Step]:
+        """Yield the steps for all files. Raises InstallError if one is in the way."""
+        bundle, config, machine = self._bundle, self._config, self._machine
+        writable = places.directories_outside(config, self._node, machine)
+        unit_file = self._unit_file(writable)
+        server_key = files.server_key_file(bundle, config, self._former)
+        config_file = File(machine.config_path, self._kept_config() or bundle.files[CONFIG])
+        read_at_start = list(filter(None, (server_key, config_file, unit_file)))
+        read_at_any_time = filter(None, (files.revoked_file(bundle, config), *files.credentials(bundle, config)))
+        changes = [step for file in (*read_at_any_time, *read_at_start) for step in steps_for(file, machine)]
+
+        record = self._new_record(has_new_settings=any(map(_is_changed, read_at_start)))
+        former = self._former.checksums
+        both = {name: sorted({*sums, *former.get(name, ())}) for name, sums in record.checksums.items()}
+        yield from self._offer_config()  # before the record knows the new cluster.conf, which ends the offer
+        yield from steps_for(self._record_file(replace(record, checksums=both)), machine)
+        yield from files.directory_steps(writable)
+        yield from changes
+        if both != record.checksums:
+            yield Step(f"note in {record_path(machine)} that all is written", self._record_file(record).write)
+        if _is_changed(unit_file) or self._state.needs_reload:
+            yield Step("let systemd read its units again", self._service.reload)
+
+    def _kept_config(self) -> bytes | None:
+        return self._present_text if self._is_config_edited() else None
+
+    def _offer_config(self) -> Iterator[Step]:
+        """Leave the bundle's cluster.conf beside an edited one, if it has news."""
+        if not self._is_config_edited():
+            return
+        brought = self._bundle.files[CONFIG]
+        offered = places.offered_path(self._machine)
+        is_new = not self._former.has_brought(CONFIG, brought)
+        note = f"{self._machine.config_path} was edited on this machine, so it stays."
+        if is_new or offered.exists():
+            note += f" That of the bundle is {offered}. Take from it what you need, and delete it."
+        self.notes.append(note)
+        if is_new:
+            yield from steps_for(File(offered, brought), self._machine)
+
+    def _unit_file(self, writable: list[Path]) -> File:
+        path = self._machine.unit_path
+        wanted = File(path, unit.unit_text(self._machine, self._options, writable))
+        own = path.with_name(f"{self._service.name}.service")  # systemd prefers it to the template.
+        if os.path.lexists(own):
+            raise _foreign_unit(own)
+        present = content_of(path)
+        if present is None or unit.is_replaceable(present):
+            return wanted
+        if not unit.is_written_by_install(present) or self._has_new_options:
+            raise _foreign_unit(path)
+        self.notes.append(f"{path} was edited on this machine, so it stays.")
+        return File(path, present)
+
+    def _new_record(self, *, has_new_settings: bool) -> Record:
+        bundle = self._bundle
+        state = self._state
+        is_outdated = state.is_running and (has_new_settings or self._former.outdated_run == state.run_id != "")
+        if is_outdated:
+            self.notes.append(
+                f"{bundle.node_id} still runs with its former settings. Restart one node at a time, while `raftstore "
+                f"status` finds nothing wrong: systemctl restart {self._service.name}"
+            )
+        return replace(
+            self._former,
+            made_ms=bundle.made_ms,
+            checksums={name: [checksum(bundle.files[name])] for name in (CONFIG, SERVER_KEY) if name in bundle.files},
+            options=self._options,
+            allowed=tuple(self._allowed),
+            outdated_run=state.run_id if is_outdated else self._former.outdated_run,
+        )
+
+    def _record_file(self, record: Record) -> File:
+        return File(record_path(self._machine), record.as_bytes())
+
+    # --- the service
+    def examine(self, stage: Path) -> Report:
+        """Run the checks of `raftstore doctor` on what the machine would be."""
+        if revoked := files.revoked_file(self._bundle, self._config):
+            revoked._replace(path=stage / REVOKED).write()
+        return examine_staged(self._config, self._node.id, self._options, stage)
+
+    def check_may_start(self, report: Report) -> None:
+        """Raise InstallError if there is a problem. A node that runs must get its new certificate all the same."""
+        problems = [check for check in report.checks if check.verdict is Verdict.PROBLEM]
+        if self._state.is_running:
+            problems = [check for check in problems if check.name in _OF_THE_BUNDLE]
+        elif self._state.is_down:
+            with no_node_running(self._node):
+                pass
+        if problems:
+            raise InstallError(
+                f"Nothing was changed, because {self._node.id} could not work here: {problems[0].detail.rstrip('.')}. "
+                "Mend each problem, and type this again. With --no-start you get the files, and can edit them here."
+            )
+
+    def service_steps(self) -> Iterator[Step]:
+        """Yield the steps after which the node runs, now and after each boot."""
+        if not self._state.is_enabled:
+            yield Step(f"enable {self._service.name}", self._service.enable)
+        if not self._state.is_running:
+            yield Step(f"start {self._service.name}", self._service.start)
+
+    def wait_for_node(self) -> Status | None:
+        """Return the node's status when it has started. Raises InstallError if it ends, or does not answer."""
+        self._service.wait_until_started(lambda: self._status() is not None)
+        return self._status()
+
+    def _status(self) -> Status | None:
+        node = self._node
+        cluster = Cluster(self._machine.config_path, cert_path=node.cert, key_path=node.key)
+        with suppress(RaftstoreError):
+            answer = asyncio.run(cluster.status_of(node))
+            return None if isinstance(answer, Unanswered) else answer
+        return None
+
+
+def _is_changed(file: File) -> bool:
+    with suppress(PermissionError):  # in a dry run
+        return content_of(file.path) != file.data
+    return False
+
+
+def _foreign_unit(path: Path) -> InstallError:
+    return InstallError(
+        f"{path} is not as `raftstore install` writes it, so it is not replaced. Move it away. Then give its options, "
+        "such as --hook, to this command, and put other settings into: systemctl edit raftstore@"
+    )

@@ -1,0 +1,119 @@
+"""`uninstall` stops the node, and takes it out of the kernel and out of systemd. Its files and its data stay."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import nullcontext
+from dataclasses import dataclass
+from pathlib import Path
+
+from raftstore.config import ClusterConfig, NodeConfig
+from raftstore.install import unit
+from raftstore.install.files import content_of
+from raftstore.install.gate_remains import GateRemains
+from raftstore.install.machine import InstallError, Machine, no_node_running
+from raftstore.install.places import directories_outside
+from raftstore.install.record import read_record
+from raftstore.install.service import Service
+from raftstore.manage.progress import Progress, silent
+from raftstore.members import WITNESS
+from raftstore.system.steps import Step, take_steps
+from raftstore.wireguard.removal import removal_steps
+
+PORT_CLOSES_S = 3.0  # `wireguard-go` closes its port a moment after its device has gone.
+_POLL_S = 0.1
+
+
+@dataclass(frozen=True)
+class Uninstalled:
+    """What `uninstall` has done, or would do."""
+
+    node_id: str | None
+    """The node of this machine, or None if none was ever installed."""
+    steps: tuple[str, ...] = ()
+    """The changes, for people. There are none if the node was removed already."""
+    notes: tuple[str, ...] = ()
+    """What stays on the machine, for people."""
+
+
+def uninstall(machine: Machine | None = None, *, dry_run: bool = False, progress: Progress = silent) -> Uninstalled:
+    """Shut the installed node down gracefully, and remove what it has put into the kernel and into systemd.
+
+    It stays a member of its cluster, and `install` brings it back. Raises InstallError if its gate has to stay, because
+    a VPN still runs behind it. All else is removed by then.
+    """
+    machine = machine or Machine()
+    with machine.changing("uninstall", dry_run=dry_run):
+        record = read_record(machine)
+        if record is None:
+            return Uninstalled(None)
+        config = ClusterConfig.load(machine.config_path)
+        node = config.node(record.node_id)
+        service = Service(machine, node.id)
+        taken = take_steps(_service_steps(machine, service), progress, dry_run=dry_run)
+        with nullcontext() if dry_run else no_node_running(node):
+            taken += clear_kernel(config, node, machine.bpffs, progress, dry_run=dry_run)
+        return Uninstalled(node.id, tuple(taken), tuple(_notes(machine, config, node)))
+
+
+def _service_steps(machine: Machine, service: Service) -> Iterator[Step]:
+    """The service is disabled first, so that it stays down if the machine boots in the middle."""
+    state = service.state()
+    text = content_of(machine.unit_path)
+    is_ours = text is not None and unit.is_replaceable(text)
+    if state.is_enabled:
+        yield Step(f"disable {service.name}", service.disable)
+    if not state.is_down or state.active == "failed":
+        yield Step(f"stop {service.name}", service.stop)
+    if is_ours:
+        yield Step(f"remove {machine.unit_path}", machine.unit_path.unlink)
+    if is_ours or state.needs_reload:
+        yield Step("let systemd read its units again", service.reload)
+
+
+def clear_kernel(
+    config: ClusterConfig, node: NodeConfig, bpffs: str, progress: Progress = silent, *, dry_run: bool = False
+) -> list[str]:
+    """Remove what a node that has ended has left in the kernel, and return the steps.
+
+    The gate is shut first and removed last. gate_remains.py says why no client can pass in between, or afterwards.
+    """
+    gate = GateRemains(node.id, bpffs)
+    if not dry_run:
+        gate.shut()
+    is_wireguard = config.wireguard is not None and node.role != WITNESS
+    taken = []
+    if is_wireguard:
+        assert config.wireguard is not None
+        taken += take_steps(removal_steps(config.wireguard, node.id), progress, dry_run=dry_run)
+    if not dry_run:
+        _wait_until_unneeded(gate, PORT_CLOSES_S if taken else 0)
+    elif not is_wireguard and (why := gate.why_needed()):
+        progress(f"would leave the gate shut, because {why}")
+        return taken
+    return taken + take_steps(gate.steps(), progress, dry_run=dry_run)
+
+
+def _wait_until_unneeded(gate: GateRemains, wait_s: float) -> None:
+    end_s = time.monotonic() + wait_s
+    while why := gate.why_needed():
+        if time.monotonic() >= end_s:
+            raise InstallError(
+                f"The node is stopped, but its gate stays and drops the VPN's packets, because {why}. Other gateways "
+                "may serve those clients by now. Stop the VPN, and type this again."
+            )
+        time.sleep(_POLL_S)
+
+
+def _notes(machine: Machine, config: ClusterConfig, node: NodeConfig) -> Iterator[str]:
+    others = [path for path in directories_outside(config, node, machine) if path != node.data_dir.resolve()]
+    also = "".join(f", {path}" for path in others)
+    yield f"The data stays in {node.data_dir}{also}. cluster.conf and the private keys stay in {machine.directory}."
+    text = content_of(machine.unit_path)
+    if text is not None and not unit.is_replaceable(text):
+        yield f"{machine.unit_path} stays, because it was edited on this machine."
+    own_settings: list[Path] = sorted(machine.unit_path.parent.glob("raftstore@*.service.d"))
+    for directory in own_settings:
+        yield f"Your own settings stay in {directory}."
+    yield f"The cluster still counts on {node.id}. If it is gone for good: raftstore member remove {node.id} --lost"

@@ -1,0 +1,217 @@
+"""The format of a bundle, which is one file with all that one node needs.
+
+It is a compressed tar archive in base64, between lines that carry the number of the format and a checksum:
+
+    -----BEGIN RAFTSTORE BUNDLE FORMAT 1-----
+    H4sIAAAAAAAC...
+    -----SHA256 9f86d081...-----
+    -----END RAFTSTORE BUNDLE-----
+
+White space and the text around these lines mean nothing. So a bundle survives a terminal, an editor of Windows and a
+secret store that joins its lines. The checksum finds damage. It is no signature, so the channel must be trusted.
+
+The archive has fixed names, and none of them is ever used as a path. cluster.conf says where each file belongs.
+"""
+
+from __future__ import annotations
+
+import base64
+import gzip
+import hashlib
+import json
+import re
+import tarfile
+import zlib
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import IO
+
+from raftstore.config.reading import CLUSTER_NAME, NODE_ID
+from raftstore.errors import ConfigError
+from raftstore.manage.errors import ProcedureError
+from raftstore.system.text_files import decode, expanded, read_bytes, with_plain_spaces
+
+BUNDLE_FORMAT = 1
+BUNDLE_BYTES_MAX = 32 * 1024 * 1024  # of the file, even if it was saved in UTF-16
+ARCHIVE_BYTES_MAX = 8 * 1024 * 1024  # of its archive, when that is unpacked
+
+MANIFEST = "manifest.json"
+CONFIG = "cluster.conf"
+AUTHORITY = "ca.pem"
+CERTIFICATE = "node.pem"
+KEY = "node.key"
+REVOKED = "revoked"
+SERVER_KEY = "server.key"
+_NEEDED = (MANIFEST, CONFIG, AUTHORITY, CERTIFICATE, KEY)
+_ALLOWED = (*_NEEDED, REVOKED, SERVER_KEY)
+
+_END = "-----END RAFTSTORE BUNDLE-----"
+_BEGINNING = re.compile(r"-----BEGINRAFTSTOREBUNDLEFORMAT([0-9]{1,9})-----")  # These two are without white space.
+_ENDING = re.compile(r"-----SHA256([^-]{0,128})-{10}ENDRAFTSTOREBUNDLE-----")
+_AGAIN = "Copy it again, or make it anew with `raftstore bundle`."
+
+
+class BundleError(ProcedureError):
+    """A file is no bundle, or it is damaged, or it holds something that no bundle may hold."""
+
+
+@dataclass(frozen=True)
+class Bundle:
+    """The content of a bundle. `files` has the members of the archive by their names, except the manifest."""
+
+    cluster: str
+    node_id: str
+    made_ms: int = field(compare=False)  # by the wall clock. Of two bundles for a node, the later one has more.
+    files: Mapping[str, bytes] = field(repr=False)
+
+
+def pack(bundle: Bundle) -> bytes:
+    """Return the file of a bundle."""
+    manifest = {"cluster": bundle.cluster, "node": bundle.node_id, "made_ms": bundle.made_ms}
+    members = {MANIFEST: json.dumps(manifest).encode() + b"\n", **bundle.files}
+    archive = b"".join(_member(name, data, bundle.made_ms // 1000) for name, data in members.items())
+    comment = (
+        f"# Node {bundle.node_id} of the cluster {bundle.cluster}. This file holds private keys.\n"
+        "# Type on its machine: raftstore install FILE\n"
+        "# To look inside: grep -v '^[#-]' FILE | base64 -d | tar tzv\n"
+    )
+    return (comment + armoured(archive + bytes(2 * tarfile.BLOCKSIZE))).encode()
+
+
+def _member(name: str, data: bytes, made_s: int) -> bytes:
+    header = tarfile.TarInfo(name)
+    header.size = len(data)
+    header.mtime = made_s
+    header.mode = 0o600
+    return header.tobuf(tarfile.USTAR_FORMAT) + data + bytes(-len(data) % tarfile.BLOCKSIZE)
+
+
+def armoured(archive: bytes) -> str:
+    """Return a tar archive as the text of a bundle."""
+    packed = gzip.compress(archive, mtime=0)
+    return (
+        f"-----BEGIN RAFTSTORE BUNDLE FORMAT {BUNDLE_FORMAT}-----\n"
+        f"{base64.encodebytes(packed).decode()}"
+        f"-----SHA256 {_checksum(packed)}-----\n"
+        f"{_END}\n"
+    )
+
+
+def _checksum(packed: bytes) -> str:
+    return hashlib.sha256(packed).hexdigest()
+
+
+def read_bundle(file: str | Path | IO[bytes]) -> Bundle:
+    """Read a bundle from a path, or from an open file such as standard input. Raises BundleError if it is none."""
+    if isinstance(file, (str, Path)):
+        with expanded(file).open("rb") as opened:
+            return _read(opened, str(file))
+    return _read(file, "standard input")
+
+
+def _read(file: IO[bytes], source: str) -> Bundle:
+    try:
+        data = _pasted(file) if file.isatty() else read_bytes(file, source, BUNDLE_BYTES_MAX)
+        text = decode(data, source)
+    except ConfigError as problem:
+        raise BundleError(str(problem)) from None
+    try:
+        return _bundle_of(_members(_unarmoured(text)))
+    except BundleError as problem:
+        raise BundleError(f"{source}: {problem}") from None
+
+
+def _pasted(terminal: IO[bytes]) -> bytes:
+    """Read up to the last line of the bundle, because a terminal, also that of `ssh -tt`, has no end of file."""
+    data = bytearray()
+    while line := terminal.readline(BUNDLE_BYTES_MAX - len(data)):
+        data += line
+        if _END.encode() in line:
+            break
+    return bytes(data)
+
+
+def _unarmoured(text: str) -> bytes:
+    """Return the tar archive. A secret store that prints JSON has written each line break as two characters."""
+    dense = re.sub(r"\s+|\\[rn]", "", with_plain_spaces(text)).replace("\\/", "/")
+    if not dense:
+        raise BundleError("it is empty. `raftstore init` and `raftstore bundle` write bundles, such as vpn-1.bundle.")
+    beginning = _BEGINNING.search(dense)
+    if beginning is None:
+        raise BundleError("this is no bundle, or its beginning is missing. Bundles have names such as vpn-1.bundle.")
+    if (found := int(beginning[1])) != BUNDLE_FORMAT:
+        raise BundleError(f"the bundle has format {found}, and this release reads {BUNDLE_FORMAT}. Upgrade raftstore.")
+    if _BEGINNING.search(dense, beginning.end()):
+        raise BundleError("there are several bundles in it. Give only that of this machine's node.")
+    ending = _ENDING.search(dense, beginning.end())
+    if ending is None:
+        raise BundleError(f"the bundle is cut off, because its last lines are missing. {_AGAIN}")
+    try:
+        packed = base64.b64decode(dense[beginning.end() : ending.start()], validate=True)
+    except ValueError:
+        raise BundleError(f"the bundle is damaged, because characters were lost or changed. {_AGAIN}") from None
+    if _checksum(packed) != ending[1]:
+        raise BundleError(f"the bundle is damaged, because its checksum is wrong. {_AGAIN}")
+    return _decompressed(packed)
+
+
+def _decompressed(packed: bytes) -> bytes:
+    stream = zlib.decompressobj(wbits=16 + zlib.MAX_WBITS)  # which means gzip
+    try:
+        archive = stream.decompress(packed, ARCHIVE_BYTES_MAX + 1)
+    except zlib.error:
+        raise _foreign("its archive is not in the format of gzip") from None
+    if len(archive) > ARCHIVE_BYTES_MAX:
+        raise _foreign(f"its archive has more than {ARCHIVE_BYTES_MAX:,} bytes")
+    if not stream.eof or stream.unused_data:
+        raise _foreign("its archive does not end where it should")
+    return archive
+
+
+def _members(archive: bytes) -> dict[str, bytes]:
+    members: dict[str, bytes] = {}
+    for header, data in _entries(archive):
+        if header.name not in _ALLOWED:
+            raise _foreign(f"it holds {header.name!r}, which belongs in no bundle")
+        if header.type != tarfile.REGTYPE:
+            raise _foreign(f"its {header.name} is no plain file")
+        if header.name in members:
+            raise _foreign(f"it holds {header.name} twice")
+        members[header.name] = data
+    if missing := [name for name in _NEEDED if name not in members]:
+        raise _foreign(f"it lacks {', '.join(missing)}")
+    return members
+
+
+def _entries(archive: bytes) -> Iterator[tuple[tarfile.TarInfo, bytes]]:
+    """Yield each header by itself. `TarFile` would obey extended headers, and ignore what follows a damaged one."""
+    at = 0
+    end = len(archive.rstrip(b"\0"))
+    while at < end:
+        start = at + tarfile.BLOCKSIZE
+        try:
+            header = tarfile.TarInfo.frombuf(archive[at:start], "ascii", "replace")
+        except tarfile.HeaderError:
+            raise _foreign("its archive is not in the format of tar") from None
+        if not 0 <= header.size <= len(archive) - start:
+            raise _foreign("its archive does not end where it should")
+        yield header, archive[start : start + header.size]
+        at = start + header.size + -header.size % tarfile.BLOCKSIZE
+
+
+def _bundle_of(members: dict[str, bytes]) -> Bundle:
+    try:
+        manifest = json.loads(members.pop(MANIFEST))
+    except (ValueError, RecursionError):
+        manifest = None
+    match manifest:
+        case {"cluster": str(cluster), "node": str(node_id), "made_ms": int(made_ms)} if (
+            CLUSTER_NAME.match(cluster) and NODE_ID.match(node_id) and 0 <= made_ms < 1 << 47
+        ):
+            return Bundle(cluster, node_id, made_ms, members)
+    raise _foreign(f"its {MANIFEST} does not name a cluster, a node and a time")
+
+
+def _foreign(why: str) -> BundleError:
+    return BundleError(f"raftstore has not made this bundle: {why}. Make it anew with `raftstore bundle`.")

@@ -1,0 +1,48 @@
+"""The options of `raftstore run` that say which gateway a node is, and how it stops."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from raftstore.config import ClusterConfig, NodeConfig
+from raftstore.config.tables import FLOATING
+from raftstore.hook import GatedPlace
+from raftstore.members import WITNESS
+
+
+@dataclass(frozen=True)
+class RunOptions:
+    """Each field is the option of the same name. Programs have absolute paths."""
+
+    hook: str | None = None
+    gates: tuple[GatedPlace, ...] = ()
+    announce: str | None = None
+    no_gate: bool = False
+    drain: bool = False
+
+    def words(self) -> list[str]:
+        """Return the options as they are typed."""
+        words = [] if self.hook is None else ["--hook", self.hook]
+        for device, port, protocol in self.gates:
+            words += ["--gate", device if port is None else f"{device}:{port}/{protocol}"]
+        words += [] if self.announce is None else ["--announce", self.announce]
+        return words + ["--no-gate"] * self.no_gate + ["--drain"] * self.drain
+
+    def mistake(self, config: ClusterConfig, node: NodeConfig) -> str | None:
+        """Return why the options do not fit together or do not fit the node, or None."""
+        if self.announce is not None and (config.wireguard is None or config.wireguard.mode != FLOATING):
+            return '--announce needs mode = "floating" in the table [wireguard] of cluster.conf.'
+        if self.hook is None:
+            return "--gate needs --hook. A WireGuard gateway finds its devices in cluster.conf." if self.gates else None
+        if node.role == WITNESS:
+            return "This node is a witness, which serves no clients. Leave --hook out."
+        if config.wireguard is not None:
+            return "The table [wireguard] in cluster.conf makes a gateway already. Remove it, or --hook."
+        if config.is_sticky:
+            return '--hook needs strategy = "shared", because sticky sessions never move.'
+        if self.gates and all(place.port is None for place in self.gates):
+            return (
+                "Name the port of the VPN too, such as --gate eth0:1194/udp. Otherwise a dead gateway would go on to "
+                "answer its clients, and they would never leave it."
+            )
+        return None

@@ -1,0 +1,346 @@
+"""`install` and `uninstall` below a scratch root."""
+
+from __future__ import annotations
+
+import fcntl
+import itertools
+import os
+import socket
+import stat
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from functools import partial
+
+import pytest
+from click.testing import CliRunner
+
+from raftstore import deploy
+from raftstore.cli.main import main
+from raftstore.config import ClusterConfig
+from raftstore.errors import ConfigError
+from raftstore.hook import GatedPlace
+from raftstore.install import BundleError, InstallError, RunOptions, installing, uninstalling
+from raftstore.manage.bundle_format import pack
+from raftstore.manage.certificates import read_ca
+from raftstore.storage.identity import Identity, write_identity
+from raftstore.system.disk import OsDisk
+from raftstore.transport.certs import create_ca, issue_node
+from raftstore.wireguard.clients import new_key
+from tests.install.scratch_machine import Desk, Host
+
+GATEWAYS = {"address": "192.0.2.5", "clients": ["10.8.0.0/24"]}
+
+
+def refused(host, bundle, why, error=InstallError, **arguments):
+    before = host.everything()
+    with pytest.raises(error, match=why):
+        host.install(bundle, **arguments)
+    assert host.everything() == before
+
+
+def with_files(bundle, files):
+    return replace(bundle, files={**bundle.files, **files})
+
+
+def leave_data(directory, cluster, node_id):
+    directory.mkdir(parents=True)
+    write_identity(OsDisk(), str(directory), Identity(cluster, node_id, 0, "shared", 7))
+
+
+def test_a_node_is_installed_once(desk, host):
+    former_umask = os.umask(0o077)
+    try:
+        host.install(desk.bundle())
+    finally:
+        os.umask(former_umask)
+    modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in (host.etc, *host.etc.iterdir())}
+    public = dict.fromkeys(("cluster.conf", "ca.pem", "vpn-2.pem", "installed.json"), 0o644)
+    assert modes == public | {"raftstore": 0o755, "vpn-2.key": 0o600}
+    for name in ("cluster.conf", "ca.pem", "vpn-2.pem", "vpn-2.key"):
+        assert (host.etc / name).read_bytes() == (desk.directory / name).read_bytes()
+    assert f"\nExecStart={host.machine.python} -I -m raftstore run --node %i --log-format json\n" in host.unit()
+    assert host.systemd.calls == ["daemon-reload", "enable", "start"]
+    before = host.everything()
+    assert host.install(desk.bundle()).steps == () and host.everything() == before
+
+
+def test_a_dry_run_shows_the_same_steps_and_needs_no_root(desk, host):
+    before = host.everything()
+    host.change(owner=os.geteuid() + 1)
+    planned = host.install(desk.bundle(), dry_run=True).steps
+    assert host.everything() == before
+    refused(host, desk.bundle(), "needs root rights")
+    host.change(owner=os.geteuid())
+    assert host.install(desk.bundle()).steps == planned
+
+
+def test_a_machine_without_systemd_is_told_so(desk, host):
+    (host.root / "run/systemd/system").rmdir()
+    refused(host, desk.bundle(), "systemd does not run")
+
+
+def test_a_problem_stops_it_before_any_change_but_absent_nodes_do_not(desk, host):
+    config = ClusterConfig.load(desk.path)
+    desk.path.write_text(desk.path.read_text().replace("disk_free_min_bytes = 0", f"disk_free_min_bytes = {1 << 40}"))
+    refused(host, desk.bundle(), "Nothing was changed, because vpn-2 could not work here: .* MiB free")
+    desk.path.write_text(desk.path.read_text().replace(str(1 << 40), "0"))
+    reports = []
+    with socket.create_server(("127.0.0.1", config.node("vpn-1").peer.port)):  # It never answers.
+        host.install(desk.bundle(), examined=reports.append)
+    assert any("no node of this cluster answers" in check.detail for check in reports[0].checks)
+    assert any(check.detail.startswith(f"{host.etc}/vpn-2.pem is valid") for check in reports[0].checks)
+
+
+@pytest.mark.parametrize("state", [("failed", "failed"), ("activating", "auto-restart"), ("inactive", "dead")])
+def test_a_service_that_ends_at_once_is_noticed(desk, host, state):
+    host.systemd.after_start = dict(zip(("ActiveState", "SubState"), state, strict=True))
+    host.systemd.journal = (
+        "raftstore: old\nStarting raftstore@vpn-2.service...\nraftstore: the log is damaged\nFailed\n"
+    )
+    with pytest.raises(InstallError, match=r"raftstore@vpn-2 has ended: the log is damaged\."):
+        host.install(desk.bundle())
+    host.systemd.after_start = {"ActiveState": "active", "SubState": "running"}
+    assert host.install(desk.bundle()).steps == ("start raftstore@vpn-2",)
+
+
+def test_a_renewed_certificate_needs_no_restart_and_is_not_undone(desk, host):
+    old = desk.bundle()
+    host.install(old)
+    installed = host.install(desk.renew())
+    assert (host.etc / "vpn-2.key").read_bytes() == (desk.directory / "vpn-2.key").read_bytes()
+    assert installed.notes == () and host.systemd.calls == ["daemon-reload", "enable", "start"]
+    refused(host, old, "older than what is installed: it was made on")
+    host.install(old, allow_older=True)
+    assert (host.etc / "vpn-2.key").read_bytes() == old.files["node.key"]
+
+
+def test_old_certificates_in_a_new_bundle_are_noticed(desk, host):
+    yesterday = datetime.now(UTC) - timedelta(days=1)
+    bundle = desk.bundle()
+    host.install(bundle)
+    old = issue_node(read_ca(ClusterConfig.load(desk.path)), "vpn", "vpn-2", now=yesterday)
+    refused(host, with_files(bundle, {"node.pem": old.cert_pem, "node.key": old.key_pem}), "vpn-2.pem is newer")
+    with_former = bundle.files["ca.pem"] + create_ca("vpn", now=yesterday).cert_pem
+    refused(host, with_files(bundle, {"ca.pem": with_former}), "a former authority back")
+    with_next = bundle.files["ca.pem"] + create_ca("vpn", now=yesterday + timedelta(days=2)).cert_pem
+    host.install(with_files(bundle, {"ca.pem": with_next}))
+    refused(host, bundle, "lacks the newest authority")
+
+
+def test_new_settings_wait_for_the_operators_restart(desk, host):
+    host.install(desk.bundle())
+    desk.add("[limits]\npending_ops_max = 100")
+    for _ in range(2):
+        [note] = host.install(desk.bundle()).notes
+        assert "systemctl restart raftstore@vpn-2" in note
+    assert (host.etc / "cluster.conf").read_bytes() == desk.path.read_bytes()
+    assert host.systemd.calls.count("start") == 1
+    host.systemd.state["InvocationID"] = "another"
+    again = host.install(desk.bundle())
+    assert (again.steps, again.notes) == ((), ())
+
+
+def test_the_operators_edits_stay(desk, host):
+    (desk.directory / "revoked").write_text("alice\n")
+    host.install(desk.bundle())
+    edited = desk.path.read_text() + "# mine\n"
+    (host.etc / "cluster.conf").write_text(edited)
+    (host.etc / "revoked").write_text("alice\r\nbob # lost his laptop\r\n", encoding="utf-16")
+    assert host.install(desk.bundle()).steps == ()
+    desk.add("# theirs")
+    (desk.directory / "revoked").write_text("carol\n")
+    [note] = host.install(desk.renew()).notes
+    assert "cluster.conf.new" in note and (host.etc / "cluster.conf.new").read_text() == desk.path.read_text()
+    assert (host.etc / "cluster.conf").read_text() == edited
+    assert (host.etc / "revoked").read_text() == "alice\nbob # lost his laptop\ncarol\n"
+    (host.etc / "cluster.conf.new").unlink()
+    assert host.install(desk.bundle()).steps == ()
+
+
+@pytest.mark.parametrize("has_record", [True, False])
+def test_another_cluster_or_node_is_refused(tmp_path, desk, host, has_record):
+    host.install(desk.bundle())
+    host.uninstall()
+    if not has_record:
+        (host.etc / "installed.json").unlink()
+    refused(host, desk.bundle("vpn-1"), "vpn-2.*, and the bundle is for vpn-1 of vpn")
+    refused(host, Desk(tmp_path / "other", "other").bundle(), "cluster vpn, and the bundle is for vpn-2 of other")
+    refused(host, Desk(tmp_path / "namesake").bundle(), "no authority in common")
+
+
+@pytest.mark.parametrize(("name", "cluster", "node_id"), [("vpn-2", "old", "vpn-2"), ("gone", "vpn", "gone")])
+def test_foreign_data_is_refused(desk, host, name, cluster, node_id):
+    leave_data(host.etc / "data" / name, cluster, node_id)
+    refused(host, desk.bundle(), f"has the data of {node_id} of the cluster {cluster}", start=False)
+
+
+def test_a_node_does_not_leave_its_data_behind(desk, host):
+    host.install(desk.bundle())
+    leave_data(host.etc / "data/vpn-2", "vpn", "vpn-2")
+    desk.add('data_dir = "elsewhere"')
+    refused(host, desk.bundle(), "Stop the node, move that directory")
+
+
+@pytest.mark.parametrize(
+    ("path", "why"),
+    [
+        ("etc/systemd/system/raftstore@.service", "is not as `raftstore install` writes it"),
+        ("etc/systemd/system/raftstore@vpn-2.service", "is not as `raftstore install` writes it"),
+        ("etc/systemd/system/multi-user.target.wants/raftstore@vpn-1.service", "has the service raftstore@vpn-1"),
+        ("etc/raftstore/vpn-2.key", "no certificate shows"),
+        ("etc/raftstore/server.key", "is another key"),
+        ("etc/raftstore/installed.json", "is damaged"),
+        ("etc/raftstore/revoked/file", "is no file"),
+    ],
+)
+def test_files_of_others_are_not_overwritten(tmp_path, host, path, why):
+    (host.root / path).parent.mkdir(parents=True, exist_ok=True)
+    (host.root / path).write_text(new_key())
+    refused(host, Desk(tmp_path / "gateways", wireguard=GATEWAYS).bundle(), why, start=False)
+
+
+def test_a_node_that_was_set_up_by_hand_is_taken_over(desk, host):
+    host.etc.mkdir()
+    for name in ("cluster.conf", "ca.pem", "vpn-2.pem", "vpn-2.key"):
+        (host.etc / name).write_bytes((desk.directory / name).read_bytes())
+    (host.etc / "vpn-2.key").chmod(0o644)
+    host.machine.unit_path.write_text(deploy.text(deploy.UNIT))
+    host.install(desk.bundle())
+    assert stat.S_IMODE((host.etc / "vpn-2.key").stat().st_mode) == 0o600 and str(host.machine.python) in host.unit()
+
+
+@pytest.mark.parametrize(
+    ("line", "why"),
+    [
+        ('data_dir = "{root}/usr/lib"', "data_dir at .* add --allow-path {root}/usr/lib"),
+        ('data_dir = "../cron.d"', 'without ".."'),
+        ('key = "{root}/etc/shadow"', "node.key at .* outside of"),
+        ('cert = "cluster.conf"', "Give each its own path"),
+        ('cert = "data"', "Give each its own path"),
+        ('[tls]\nca = "../ssl/ca.pem"', 'without ".."'),
+        ('[audit]\narchive = "{root}/boot"', "audit.archive at .* outside of"),
+        ('[audit]\ndir = "{root}/boot"', "audit.dir at .* outside of"),
+        ('[[node]]\nid = "x"\npeer = "127.0.0.1:1"\n[audit]\ndir = "~"', "audit.dir at .* outside of"),
+    ],
+)
+def test_foreign_paths_in_cluster_conf_change_nothing(desk, host, line, why):
+    text = f'cluster = "vpn"\n[[node]]\nid = "vpn-2"\npeer = "127.0.0.1:2"\n{line.format(root=host.root)}\n'
+    refused(host, with_files(desk.bundle(), {"cluster.conf": text.encode()}), why.format(root=host.root))
+
+
+def test_a_bundle_with_wrong_keys_changes_nothing(desk, host):
+    bundle = desk.bundle()
+    other = desk.bundle("vpn-1").files
+    with_ca_key = bundle.files["ca.pem"] + (desk.directory / "ca.key").read_bytes()
+    for files, why in [
+        ({"node.key": other["node.key"]}, "the bundle's node.key"),
+        ({name: other[name] for name in ("node.key", "node.pem")}, "names raftstore://vpn/vpn-1"),
+        ({"ca.pem": with_ca_key}, "holds more than it should"),
+        ({"server.key": f"{new_key()}\n".encode()}, "must not have"),
+    ]:
+        refused(host, with_files(bundle, files), why, BundleError, start=False)
+
+
+def test_an_own_data_directory_is_opened_in_the_sandbox(desk, host):
+    desk.add(f'data_dir = "{host.root}/srv/100% vpn"')
+    host.install(desk.bundle(), allowed=[host.root / "srv"])
+    assert f'\nReadWritePaths="-{host.root}/srv/100%% vpn/vpn-2"\n' in host.unit()
+    assert stat.S_IMODE((host.root / "srv/100% vpn/vpn-2").stat().st_mode) == 0o700
+    assert host.install(desk.bundle()).steps == ()
+    desk.add(f'[audit]\ndir = "{host.root}/home/audit"')
+    refused(host, desk.bundle(), "cannot see .*/home", allowed=[host.root / "home"])
+
+
+@pytest.mark.parametrize("place", ["home/me", "root", "tmp", "var/tmp"])
+def test_programs_that_the_sandbox_hides_are_refused(desk, host, place):
+    refused(host, desk.bundle(), "cannot see", options=RunOptions(hook=f"{host.root}/{place}/hook"))
+    host.machine.python.parent.mkdir(parents=True)
+    host.machine.python.symlink_to(host.root / place / "python3")
+    refused(host, desk.bundle(), "cannot see .* Install it elsewhere")
+
+
+def test_options_are_quoted_and_stay(desk, host):
+    host.change(python=host.root / "opt/my 100%/python")
+    options = RunOptions('/opt/a "$b"', (GatedPlace("tun0"), GatedPlace("eth0", 1194)), drain=True)
+    host.install(desk.bundle(), options=options, start=False)
+    host.install(desk.renew(), start=False)
+    assert f'ExecStart="{host.root}/opt/my 100%%/python" -I' in host.unit()
+    assert ' json --hook "/opt/a \\"$$b\\"" --gate tun0 --gate eth0:1194/udp --drain\n' in host.unit()
+    refused(host, desk.bundle(), "--gate needs --hook", ConfigError, options=replace(options, hook=None))
+    host.install(desk.bundle(), options=RunOptions(), start=False)
+    assert " json\n" in host.unit() and "start" not in host.systemd.calls
+
+
+def test_an_edited_unit_stays(desk, host):
+    host.install(desk.bundle())
+    edited = host.unit() + "Alias=mine.service\n"
+    host.machine.unit_path.write_text(edited)
+    assert "was edited" in host.install(desk.renew()).notes[0]
+    refused(host, desk.bundle(), "systemctl edit", options=RunOptions(drain=True))
+    assert any("was edited" in note for note in host.uninstall().notes) and host.unit() == edited
+
+
+def test_an_interruption_at_any_step_is_mended_by_typing_it_again(tmp_path):
+    desk = Desk(tmp_path / "desk", wireguard=GATEWAYS)
+    first = desk.bundle()
+    desk.add("# news")
+    (desk.directory / "server.key").write_text(new_key())
+    (desk.directory / "revoked").write_text("alice\n")
+    second = desk.renew()
+    whole = Host(tmp_path / "whole")
+    count = sum(len(whole.install(bundle, start=False).steps) for bundle in (first, second))
+    for stop_at in range(count):
+        host = Host(tmp_path / str(stop_at))
+        host.change(python=whole.machine.python)
+        numbers = itertools.count()
+
+        def interrupt(text, numbers=numbers, stop_at=stop_at):
+            if next(numbers) == stop_at:
+                raise KeyboardInterrupt
+
+        for bundle in (first, second):
+            try:
+                host.install(bundle, start=False, progress=interrupt)
+            except KeyboardInterrupt:
+                host.install(bundle, start=False)
+        assert host.contents() == whole.contents()
+
+
+def test_uninstall_keeps_the_data_and_install_brings_the_node_back(desk, host):
+    assert host.uninstall().node_id is None
+    host.install(desk.bundle())
+    leave_data(host.etc / "data/vpn-2", "vpn", "vpn-2")
+    contents = host.contents()
+    before = host.everything()
+    planned = host.uninstall(dry_run=True).steps
+    assert host.everything() == before
+    removed = host.uninstall()
+    assert removed.steps == planned and f"The data stays in {host.etc}/data/vpn-2." in removed.notes[0]
+    assert host.systemd.calls[3:] == ["disable", "stop", "daemon-reload"] and not host.machine.unit_path.exists()
+    before = host.everything()
+    assert host.uninstall().steps == () and host.everything() == before
+    host.install(desk.bundle())
+    assert host.contents() == contents
+
+
+def test_a_node_that_runs_outside_of_its_service_is_left_alone(desk, host):
+    host.install(desk.bundle(), start=False)
+    leave_data(host.etc / "data/vpn-2", "vpn", "vpn-2")
+    with (host.etc / "data/vpn-2/lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        refused(host, desk.bundle(), "runs outside of its service")
+        with pytest.raises(InstallError, match="runs outside of its service"):
+            host.uninstall()
+
+
+def test_the_commands_take_standard_input_and_say_what_they_do(desk, host, monkeypatch):
+    for module in (installing, uninstalling):
+        monkeypatch.setattr(module, "Machine", lambda: host.machine)
+    typed = partial(CliRunner().invoke, main, input=pack(desk.bundle()), catch_exceptions=False)
+    assert f"would write {host.etc}/vpn-2.key" in typed("install - --dry-run").stdout
+    assert "vpn-2 of the cluster vpn is installed.\n" in typed("install - --drain").stdout
+    assert "is installed already" in typed("install -").stdout and "--drain" in host.unit()
+    assert "systemctl restart" in typed("install - --no-options").stdout and " json\n" in host.unit()
+    assert "vpn-2 is uninstalled.\n" in typed("uninstall").stdout
+    result = typed(f"install {desk.path}")
+    assert result.exit_code == 1 and "this is no bundle" in result.stderr
