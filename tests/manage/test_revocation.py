@@ -2,6 +2,8 @@
 
 import asyncio
 import shutil
+import subprocess
+import sys
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
@@ -250,7 +252,9 @@ def test_operators_revoke_themselves_only_with_the_key_of_the_ca(run, monkeypatc
         done = await manage.share_revocations(site.cluster, ["operator"])
         assert (done.problem, done.confirmed, await site.refusing("operator")) == (None, ["vpn-1"], ["vpn-1"])
         (site.here / "revoked").unlink()
-        assert (await site.type("cert", "renew", "operator")).exit_code == 0
+        # A command that is refused ends before TLS is shut down, and leaves that socket to the end of its process.
+        renew = [sys.executable, "-m", "raftstore", "cert", "renew", "operator", "-c", site.cluster.config_path]
+        await asyncio.to_thread(subprocess.run, renew, check=True, timeout=60)
         assert await site.refusing("operator") == []
 
     run(test, 1)
