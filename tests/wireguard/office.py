@@ -11,8 +11,11 @@ import re
 import shlex
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 from raftstore.demo.namespace import Namespace
+from raftstore import install
 from raftstore.local import python_environment
 from raftstore.system import error_texts
 from raftstore.system.programs import run
@@ -82,7 +85,7 @@ class Machine:
         self._boots = 0
         self._enabled = set()
         self._node = None
-        for directory in ("root", "etc/wireguard"):
+        for directory in ("root", "etc/wireguard", "etc/systemd/system", "run/systemd/system"):
             (self.root / directory).mkdir(parents=True)
 
     def boot(self):
@@ -137,6 +140,11 @@ class Machine:
                     self._cwd /= path
                 case ["systemctl", *words]:
                     self._systemctl(words)
+                case ["raftstore", "install", file, *options]:
+                    bundle = install.read_bundle(self._cwd / file)
+                    self._as_root(partial(install.install, bundle, start=options != ["--no-start"]))
+                case ["raftstore", "uninstall"]:
+                    self._as_root(install.uninstall)
                 case _:
                     printed += self._shell(line)
         return printed
@@ -158,8 +166,29 @@ class Machine:
         assert done.returncode == 0, f"{self.name}: {line}\n{printed}"
         return printed
 
+    def _as_root(self, procedure):
+        """Call `install` or `uninstall` on this machine. Its systemd runs outside, from where it starts the node."""
+        with ThreadPoolExecutor(1) as systemd:
+            systemd.submit(int).result()  # A thread stays in the namespaces of the one that starts it.
+            machine = install.Machine(
+                self.root, run=lambda _program, *words: systemd.submit(self._systemctl, list(words)).result()
+            )
+            self.host.inside(lambda: procedure(machine=machine, progress=print))
+
     def _systemctl(self, words):
         match words:
+            case ["show", _, unit]:
+                is_running = self._node is not None and self._node.is_running
+                enabled = "enabled" if unit in self._enabled else "disabled"
+                return f"ActiveState={'activating' if is_running else 'inactive'}\nUnitFileState={enabled}\n"
+            case ["daemon-reload"]:
+                pass
+            case ["enable", unit]:
+                self._enabled.add(unit)
+            case ["start", "--no-block", unit]:
+                self._start(unit)
+            case ["stop", "--no-block", unit]:
+                self._stop(unit)
             case ["enable", "--now", *_, unit]:
                 self._enabled.add(unit)
                 self._start(unit)
@@ -168,12 +197,9 @@ class Machine:
                 self._stop(unit)
             case ["disable", unit]:
                 self._enabled.remove(unit)
-            case ["reboot"]:
-                self._stop("raftstore")
-                self.power_off()
-                self.boot()
             case _:
                 raise AssertionError(f"there is no stand-in for systemctl {words}")
+        return ""
 
     def _start(self, unit):
         if unit == "wg-quick@wg0":

@@ -78,9 +78,9 @@ class Guide:
         """Type all up to the block with these words, and return what that one prints."""
         while True:
             where, commands = self.blocks.pop(0)
-            printed = [self._office[name].type(commands) for name in (NODES if where == "each machine" else [where])]
+            printed = self._office[where].type(commands)
             if until in commands:
-                return "".join(printed)
+                return printed
 
 
 def questions_get_answers(office, server, clients=("phone",)):
@@ -196,7 +196,7 @@ def test_a_server_moves_in_survives_a_power_off_and_moves_out(office):
     assert "3 to add, 0 to leave out" in guide.follow("--dry-run")
     guide.follow("promote_secondaries")
     questions_get_answers(office, "vpn-1")
-    guide.follow("raftstore@witness")
+    guide.follow("disable --now wg-quick@wg0")
     office["vpn-1"].addresses = {"office": NODES["vpn-1"]}  # The guide says in words to make the new address last.
     # A client makes a new handshake 15 seconds after its first lost packet. Let these seconds begin now.
     for name in ("phone", "site"):

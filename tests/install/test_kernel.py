@@ -1,0 +1,129 @@
+"""What `uninstall` takes out of the kernel, in network namespaces."""
+
+from __future__ import annotations
+
+import socket
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from raftstore.config import ClusterConfig
+from raftstore.demo.network import CLIENTS, PORT, SHARED
+from raftstore.gate import FOR_GOOD, Gate
+from raftstore.install import InstallError
+from raftstore.install.uninstalling import clear_kernel
+from raftstore.system.clock import SystemClock
+from raftstore.system.programs import which
+from raftstore.wireguard.clients import new_key, public_key
+from tests.wireguard.conftest import made_site
+
+PLAIN = ClusterConfig.from_dict({"cluster": "vpn", "node": [{"id": "vpn-1", "peer": "10.20.0.1:7000"}]})
+HAS_NFT = which("nft") is not None
+EVERYTHING = f"""
+    exec 2>&1
+    (ip -brief address; ip rule; ip -6 rule; ip neigh show proxy; ip route show table all; tc qdisc
+    ip maddress show dev outer | grep 03:bf || true; ls /sys/fs/bpf; {"nft list ruleset" if HAS_NFT else ":"}
+    for device in outer inner; do tc filter show dev $device ingress; tc filter show dev $device egress; done
+    grep . /proc/sys/net/ipv*/conf/*/forwarding) | sed 's/fe80::[^ ]*//' | grep -v -e wg0 -e '^local  ' -e '^anycast'
+"""
+
+
+@pytest.fixture
+def gateway(tmp_path):
+    """A gateway that has not been started. Its machine does not route."""
+    with made_site(tmp_path, 1) as site:
+        site.first.sh("cd /proc/sys/net; echo 0 > ipv4/ip_forward; echo 0 > ipv6/conf/all/forwarding")
+        yield site.first
+
+
+def everything(gateway):
+    return sorted(" ".join(line.split()) for line in gateway.sh(EVERYTHING).splitlines())
+
+
+def bpffs_of(gateway):
+    return f"/proc/{gateway.host.pid}/root/sys/fs/bpf"
+
+
+def open_gate(gateway, *, name="vpn-1", tunnel=None, port=PORT, ranges=()):
+    def attach():
+        gate = Gate.open(name, watch=True)
+        if tunnel:
+            gate.attach_tunnel(tunnel)
+        gate.attach_port("outer", port)
+        for clients in ranges:
+            gate.attach_addresses("inner", clients)
+        gate.open_until(SystemClock.now_ns() + 300 * 10**9)
+        return gate
+
+    gate = gateway.host.inside(attach)
+    Path(bpffs_of(gateway), f"raftstore-{name}+lock").mkdir()
+    return gate
+
+
+def clear(gateway, settings=None, **arguments):
+    config = replace(PLAIN, wireguard=settings)
+    return gateway.host.inside(lambda: clear_kernel(config, config.nodes[0], "/sys/fs/bpf", **arguments))
+
+
+@pytest.mark.parametrize(("mode", "address"), [("shared", SHARED[0]), ("balanced", SHARED[1])])
+def test_the_kernel_is_as_before_and_no_peer_outlives_the_gate(gateway, mode, address):
+    gateway.sh("""
+        ip neigh add proxy 10.20.128.99 dev inner; ip rule add priority 82 from 10.9.0.0/16 lookup 7
+        ip route add 10.9.0.0/16 dev inner table 5182; echo 1 > /proc/sys/net/ipv4/conf/inner/forwarding
+    """)
+    open_gate(gateway, name="vpn-1-b", port=PORT + 1)
+    before = everything(gateway)
+    gateway.start(mode=mode, address=address, masquerade=HAS_NFT, tunnel_addresses=("10.20.128.1",))
+    gate = open_gate(gateway, tunnel="wg0", ranges=CLIENTS)
+    gateway.run(gateway.carry(public_key(new_key()), ("10.20.128.2", "fd02::8:2")))
+    gateway.end_process()
+
+    running = everything(gateway)
+    planned = clear(gateway, gateway.settings, dry_run=True)
+    assert everything(gateway) == running != before and gate.deadline_ns
+
+    def check_order(step):
+        assert gate.deadline_ns == 0
+        assert step.startswith("remove the device wg0") or "wg0" not in dict(socket.if_nameindex()).values()
+
+    assert clear(gateway, gateway.settings, progress=check_order) == [s for s in planned if "gate from wg0" not in s]
+    assert everything(gateway) == before
+    assert clear(gateway, gateway.settings) == []
+
+
+def test_a_device_and_an_address_of_somebody_else_stay(gateway):
+    gateway.sh(f"ip address add {SHARED[0]} dev lo")
+    gateway.start()
+    gateway.end_process()
+    clear(gateway, gateway.settings)
+    gateway.sh("ip link add wg0 type veth")
+    assert clear(gateway, gateway.settings) == []
+    assert SHARED[0] in gateway.sh("ip address show dev lo") and gateway.sh("ip link show wg0")
+
+
+def test_the_gate_of_another_vpn_stays_shut_until_that_has_stopped(gateway):
+    before = everything(gateway)
+    gate = open_gate(gateway, tunnel="wg0", port=1194)
+    gated = everything(gateway)
+    with gateway.host.inside(lambda: socket.socket(type=socket.SOCK_DGRAM)) as vpn:
+        gateway.sh("ip link set wg0 up")
+        with pytest.raises(InstallError, match="the device wg0 may still have clients"):
+            clear(gateway)
+        gateway.sh("ip link del wg0")
+        vpn.bind(("", 1194))
+        with pytest.raises(InstallError, match="a program still listens at UDP port 1194"):
+            clear(gateway)
+        assert everything(gateway) == gated and gate.deadline_ns == 0
+    gateway.sh("ip tuntap add tun0 mode tun; ip link set tun0 up")  # No process is attached to it.
+    gateway.host.inside(lambda: gate.attach_tunnel("tun0"))
+    assert "remove the gate from tun0" in clear(gateway)
+    gateway.sh("ip link del tun0")
+    assert everything(gateway) == before
+
+
+def test_a_gate_that_is_open_for_good_just_goes(gateway):
+    gate = open_gate(gateway, tunnel="wg0")
+    gateway.sh("ip link set wg0 up")
+    gate.open_until(FOR_GOOD)
+    assert "remove the gate from wg0" in clear(gateway) and gate.deadline_ns == FOR_GOOD
