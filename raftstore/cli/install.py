@@ -17,7 +17,6 @@ from raftstore.cli.target import STDIN, Target, common_options, file_or_stdin
 from raftstore.doctor import Report, Verdict
 from raftstore.hook import GatedPlace
 from raftstore.manage.bundles import how_to_install, write_bundle
-from raftstore.status import Status
 
 dry_run_option = click.option(
     "--dry-run", is_flag=True, help="Only show what would be done. This needs no root rights."
@@ -110,23 +109,14 @@ def install(
         click.echo(f"{who} is installed already, so nothing was changed.")
     else:
         click.echo("Nothing was changed, because this is a dry run." if dry_run else f"{who} is installed.")
-    if not dry_run:
-        click.echo("To start it, type this again without --no-start." if no_start else _what_next(installed.status))
+    if installed.next_steps:
+        click.echo(installed.next_steps)
 
 
 def _show_checks(report: Report) -> None:
     for line in check_lines([check for check in report.checks if check.verdict is not Verdict.OK]):
         click.echo(line)
     click.echo(f"{report.count(Verdict.OK)} of {len(report.checks)} checks of `raftstore doctor` are ok.")
-
-
-def _what_next(status: Status | None) -> str:
-    if status is not None and status["role"] == "new":
-        return (
-            "The node runs, and waits for its cluster. If that is new, install the other nodes, and then type where "
-            "you ran `raftstore init`:\n  raftstore bootstrap"
-        )
-    return "The node runs. See how the cluster is:\n  raftstore status"
 
 
 @click.command()

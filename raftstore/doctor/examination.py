@@ -40,7 +40,7 @@ def examine(
 
     `gated_devices` are the devices of `--gate`, and `has_gate` is false for `--no-gate`. This blocks for about
     `timeout_s` seconds at most. What has not ended by then is reported as unchecked. Raises ConfigError if `config` has
-    no such node. Without `needs_others`, another node that has no name yet or does not answer is only a warning.
+    no such node. Without `needs_others`, another node that has no name yet or does not answer is no problem.
     """
     end_s = time.monotonic() + timeout_s
     own: tuple[NodeConfig, ...] = () if node_id is None else (config.node(node_id),)
@@ -50,14 +50,14 @@ def examine(
         own, how_found = find_own_nodes(config, names)
         checks.append(how_found)
     left_s = max(0.0, end_s - time.monotonic())
-    probe = partial(_probe, config, own, left_s, needs_others=needs_others)
+    ports = _ports(config, own, names, needs_others=needs_others)
     jobs = [
         Job("address", partial(check_names, config, own, names, needs_others=needs_others)),
         *(Job("certificate", partial(check_certificates, config, node)) for node in own),
         *(Job("disk", partial(check_disk, config, node)) for node in own),
         Job("clock", check_clock),
         *_gateway_jobs(config, own, gated_devices, has_gate=has_gate),
-        *(Job("port", partial(probe, port)) for port in _ports(config, own, names)),
+        *(Job("port", partial(_probe, config, own, port, left_s)) for port in ports),
     ]
     for job, future in zip(jobs, run_within(left_s, [job.run for job in jobs]), strict=True):
         checks += _outcome(job, future, timeout_s)
@@ -74,7 +74,7 @@ def _gateway_jobs(
         yield from hook_jobs(gated_devices)
 
 
-def _ports(config: ClusterConfig, own: Sequence[NodeConfig], names: Names) -> Iterator[Port]:
+def _ports(config: ClusterConfig, own: Sequence[NodeConfig], names: Names, *, needs_others: bool) -> Iterator[Port]:
     """Return the ports that can be probed. For the others, the check of their address says why not."""
     for node in config.nodes:
         if node in own:
@@ -85,14 +85,12 @@ def _ports(config: ClusterConfig, own: Sequence[NodeConfig], names: Names) -> It
             for key, address in reached_at(config, node).items():
                 resolved = names.resolved(address)
                 if resolved and not resolves_to_loopback(address, resolved):
-                    yield Port(node, key, address, resolved, is_own=False)
+                    yield Port(node, key, address, resolved, is_own=False, must_answer=needs_others)
 
 
-def _probe(
-    config: ClusterConfig, own: Sequence[NodeConfig], timeout_s: float, port: Port, *, needs_others: bool
-) -> Iterator[Check]:
+def _probe(config: ClusterConfig, own: Sequence[NodeConfig], port: Port, timeout_s: float) -> Iterator[Check]:
     for check in check_port(config.cluster, port, probing_context(config, own), timeout_s):
-        is_forgiven = check.verdict is Verdict.PROBLEM and not (port.is_own or needs_others)
+        is_forgiven = check.verdict is Verdict.PROBLEM and not port.must_answer
         yield replace(check, verdict=Verdict.WARNING) if is_forgiven else check
 
 

@@ -37,6 +37,7 @@ class Port:
     address: Address
     resolved: Sequence[Resolved]
     is_own: bool
+    must_answer: bool = True  # false for a node that may not have started yet
 
     def __str__(self) -> str:
         return f"{self.key} of {self.node.id}, {self.address},"
@@ -82,6 +83,8 @@ def _unanswered(port: Port, problem: OSError) -> Check:
     is_refused = isinstance(problem, ConnectionRefusedError)
     if port.is_own and is_refused:
         return Check(NAME, Verdict.OK, f"{port} is free, so {node_id} does not run yet")
+    if is_refused and not port.must_answer:
+        return Check(NAME, Verdict.OK, f"{port} refuses connections, so {node_id} does not run yet")
     if is_refused:
         remedy = f"Start {node_id}. If it runs, run `raftstore doctor` there, and look for a firewall that rejects."
         return Check(NAME, Verdict.WARNING, f"{port} refuses connections", remedy)

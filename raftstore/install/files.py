@@ -91,10 +91,10 @@ def directory_steps(directories: list[Path]) -> Iterator[Step]:
             yield Step(f"make the directory {path}", partial(make_directory, path, 0o700))
 
 
-def credentials(bundle: Bundle, config: ClusterConfig) -> Iterator[File]:
+def credentials(bundle: Bundle, config: ClusterConfig, former_key: Path | None) -> Iterator[File]:
     """Yield the authority, the certificate and the key. A running node needs the new authority first.
 
-    The certificate comes before the key, so a key without a certificate is never one of an interrupted `install`.
+    `former_key` is where the machine's cluster.conf has the node's key. No other file is replaced by a key.
     """
     node = config.node(bundle.node_id)
     files = bundle.files
@@ -102,10 +102,8 @@ def credentials(bundle: Bundle, config: ClusterConfig) -> Iterator[File]:
     if node.cert == node.key:
         yield File(node.key, files[CERTIFICATE] + files[KEY], PRIVATE)
         return
-    if not node.cert.exists() and content_of(node.key) not in (None, files[KEY]):
-        raise InstallError(
-            f"{node.key} exists, and no certificate shows that it is the key of {node.id}. Move it away."
-        )
+    if not (node.key == former_key and node.cert.exists()) and content_of(node.key) not in (None, files[KEY]):
+        raise InstallError(f"{node.key} exists, and nothing shows that it is the key of {node.id}. Move it away.")
     yield File(node.cert, files[CERTIFICATE])
     yield File(node.key, files[KEY], PRIVATE)
 

@@ -22,9 +22,11 @@ from raftstore.manage.bundle_format import CONFIG, REVOKED, SERVER_KEY, Bundle
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.progress import Progress, silent
 from raftstore.manage.views import Unanswered
+from raftstore.members import WITNESS
 from raftstore.service.options import RunOptions
 from raftstore.status import Status
 from raftstore.system.steps import Step, take_steps
+from raftstore.wireguard.sysctls import present_sysctls
 
 _OF_THE_BUNDLE = ("certificate", "key")  # the checks whose problems would also harm a node that runs
 
@@ -37,8 +39,8 @@ class Installed:
     """The changes, for people. There are none if the bundle was installed already."""
     notes: tuple[str, ...]
     """What the operator should know or do, for people."""
-    status: Status | None
-    """What the node says about itself, or None if it was not asked or did not answer."""
+    next_steps: str
+    """What to type next, for people. It is empty after a dry run."""
 
 
 def install(
@@ -74,8 +76,11 @@ def install(
             plan.check_may_start(report)
             steps += plan.service_steps()
         taken = take_steps(steps, progress, dry_run=dry_run)
-        status = plan.wait_for_node() if start and not dry_run else None
-        return Installed(tuple(taken), tuple(plan.notes), status)
+        if dry_run:
+            next_steps = ""
+        else:
+            next_steps = plan.wait_for_node() if start else "To start it, type this again without --no-start."
+        return Installed(tuple(taken), tuple(plan.notes), next_steps)
 
 
 class _Plan:
@@ -103,7 +108,9 @@ class _Plan:
         self._node = self._config.node(bundle.node_id)
         places.check_usable(self._config, self._node, machine)
         occupant.check_files(bundle, machine, self._config)
+        self._former_key: Path | None = None
         if present is not None and bundle.node_id in present.node_ids:
+            self._former_key = present.node(bundle.node_id).key
             occupant.check_files(bundle, machine, present)  # The bundle may name other places for the same files.
             occupant.check_data_stays(present.node(bundle.node_id), self._node)
         if mistake := self._options.mistake(self._config, self._node):
@@ -143,7 +150,9 @@ class _Plan:
         server_key = files.server_key_file(bundle, config, self._former)
         config_file = File(machine.config_path, self._kept_config() or bundle.files[CONFIG])
         read_at_start = list(filter(None, (server_key, config_file, unit_file)))
-        read_at_any_time = filter(None, (files.revoked_file(bundle, config), *files.credentials(bundle, config)))
+        read_at_any_time = filter(
+            None, (files.revoked_file(bundle, config), *files.credentials(bundle, config, self._former_key))
+        )
         changes = [step for file in (*read_at_any_time, *read_at_start) for step in steps_for(file, machine)]
 
         record = self._new_record(has_new_settings=any(map(_is_changed, read_at_start)))
@@ -205,7 +214,15 @@ class _Plan:
             options=self._options,
             allowed=tuple(self._allowed),
             outdated_run=state.run_id if is_outdated else self._former.outdated_run,
+            sysctls=self._sysctls(),
         )
+
+    def _sysctls(self) -> dict[str, int]:
+        """Return what `uninstall` will put back. The first value counts, because later ones may be the gateway's."""
+        gateways = self._config.wireguard
+        if gateways is None or self._node.role == WITNESS or self._state.is_running:
+            return self._former.sysctls
+        return dict(sorted((present_sysctls(gateways) | self._former.sysctls).items()))
 
     def _record_file(self, record: Record) -> File:
         return File(record_path(self._machine), record.as_bytes())
@@ -238,10 +255,17 @@ class _Plan:
         if not self._state.is_running:
             yield Step(f"start {self._service.name}", self._service.start)
 
-    def wait_for_node(self) -> Status | None:
-        """Return the node's status when it has started. Raises InstallError if it ends, or does not answer."""
+    def wait_for_node(self) -> str:
+        """Return what to type next, when the node has started. Raises InstallError if it ends, or does not answer."""
         self._service.wait_until_started(lambda: self._status() is not None)
-        return self._status()
+        status = self._status()
+        if status is None or status["role"] != "new":
+            return "The node runs. See how the cluster is:\n  raftstore status"
+        where = "here" if self._node.api.address is None else "where you ran `raftstore init`"
+        return (
+            f"The node runs, and waits for its cluster. If that is new, install all nodes, and then type {where}:\n"
+            "  raftstore bootstrap"
+        )
 
     def _status(self) -> Status | None:
         node = self._node

@@ -29,6 +29,7 @@ class Record:
     options: RunOptions = field(default_factory=RunOptions)
     allowed: tuple[str, ...] = ()  # the directories of --allow-path
     outdated_run: str = ""  # systemd's id of the run of the node that began before its settings were changed
+    sysctls: dict[str, int] = field(default_factory=dict)  # as they were before the gateway started
 
     def has_brought(self, name: str, data: bytes) -> bool:
         """Return whether a bundle has brought this content for this member."""
@@ -69,9 +70,10 @@ def read_record(machine: Machine) -> Record | None:
             "options": options,
             "allowed": list(allowed),
             "outdated_run": str(outdated_run),
+            "sysctls": dict(sysctls),
         } if NODE_ID.match(node_id) and all(map(_is_texts, (allowed, *checksums.values()))):
-            if (known := _options(options)) is not None:
-                return Record(cluster, node_id, made_ms, checksums, known, tuple(allowed), outdated_run)
+            if (known := _options(options)) is not None and all(type(value) is int for value in sysctls.values()):
+                return Record(cluster, node_id, made_ms, checksums, known, tuple(allowed), outdated_run, sysctls)
     raise InstallError(f"{path} is damaged. Delete it, and type `raftstore install` again, with all its options.")
 
 

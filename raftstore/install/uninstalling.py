@@ -3,21 +3,22 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import nullcontext
-from dataclasses import dataclass
-from pathlib import Path
+from dataclasses import dataclass, replace
 
 from raftstore.config import ClusterConfig, NodeConfig
+from raftstore.config.file import ConfigFile
 from raftstore.install import unit
-from raftstore.install.files import content_of
+from raftstore.install.files import File, content_of
 from raftstore.install.gate_remains import GateRemains
 from raftstore.install.machine import InstallError, Machine, no_node_running
 from raftstore.install.places import directories_outside
-from raftstore.install.record import read_record
+from raftstore.install.record import Record, read_record, record_path
 from raftstore.install.service import Service
+from raftstore.manage.bundle_format import SERVER_KEY
 from raftstore.manage.progress import Progress, silent
-from raftstore.members import WITNESS
+from raftstore.members import VOTER, WITNESS
 from raftstore.system.steps import Step, take_steps
 from raftstore.wireguard.removal import removal_steps
 
@@ -48,13 +49,27 @@ def uninstall(machine: Machine | None = None, *, dry_run: bool = False, progress
         record = read_record(machine)
         if record is None:
             return Uninstalled(None)
-        config = ClusterConfig.load(machine.config_path)
+        taken = take_steps(_service_steps(machine, Service(machine, record.node_id)), progress, dry_run=dry_run)
+        config = _config_with_node(machine, record)  # The node stops even if somebody has broken this file.
         node = config.node(record.node_id)
-        service = Service(machine, node.id)
-        taken = take_steps(_service_steps(machine, service), progress, dry_run=dry_run)
         with nullcontext() if dry_run else no_node_running(node):
-            taken += clear_kernel(config, node, machine.bpffs, progress, dry_run=dry_run)
+            taken += clear_kernel(config, node, machine.bpffs, record.sysctls, progress, dry_run=dry_run)
+        if record.sysctls and not dry_run:  # What they have from now on is the operator's.
+            File(record_path(machine), replace(record, sysctls={}).as_bytes()).write()
         return Uninstalled(node.id, tuple(taken), tuple(_notes(machine, config, node)))
+
+
+def _config_with_node(machine: Machine, record: Record) -> ClusterConfig:
+    """Return the machine's cluster.conf. If `member remove` has deleted the node's table there, it gets a plain one."""
+    config = ClusterConfig.load(machine.config_path)
+    if record.node_id in config.node_ids:
+        return config
+    values = ConfigFile.read(machine.config_path).values
+    was_witness = config.wireguard is not None and SERVER_KEY not in record.checksums
+    values["node"].append(
+        {"id": record.node_id, "peer": "removed.invalid:1", "role": WITNESS if was_witness else VOTER}
+    )
+    return ClusterConfig.from_dict(values, base_dir=config.base_dir, source=config.source)
 
 
 def _service_steps(machine: Machine, service: Service) -> Iterator[Step]:
@@ -73,7 +88,13 @@ def _service_steps(machine: Machine, service: Service) -> Iterator[Step]:
 
 
 def clear_kernel(
-    config: ClusterConfig, node: NodeConfig, bpffs: str, progress: Progress = silent, *, dry_run: bool = False
+    config: ClusterConfig,
+    node: NodeConfig,
+    bpffs: str,
+    former_sysctls: Mapping[str, int],
+    progress: Progress = silent,
+    *,
+    dry_run: bool = False,
 ) -> list[str]:
     """Remove what a node that has ended has left in the kernel, and return the steps.
 
@@ -82,14 +103,12 @@ def clear_kernel(
     gate = GateRemains(node.id, bpffs)
     if not dry_run:
         gate.shut()
-    is_wireguard = config.wireguard is not None and node.role != WITNESS
-    taken = []
-    if is_wireguard:
-        assert config.wireguard is not None
-        taken += take_steps(removal_steps(config.wireguard, node.id), progress, dry_run=dry_run)
+    gateways = None if node.role == WITNESS else config.wireguard
+    steps = () if gateways is None else removal_steps(gateways, node.id, former_sysctls)
+    taken = take_steps(steps, progress, dry_run=dry_run)
     if not dry_run:
         _wait_until_unneeded(gate, PORT_CLOSES_S if taken else 0)
-    elif not is_wireguard and (why := gate.why_needed()):
+    elif gateways is None and (why := gate.why_needed()):
         progress(f"would leave the gate shut, because {why}")
         return taken
     return taken + take_steps(gate.steps(), progress, dry_run=dry_run)
@@ -113,7 +132,6 @@ def _notes(machine: Machine, config: ClusterConfig, node: NodeConfig) -> Iterato
     text = content_of(machine.unit_path)
     if text is not None and not unit.is_replaceable(text):
         yield f"{machine.unit_path} stays, because it was edited on this machine."
-    own_settings: list[Path] = sorted(machine.unit_path.parent.glob("raftstore@*.service.d"))
-    for directory in own_settings:
+    for directory in sorted(machine.unit_path.parent.glob("raftstore@*.service.d")):
         yield f"Your own settings stay in {directory}."
-    yield f"The cluster still counts on {node.id}. If it is gone for good: raftstore member remove {node.id} --lost"
+    yield f"If {node.id} is gone for good and still a member, type: raftstore member remove {node.id} --lost"

@@ -52,7 +52,7 @@ def has_remains() -> bool:
 def end_forwarding() -> None:
     """Switch off what gateways have switched on, and only then remove the rules. No gateway may run on this machine."""
     # The switch for all of IPv6 also clears these, which somebody else has set.
-    forced = [name for name in _switches("ipv6/conf/*/force_forwarding") if kernel.setting(name)]
+    forced = [name for name in kernel.settings_like("ipv6/conf/*/force_forwarding") if kernel.setting(name)]
     for name in _marked_switches():
         kernel.ensure_setting(name, 0)
     for name in forced:
@@ -62,11 +62,7 @@ def end_forwarding() -> None:
 
 
 def _marked_switches() -> list[str]:
-    return [name for name in _switches("ipv[46]/conf/*/forwarding") if kernel.setting(name) == MARK]
-
-
-def _switches(pattern: str) -> list[str]:
-    return [str(path.relative_to(kernel.SETTINGS)) for path in kernel.SETTINGS.glob(pattern)]
+    return [name for name in kernel.settings_like("ipv[46]/conf/*/forwarding") if kernel.setting(name) == MARK]
 
 
 def _rules_to_clients(version: int, clients: Iterable[Network]) -> list[str]:

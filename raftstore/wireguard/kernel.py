@@ -173,6 +173,11 @@ def setting(name: str) -> int | None:
         return None
 
 
+def settings_like(pattern: str) -> list[str]:
+    """Return the names of the sysctls that match a pattern such as "ipv6/conf/*/forwarding"."""
+    return sorted(str(path.relative_to(SETTINGS)) for path in SETTINGS.glob(pattern))
+
+
 def ensure_setting(name: str, value: int, *, or_one_of: Iterable[int] = ()) -> list[str]:
     """Set a sysctl unless it has a value that will do. Returns a list with its name if it was changed."""
     path = SETTINGS / name

@@ -1,12 +1,12 @@
 """Takes all that a gateway has set up out of the kernel again, except its gate. The gateway must have ended.
 
-Only what bears the gateway's marks goes. Sysctls such as `arp_ignore` stay until the next boot, because nobody has
-noted their former values. Each step is planned from what the kernel has, so a later call finishes an interrupted one.
+Only what bears the gateway's marks goes. Each step is planned from what the kernel has, so a later call finishes an
+interrupted one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from ipaddress import ip_address
@@ -20,9 +20,10 @@ from raftstore.wireguard.client_addresses import proxy_entries, routed_elsewhere
 from raftstore.wireguard.device import host_network
 from raftstore.wireguard.inspection import ALIAS
 from raftstore.wireguard.source_routes import NoSourceRoutes, is_source_for_others
+from raftstore.wireguard.sysctls import restoring_steps
 
 
-def removal_steps(settings: WireguardTable, node_id: str) -> Iterator[Step]:
+def removal_steps(settings: WireguardTable, node_id: str, former_sysctls: Mapping[str, int]) -> Iterator[Step]:
     """Yield the steps. The device goes first, and takes its peers, addresses and routes along.
 
     So no client can pass when the rules and the NAT go. What another gateway on this machine needs too stays.
@@ -40,11 +41,15 @@ def removal_steps(settings: WireguardTable, node_id: str) -> Iterator[Step]:
         if device not in others and masquerade.has_table(device):
             without_nat = replace(settings, device=device, masquerade=False)
             yield Step(f"remove the nftables table of {device}", partial(masquerade.restore_masquerade, without_nat))
+    if settings.device in others:
+        return  # These settings are those of the other gateway.
     source_routes = NoSourceRoutes(settings.device, settings.port)
     if source_routes.has_remains():
         yield Step("remove the rule and the routes for handshake initiations", source_routes.restore)
     if settings.address and not is_source_for_others(settings.address, settings.port):
         yield from _virtual_ip_steps(settings)
+    if not others:  # last, because the kernel would answer ARP for the virtual IP
+        yield from restoring_steps(former_sysctls)
 
 
 def _proxy_steps(inner: str, tunnel: str) -> Iterator[Step]:

@@ -7,6 +7,7 @@ import itertools
 import os
 import socket
 import stat
+import sys
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -20,13 +21,18 @@ from raftstore.config import ClusterConfig
 from raftstore.errors import ConfigError
 from raftstore.hook import GatedPlace
 from raftstore.install import BundleError, InstallError, RunOptions, installing, uninstalling
+from raftstore.local import python_environment
 from raftstore.manage.bundle_format import pack
 from raftstore.manage.certificates import read_ca
+from raftstore.manage.cluster import Cluster
+from raftstore.manage.node_files import forget
 from raftstore.storage.identity import Identity, write_identity
 from raftstore.system.disk import OsDisk
 from raftstore.transport.certs import create_ca, issue_node
 from raftstore.wireguard.clients import new_key
 from tests.install.scratch_machine import Desk, Host
+from tests.support.fake_cluster import cli
+from tests.support.prepared import PreparedProcess
 
 GATEWAYS = {"address": "192.0.2.5", "clients": ["10.8.0.0/24"]}
 
@@ -87,6 +93,7 @@ def test_a_problem_stops_it_before_any_change_but_absent_nodes_do_not(desk, host
     reports = []
     with socket.create_server(("127.0.0.1", config.node("vpn-1").peer.port)):  # It never answers.
         host.install(desk.bundle(), examined=reports.append)
+    assert not any("vpn-3" in check.detail for check in reports[0].checks if check.verdict != "ok")
     assert any("no node of this cluster answers" in check.detail for check in reports[0].checks)
     assert any(check.detail.startswith(f"{host.etc}/vpn-2.pem is valid") for check in reports[0].checks)
 
@@ -187,7 +194,7 @@ def test_a_node_does_not_leave_its_data_behind(desk, host):
         ("etc/systemd/system/raftstore@.service", "is not as `raftstore install` writes it"),
         ("etc/systemd/system/raftstore@vpn-2.service", "is not as `raftstore install` writes it"),
         ("etc/systemd/system/multi-user.target.wants/raftstore@vpn-1.service", "has the service raftstore@vpn-1"),
-        ("etc/raftstore/vpn-2.key", "no certificate shows"),
+        ("etc/raftstore/vpn-2.key", "nothing shows"),
         ("etc/raftstore/server.key", "is another key"),
         ("etc/raftstore/installed.json", "is damaged"),
         ("etc/raftstore/revoked/file", "is no file"),
@@ -197,6 +204,20 @@ def test_files_of_others_are_not_overwritten(tmp_path, host, path, why):
     (host.root / path).parent.mkdir(parents=True, exist_ok=True)
     (host.root / path).write_text(new_key())
     refused(host, Desk(tmp_path / "gateways", wireguard=GATEWAYS).bundle(), why, start=False)
+
+
+def test_a_bundle_cannot_put_its_key_over_another_one(desk, host):
+    host.install(desk.bundle())
+    (host.etc / "operator.key").write_text("precious")
+    desk.path.write_text(desk.path.read_text().replace('id = "vpn-2"', 'id = "vpn-2"\nkey = "operator.key"'))
+    (desk.directory / "vpn-2.key").replace(desk.directory / "operator.key")
+    refused(host, desk.bundle(), r"operator\.key exists")
+
+
+def test_a_node_that_has_removed_itself_can_be_uninstalled(desk, host):
+    host.install(desk.bundle())
+    forget(Cluster(host.machine.config_path), "vpn-2")
+    assert "stop raftstore@vpn-2" in host.uninstall().steps
 
 
 def test_a_node_that_was_set_up_by_hand_is_taken_over(desk, host):
@@ -344,3 +365,18 @@ def test_the_commands_take_standard_input_and_say_what_they_do(desk, host, monke
     assert "vpn-2 is uninstalled.\n" in typed("uninstall").stdout
     result = typed(f"install {desk.path}")
     assert result.exit_code == 1 and "this is no bundle" in result.stderr
+
+
+def test_root_reads_the_status_with_the_nodes_certificate_and_is_told_where_to_bootstrap(desk, host):
+    host.install(desk.bundle(), start=False)
+    option = ["--config", str(host.machine.config_path)]
+    command = [sys.executable, "-m", "raftstore", "run", *option, "--node", "vpn-2"]
+    node = PreparedProcess(command, log=host.root / "log", env=python_environment())
+    try:
+        host.systemd.state |= {"ActiveState": "activating", "SubState": "start"}
+        assert "where you ran `raftstore init`:\n  raftstore bootstrap" in host.install(desk.bundle()).next_steps
+        assert "raftstore bootstrap" in cli("status", *option).output
+        result = cli("bootstrap", *option)
+        assert result.exit_code == 1 and "Type this where you ran `raftstore init`" in result.stderr
+    finally:
+        node.kill()

@@ -16,6 +16,7 @@ from raftstore.install.uninstalling import clear_kernel
 from raftstore.system.clock import SystemClock
 from raftstore.system.programs import which
 from raftstore.wireguard.clients import new_key, public_key
+from raftstore.wireguard.sysctls import present_sysctls
 from tests.wireguard.conftest import made_site
 
 PLAIN = ClusterConfig.from_dict({"cluster": "vpn", "node": [{"id": "vpn-1", "peer": "10.20.0.1:7000"}]})
@@ -25,7 +26,8 @@ EVERYTHING = f"""
     (ip -brief address; ip rule; ip -6 rule; ip neigh show proxy; ip route show table all; tc qdisc
     ip maddress show dev outer | grep 03:bf || true; ls /sys/fs/bpf; {"nft list ruleset" if HAS_NFT else ":"}
     for device in outer inner; do tc filter show dev $device ingress; tc filter show dev $device egress; done
-    grep . /proc/sys/net/ipv*/conf/*/forwarding) | sed 's/fe80::[^ ]*//' | grep -v -e wg0 -e '^local  ' -e '^anycast'
+    cd /proc/sys/net; grep . ipv*/conf/*/*forwarding ipv*/conf/*/a[rc]* ipv*/*/*/proxy_*) |
+    sed 's/fe80::[^ ]*//' | grep -v -e wg0 -e '^local  ' -e '^anycast'
 """
 
 
@@ -61,9 +63,9 @@ def open_gate(gateway, *, name="vpn-1", tunnel=None, port=PORT, ranges=()):
     return gate
 
 
-def clear(gateway, settings=None, **arguments):
+def clear(gateway, settings=None, sysctls=(), **arguments):
     config = replace(PLAIN, wireguard=settings)
-    return gateway.host.inside(lambda: clear_kernel(config, config.nodes[0], "/sys/fs/bpf", **arguments))
+    return gateway.host.inside(lambda: clear_kernel(config, config.nodes[0], "/sys/fs/bpf", dict(sysctls), **arguments))
 
 
 @pytest.mark.parametrize(("mode", "address"), [("shared", SHARED[0]), ("balanced", SHARED[1])])
@@ -74,22 +76,25 @@ def test_the_kernel_is_as_before_and_no_peer_outlives_the_gate(gateway, mode, ad
     """)
     open_gate(gateway, name="vpn-1-b", port=PORT + 1)
     before = everything(gateway)
+    sysctls = gateway.host.inside(lambda: present_sysctls(gateway.settings))
     gateway.start(mode=mode, address=address, masquerade=HAS_NFT, tunnel_addresses=("10.20.128.1",))
     gate = open_gate(gateway, tunnel="wg0", ranges=CLIENTS)
     gateway.run(gateway.carry(public_key(new_key()), ("10.20.128.2", "fd02::8:2")))
     gateway.end_process()
 
     running = everything(gateway)
-    planned = clear(gateway, gateway.settings, dry_run=True)
+    planned = clear(gateway, gateway.settings, sysctls, dry_run=True)
     assert everything(gateway) == running != before and gate.deadline_ns
 
     def check_order(step):
         assert gate.deadline_ns == 0
         assert step.startswith("remove the device wg0") or "wg0" not in dict(socket.if_nameindex()).values()
 
-    assert clear(gateway, gateway.settings, progress=check_order) == [s for s in planned if "gate from wg0" not in s]
+    assert clear(gateway, gateway.settings, sysctls, progress=check_order) == [
+        s for s in planned if "gate from wg0" not in s
+    ]
     assert everything(gateway) == before
-    assert clear(gateway, gateway.settings) == []
+    assert clear(gateway, gateway.settings, sysctls) == []
 
 
 def test_a_device_and_an_address_of_somebody_else_stay(gateway):

@@ -14,8 +14,8 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
-from raftstore.demo.namespace import Namespace
 from raftstore import install
+from raftstore.demo.namespace import Namespace
 from raftstore.local import python_environment
 from raftstore.system import error_texts
 from raftstore.system.programs import run
