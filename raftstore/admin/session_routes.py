@@ -98,7 +98,7 @@ def _body_of(op: ops.Operation) -> Arguments:
         default = parameters[field.name].default
         is_required = default is Parameter.empty
         arguments[field.name] = Argument(
-            _BINDING if isinstance(field, ops.Transport) else checked(field),
+            _BINDING if type(field) is ops.Transport else checked(field),
             _MEANINGS[field.name],
             required=is_required,
             nullable=default is None,

@@ -67,18 +67,18 @@ def checked(field: ops.Field) -> Kind:
     return Kind(read, _schema_of(field))
 
 
-def _schema_of(field: ops.Field) -> Schema:
-    match field:
-        case ops.Number():
-            return {"type": "integer", "format": "int64", "minimum": field.low, "maximum": field.high}
-        case ops.Word():
-            return {"type": "string", "minLength": 1, "maxLength": ops.ID_CHARS_MAX, "pattern": "^[!-~]+$"}
-        case ops.Text():
-            return {"type": "string", "minLength": 1, "maxLength": ops.BINDING_TEXT_CHARS_MAX, "pattern": "^[ -~]+$"}
-        case ops.Choice():
-            return {"type": "string", "enum": list(field.choices)}
-        case ops.Flag():
-            return {"type": "boolean"}
+def _schema_of(field: Any) -> Schema:
+    kinds = type(field).__mro__  # In the compiled build, `isinstance` errs about the subclasses of an abstract class.
+    if ops.Number in kinds:
+        return {"type": "integer", "format": "int64", "minimum": field.low, "maximum": field.high}
+    if ops.Word in kinds:
+        return {"type": "string", "minLength": 1, "maxLength": ops.ID_CHARS_MAX, "pattern": "^[!-~]+$"}
+    if ops.Text in kinds:
+        return {"type": "string", "minLength": 1, "maxLength": ops.BINDING_TEXT_CHARS_MAX, "pattern": "^[ -~]+$"}
+    if ops.Choice in kinds:
+        return {"type": "string", "enum": list(field.choices)}
+    if ops.Flag in kinds:
+        return {"type": "boolean"}
     raise TypeError(f"the API cannot take the field {field.name}, because it has no schema for its kind")
 
 
