@@ -20,8 +20,9 @@ from raftstore.cli.main import main
 from raftstore.config import ClusterConfig
 from raftstore.errors import ConfigError
 from raftstore.hook import GatedPlace
-from raftstore.install import BundleError, InstallError, RunOptions, installing, uninstalling
+from raftstore.install import BundleError, InstallError, RunOptions, installing, read_bundle, uninstalling
 from raftstore.local import python_environment
+from raftstore.manage import rotation
 from raftstore.manage.bundle_format import pack
 from raftstore.manage.certificates import read_ca
 from raftstore.manage.cluster import Cluster
@@ -132,6 +133,20 @@ def test_old_certificates_in_a_new_bundle_are_noticed(desk, host):
     with_next = bundle.files["ca.pem"] + create_ca("vpn", now=yesterday + timedelta(days=2)).cert_pem
     host.install(with_files(bundle, {"ca.pem": with_next}))
     refused(host, bundle, "lacks the newest authority")
+
+
+def test_each_step_of_a_rotation_can_be_installed_but_not_undone(desk, host, monkeypatch):
+    monkeypatch.setattr(rotation._Rotation, "_check_nodes", lambda *arguments: None)  # No node runs.
+    bundles = [desk.bundle()]
+    host.install(bundles[0], start=False)
+    for step in (1, 2, 3):
+        assert f"Step {step} of 3" in cli("cert", "rotate-ca", "-c", str(desk.path)).stdout
+        bundles.append(read_bundle(desk.directory / "vpn-2.bundle"))
+        host.install(bundles[-1], start=False)
+        for name in ("ca.pem", "vpn-2.key"):
+            assert (host.etc / name).read_bytes() == (desk.directory / name).read_bytes()
+    for former in bundles[:-1]:
+        refused(host, former, "older than what is installed|no authority in common", start=False)
 
 
 def test_new_settings_wait_for_the_operators_restart(desk, host):
