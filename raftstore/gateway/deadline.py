@@ -47,7 +47,7 @@ class GateDeadline:
         self._node = node
         self._view = view
         self._report = report
-        self._open_gate = open_gate
+        self.open_gate = open_gate
         self.gate: Gate | None = None
         # What an earlier run has left in the kernel, if this one has no gate. Only `raftstore run` looks for it. A test
         # cluster may have a node of the same name, and must not open the gate of a lost gateway on this machine.
@@ -64,11 +64,11 @@ class GateDeadline:
         """Get the gate. The node must run, because only the holder of its lock may touch the data path."""
         node_id = self._node.node_id
         self._node.table()  # raises Unavailable if the node does not run
-        if self._open_gate is None:
+        if self.open_gate is None:
             self._report.reporter.lacks_gate()
             return
         try:
-            self.gate = await asyncio.to_thread(self._open_gate, node_id)
+            self.gate = await asyncio.to_thread(self.open_gate, node_id)
         except GateError as problem:
             advice = "Without a gate (--no-gate), others take its clients over only when an operator orders it"
             raise GateError(f"{node_id} cannot be a gateway, because {problem}. {advice}") from None

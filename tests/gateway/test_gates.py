@@ -253,7 +253,7 @@ def test_without_a_gate_a_gateway_refuses_to_start() -> None:
     async def main() -> None:
         async with local_cluster(1) as nodes:
             path = DataPath(nodes["vpn-1"], [])
-            path.parts.common.deadline._open_gate = refuse
+            path.parts.common.deadline.open_gate = refuse
             with pytest.raises(GateError, match=r"may not use BPF.*--no-gate"):
                 await path.start()
             assert not path.wall.attached
