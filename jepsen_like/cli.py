@@ -7,6 +7,7 @@ from typing import Any
 import click
 
 from jepsen_like.bench.command import bench_command
+from jepsen_like.check.command import check_command
 from jepsen_like.commands import analyze_command, serve_command, test_all_command, test_command
 from jepsen_like.sim.commands import mutants, sim
 from jepsen_like.tunnel.command import tunnel_command
@@ -41,6 +42,8 @@ class Suite(click.Group):
 def main(context: click.Context) -> None:
     """Break a raftstore cluster on purpose, and check that no session ever had two owners.
 
+    `check` tests a gateway of your own under faults. The other commands test raftstore itself.
+
     `sim` runs whole clusters in one process, on virtual time. `mutants` plants known defects, and shows that the
     checkers find them. `test` runs real nodes and breaks their disks, network and processes. `test-all` does that for
     many combinations. `analyze` judges an old run again. `serve` shows the reports of all runs in a browser. `bench`
@@ -53,6 +56,7 @@ def main(context: click.Context) -> None:
         click.echo(context.get_help())
 
 
+main.add_command(check_command)
 main.add_command(sim)
 main.add_command(mutants)
 main.add_command(test_command)

@@ -193,6 +193,8 @@ def analyze_command(directory: Path) -> None:
     """
     if not (directory / "history.jsonl").exists() or not (directory / "test.json").exists():
         _bad(f"{directory} is not the directory of a run, because it has no history.jsonl or no test.json")
+    if (directory / runs.OF_A_CHECK).exists():
+        _bad(f"{directory} is a run of `check`, whose verdict cannot be made again from its files")
     try:
         results = runs.judge(directory, runs.kept_verdicts(directory))
         write_report(directory)
@@ -259,7 +261,7 @@ def _run(plan: Plan) -> int:
 
 async def _with_progress(run: Run) -> dict[str, Any]:
     work = asyncio.ensure_future(run.run())
-    _cancel_when_interrupted(work)
+    cancel_when_interrupted(work)
     is_terminal = sys.stderr.isatty()
 
     def say(line: str) -> None:
@@ -274,7 +276,7 @@ async def _with_progress(run: Run) -> dict[str, Any]:
             await progress
 
 
-def _cancel_when_interrupted(work: asyncio.Future[Any]) -> None:
+def cancel_when_interrupted(work: asyncio.Future[Any]) -> None:
     """Cancel the work at the first signal. Further signals do not disturb the cleaning up."""
     is_told = False
 

@@ -27,6 +27,7 @@ from jepsen_like.checkers.compose import check_all
 from jepsen_like.checkers.coverage import covered
 from jepsen_like.checkers.verdict import Verdict, worst
 
+OF_A_CHECK = "verdict.txt"  # Only the runs of the command `check` have this file.
 DATA_BYTES_MAX = 512 << 20  # The data of a failed run is kept only if it is not larger.
 
 

@@ -37,6 +37,7 @@ FIRST = (
     "gateway/test_clients.py",
     "jepsen_like/test_sim_mutants.py",
     "jepsen_like/test_runner_real.py",
+    "jepsen_like/test_check_fixture.py",
     "jepsen_like/test_sim_faults.py",
     "gateway",
     "core",

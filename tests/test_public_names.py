@@ -21,6 +21,8 @@ PUBLIC_NAMES = {
         "CertificateEnded", "Client", "Forbidden", "NoAnswer", "Placed", "RequestFailed", "Unreachable",
     },
     "raftstore.gateway": {"ASLEEP", "NOWHERE", "Gateway", "take_up"},
+    "raftstore.stand_in": {"StandInGate", "stand_in_gate"},
+    "jepsen_like.check": {"Convicted", "CouldNotCheck", "GatewayCheck"},
     "raftstore.gate": {
         "FOR_GOOD", "OPEN_MAX_NS", "BpfDeniedError", "DeviceMissingError", "Gate", "GateError", "find_obstacle",
         "try_out",

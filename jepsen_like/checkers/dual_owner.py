@@ -19,7 +19,7 @@ lies before the span of the second. These are errors:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from jepsen_like.checkers.verdict import Errors, Verdict
@@ -55,8 +55,8 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
     errors = Errors(AT_ONCE, SAME_EPOCH, WENT_ON)
     sights = gather(history, int(test.get("clock_uncertainty_ms", 0)) * 1_000_000)
     for key, its_sights in sights.items():
-        _overlaps(key, [sight for sight in its_sights if sight.is_exact], errors)
-        _inside(key, its_sights, errors)
+        for first, second in at_once(its_sights):
+            errors.add(AT_ONCE, f"{key}: two owners at once: {first} and {second}")
         _epochs(key, its_sights, errors)
     count = sum(map(len, sights.values()))
     exact = sum(sight.is_exact for its_sights in sights.values() for sight in its_sights)
@@ -89,7 +89,13 @@ def gather(history: Iterable[Event], uncertainty_ns: int) -> dict[str, list[Sigh
     return sights
 
 
-def _overlaps(key: str, intervals: Sequence[Sight], errors: Errors) -> None:
+def at_once(sights: Sequence[Sight]) -> Iterator[tuple[Sight, Sight]]:
+    """Yield pairs of sights of one session that prove two nodes to have acted at once. The first one began earlier."""
+    yield from _overlaps([sight for sight in sights if sight.is_exact])
+    yield from _inside(sights)
+
+
+def _overlaps(intervals: Sequence[Sight]) -> Iterator[tuple[Sight, Sight]]:
     """Look for exact intervals of two nodes that overlap. They may touch.
 
     The intervals are gone through in the order of time. To compare each with the one of every node that reaches
@@ -103,12 +109,12 @@ def _overlaps(key: str, intervals: Sequence[Sight], errors: Errors) -> None:
                 and sight.begin < other.end
                 and (sight.begin < sight.end or other.begin < sight.begin)
             ):
-                errors.add(AT_ONCE, f"{key}: two owners at once: {other} and {sight}")
+                yield other, sight
         if sight.node not in furthest or furthest[sight.node].end < sight.end:
             furthest[sight.node] = sight
 
 
-def _inside(key: str, sights: Sequence[Sight], errors: Errors) -> None:
+def _inside(sights: Sequence[Sight]) -> Iterator[tuple[Sight, Sight]]:
     """Look for a moment of one node that lies within the interval of another."""
     running: dict[str, Sight] = {}  # by node, the interval that reaches furthest
     for sight in sorted(sights, key=_in_time):
@@ -118,7 +124,7 @@ def _inside(key: str, sights: Sequence[Sight], errors: Errors) -> None:
             continue
         for node, interval in running.items():
             if node != sight.node and interval.begin < sight.begin and sight.end < interval.end:
-                errors.add(AT_ONCE, f"{key}: two owners at once: {interval} and {sight}")
+                yield interval, sight
 
 
 def _epochs(key: str, sights: Iterable[Sight], errors: Errors) -> None:

@@ -61,7 +61,7 @@ function sayOp(op) {
 
 function sayBar(bar) {
   const how = bar[BAR.exact] ? "acts throughout" : bar[BAR.count] === 1 ? "seen acting once" : `seen acting ${bar[BAR.count]} times`;
-  return `data path: ${text(data.nodes, bar[BAR.node])} ${how}, epoch ${bar[BAR.epoch]}, ` +
+  return `data path: ${text(data.nodes, bar[BAR.node])} ${how}, ${bar[BAR.epoch] < 0 ? "" : `epoch ${bar[BAR.epoch]}, `}` +
     `${seconds(bar[BAR.from], 3)} to ${seconds(bar[BAR.to], 3)}`;
 }
 

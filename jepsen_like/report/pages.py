@@ -13,13 +13,13 @@ LANES_PAGE = "ownership.html"
 INDEX_PAGE = "index.html"
 
 
-def write_report(directory: Path) -> None:
+def write_report(directory: Path, *, with_plots: bool = True) -> None:
     """Write the pages of a run into its directory, in place of older ones.
 
     The pages name what is missing or damaged. Raises OSError if the directory cannot be written.
     """
     material = read(directory)
-    drawn = plots.write(material, directory)
+    drawn = plots.write(material, directory) if with_plots else {}
     with_lanes = _wrote_lanes(material)
     _put(directory / INDEX_PAGE, lambda: index_page.render(material, drawn, with_lanes=with_lanes))
 

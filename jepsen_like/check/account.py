@@ -1,0 +1,284 @@
+"""When one gateway certainly served which client, as far as its journal and the probe tell.
+
+**Why no conviction is false, however busy the machine is.** An answer of `endpoints` or of the probe held at some
+moment between the question and the answer, and nobody knows at which. So one answer proves only such a moment. Two
+answers in a row that name a client prove the time from the first answer to the second question. The client cannot have
+left and come back in between, unless `carry` was called or the process began anew, and either begins a new span. A
+call is in the journal before it begins, and the journal is read after the probe has answered, so none is missed.
+
+Without a probe, `carry` is a witness too: a client is served from its return until `release` is called, until the
+process was last seen alive, or until `endpoints` drops the client after it has listed it.
+
+Of all these spans only the parts count in which the stand-in for the gate was certainly open. A slow machine makes the
+spans shorter, and so it can only hide a mistake.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import NamedTuple
+
+from jepsen_like.check.journal import Note
+from jepsen_like.checkers.dual_owner import Sight
+
+CARRY = "`carry`"
+ENDPOINTS = "`endpoints`"
+PROBE = "the probe"
+NEVER_NS = 1 << 63
+
+
+class Step(Enum):
+    """What has happened to a client at one gateway."""
+
+    CARRY_CALLED = auto()
+    CARRIED = auto()
+    LISTED = auto()
+    OMITTED = auto()  # by `endpoints`, although it was carried and not released
+    RESTARTED = auto()
+    RELEASE_CALLED = auto()
+    RELEASED = auto()
+    LINGERED = auto()  # It was seen after its release had returned.
+
+
+@dataclass
+class Span:
+    """Answers in a row by which a client is served."""
+
+    witness: str
+    first_asked: int
+    first_answered: int
+    last_asked: int
+
+
+class Lingering(NamedTuple):
+    """A witness has seen a client after `release` had returned, and before `carry` was called again."""
+
+    client: str
+    witness: str
+    released_ns: int
+    asked_ns: int
+
+
+class Account:
+    """All that is known about the data path of one gateway."""
+
+    def __init__(self, node: str, *, has_probe: bool) -> None:
+        self.node = node
+        self.has_probe = has_probe
+        self.has_gate = False
+        self.prefix: str | None = None  # None until a process has made its gateway
+        self.attached_ns = NEVER_NS
+        self.tick: Note = {"at": 0, "has_lease": False, "why_not": "it has not started"}
+        self.steps: dict[str, list[tuple[int, Step]]] = {}
+        self.owned_ns: dict[tuple[str, int], int] = {}  # when the node last owned a client under an epoch
+        self.lingerings: list[Lingering] = []
+        self.calls: dict[tuple[str, str | None], int] = {}  # those under way, and when they began
+        self.finished: list[tuple[int, Note]] = []  # the beginning and the last note of all other calls
+        self.successes: Counter[str] = Counter()  # by method
+        self.errors: Counter[tuple[str, str]] = Counter()  # by method and traceback
+        self._probed_ns: dict[str, int] = {}  # when the probe was last asked about each client
+        self._open: list[list[int]] = []  # from when to when the gate was open
+        self._spans: dict[str, list[Span]] = {}
+        self._running: dict[tuple[str, str], Span] = {}  # by client and witness, if the last answer was yes
+        self._began_ns = 0  # when the present process made its gateway
+        self._carry_called_ns: dict[str, int] = {}
+        self._carried_ns: dict[str, int] = {}  # the clients that were carried, and not released since
+        self._released_ns: dict[str, int] = {}  # the clients that were released, and not carried since
+        self._excused: set[str] = set()
+
+    # --- what comes in ------------------------------------------------------------------------------------------------
+    def take(self, note: Note) -> None:
+        """Take the next note of the journal."""
+        match note["f"]:
+            case "start":
+                self._start(note)
+            case "attach":
+                self.attached_ns = min(self.attached_ns, note["at"])
+            case "gate":
+                self._move_deadline(note["at"], note["until"])
+            case "call":
+                self._call(note)
+            case "done" | "error":
+                self._end_call(note)
+            case "listed":
+                self._listed(set(note["clients"]), note["asked"], note["at"])
+            case "tick":
+                self.tick = note
+                self.owned_ns |= dict.fromkeys(note["owns"].items(), note["at"])
+                self._extend_claims(note["at"])
+
+    def probed(self, client: str, passes: bool, asked_ns: int, answered_ns: int) -> None:
+        """Take an answer of the probe. All notes from before that answer must have been taken."""
+        self._probed_ns[client] = asked_ns
+        if passes:
+            self._see(client, PROBE, asked_ns, answered_ns)
+        else:
+            self._running.pop((client, PROBE), None)
+
+    def excuse(self) -> None:
+        """Take note that an operator has stopped this VPN, which a check cannot do. So its leftovers do not count."""
+        self._excused = set(self.steps)
+
+    def _start(self, note: Note) -> None:
+        self.has_gate = note["gate"]
+        self.prefix = note["prefix"]
+        self._began_ns = note["at"]
+        self.calls.clear()
+        self._running = {key: span for key, span in self._running.items() if span.witness == PROBE}
+        self._released_ns.clear()  # `prepare` may bring back old clients, if `endpoints` names them.
+        for client in self._carried_ns:
+            self._step(client, note["at"], Step.RESTARTED)
+
+    def _move_deadline(self, at_ns: int, until_ns: int) -> None:
+        if self._open and at_ns <= self._open[-1][1]:
+            self._open[-1][1] = max(at_ns, until_ns)
+        elif at_ns < until_ns:
+            self._open.append([at_ns, until_ns])
+
+    def _call(self, note: Note) -> None:
+        at_ns = note["at"]
+        self.calls[note["what"], note["client"]] = at_ns
+        for client in self._clients_of(note):
+            self._running.pop((client, CARRY), None)
+            self._carried_ns.pop(client, None)
+            if note["what"] == "carry":
+                self._carry_called_ns[client] = at_ns
+                self._released_ns.pop(client, None)
+                self._excused.discard(client)
+            self._step(client, at_ns, Step.CARRY_CALLED if note["what"] == "carry" else Step.RELEASE_CALLED)
+
+    def _end_call(self, note: Note) -> None:
+        what = note["what"]
+        at_ns = note["at"]
+        called_ns = self.calls.pop((what, note["client"]), None)
+        if called_ns is not None:
+            self.finished.append((called_ns, note))
+        if note["f"] == "error":
+            if note["text"]:
+                self.errors[what, note["text"]] += 1
+            return
+        self.successes[what] += 1
+        for client in self._clients_of(note):
+            if what == "carry":
+                self._carried_ns[client] = at_ns
+                self._step(client, at_ns, Step.CARRIED)
+                if not self.has_probe:
+                    self._begin_span(client, Span(CARRY, at_ns, at_ns, at_ns))
+            elif ("carry", client) not in self.calls and client not in self._carried_ns:  # A reset can overlap.
+                self._released_ns.setdefault(client, at_ns)
+                self._step(client, at_ns, Step.RELEASED)
+
+    def _clients_of(self, note: Note) -> list[str]:
+        return list(self.steps) if note["what"] == "reset" else [note["client"]]
+
+    def _listed(self, clients: set[str], asked_ns: int, answered_ns: int) -> None:
+        self.successes["endpoints"] += 1
+        self._excused &= clients
+        for client, carried_ns in self._carried_ns.items():
+            if asked_ns < carried_ns:
+                continue
+            if client not in clients and self.steps[client][-1][1] is Step.LISTED:
+                self._running.pop((client, CARRY), None)  # A data path may lose a client, if it says so.
+            self._step(client, asked_ns, Step.LISTED if client in clients else Step.OMITTED)
+        self._extend_claims(asked_ns)
+        for client, witness in list(self._running):
+            if witness == ENDPOINTS and client not in clients:
+                del self._running[client, witness]
+        for client in clients - self._excused:
+            self._see(client, ENDPOINTS, asked_ns, answered_ns)
+
+    def _extend_claims(self, until_ns: int) -> None:
+        for span in self._running.values():
+            if span.witness == CARRY:
+                span.last_asked = max(span.last_asked, until_ns)
+
+    def _see(self, client: str, witness: str, asked_ns: int, answered_ns: int) -> None:
+        span = self._running.get((client, witness))
+        may_have_come_ns = max(self._began_ns, self._carry_called_ns.get(client, 0))
+        if span is not None and may_have_come_ns < span.last_asked:
+            span.last_asked = asked_ns
+        else:
+            self._begin_span(client, Span(witness, asked_ns, answered_ns, asked_ns))
+        released_ns = self._released_ns.get(client, NEVER_NS)
+        if released_ns < asked_ns:
+            del self._released_ns[client]
+            self.lingerings.append(Lingering(client, witness, released_ns, asked_ns))
+            self._step(client, asked_ns, Step.LINGERED)
+
+    def _begin_span(self, client: str, span: Span) -> None:
+        self._running[client, span.witness] = span
+        self._spans.setdefault(client, []).append(span)
+
+    def _step(self, client: str, at_ns: int, step: Step) -> None:
+        steps = self.steps.setdefault(client, [])
+        if not steps or steps[-1][1] is not step:
+            steps.append((at_ns, step))
+
+    # --- what it proves -----------------------------------------------------------------------------------------------
+    @property
+    def is_gated(self) -> bool:
+        """Whether a gate stands before the data path."""
+        return self.attached_ns != NEVER_NS
+
+    def serves(self, client: str, since_ns: int) -> bool:
+        """Return whether the best witness says that the client is served, and was asked after this time."""
+        return self._says_yes(client, PROBE if self.has_probe else CARRY, since_ns)
+
+    def may_serve(self, client: str, since_ns: int) -> bool:
+        """Return whether any witness that was asked after this time says that the client is served."""
+        return any(self._says_yes(client, witness, since_ns) for witness in (PROBE, CARRY, ENDPOINTS))
+
+    def holds(self, client: str, since_ns: int) -> bool:
+        """Return whether a process that held its lease after this time has let the client in, or is doing so."""
+        is_in = self._carried_ns.get(client, 0) > self._began_ns or ("carry", client) in self.calls
+        return is_in and self.tick["has_lease"] and self.tick["at"] > since_ns
+
+    def was_probed(self, clients: Iterable[str], since_ns: int) -> bool:
+        """Return whether the probe, if there is one, was asked about all these clients after this time."""
+        return not self.has_probe or all(self._probed_ns.get(client, 0) > since_ns for client in clients)
+
+    def _says_yes(self, client: str, witness: str, since_ns: int) -> bool:
+        span = self._running.get((client, witness))
+        if span is None or span.last_asked < since_ns:
+            return False
+        return any(self._while_open(span.last_asked, span.last_asked + 1))
+
+    def sights(self, client: str) -> list[Sight]:
+        """Return the intervals and moments in which the client's packets certainly passed here."""
+        spans = self._spans.get(client, ())
+        certain = _joined((s.first_answered, s.last_asked) for s in spans if s.first_answered < s.last_asked)
+        found = [Sight(*part, self.node, None, True, 0) for whole in certain for part in self._while_open(*whole)]
+        for span in spans:
+            moment = span.first_asked, span.first_answered
+            if span.last_asked <= span.first_answered and moment in self._while_open(*moment):
+                found.append(Sight(*moment, self.node, None, False, 0))
+        return found
+
+    def _while_open(self, begin_ns: int, end_ns: int) -> Iterator[tuple[int, int]]:
+        for opened_ns, shut_ns in ([0, self.attached_ns], *self._open):
+            if max(begin_ns, opened_ns) < min(end_ns, shut_ns):
+                yield max(begin_ns, opened_ns), min(end_ns, shut_ns)
+
+    def story(self, client: str, at_ns: int) -> list[tuple[int, Step]]:
+        """Return the steps of a client from the last call of `carry` before this time up to the next one."""
+        found: list[tuple[int, Step]] = []
+        for step_ns, step in self.steps.get(client, ()):
+            if step is Step.CARRY_CALLED:
+                if step_ns > at_ns:
+                    break
+                found = []
+            found.append((step_ns, step))
+        return found
+
+
+def _joined(intervals: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
+    found: list[tuple[int, int]] = []
+    for begin, end in sorted(intervals):
+        if found and begin <= found[-1][1]:
+            found[-1] = found[-1][0], max(end, found[-1][1])
+        else:
+            found.append((begin, end))
+    return found

@@ -1,0 +1,199 @@
+"""A check whose faults a test calls one by one. Each method blocks, and the check goes on in a thread between them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from collections.abc import Callable, Coroutine, Mapping
+from pathlib import Path
+from typing import Any, Self, TypeVar
+
+from jepsen_like import store as runs
+from jepsen_like.check import record
+from jepsen_like.check.gateways import NODES, home_of
+from jepsen_like.check.outcome import Outcome
+from jepsen_like.check.run import Check, Found
+from jepsen_like.check.subject import Entry, Probe, make_subject
+from jepsen_like.check.user_code import CouldNotCheck
+from jepsen_like.scratch import scratch_directory
+from raftstore import Gateway, Node
+
+T = TypeVar("T")
+
+
+class Convicted(AssertionError):  # noqa: N818 - an outcome
+    """The gateway has broken a promise. The message says which one, and names the likely mistake."""
+
+
+class GatewayCheck:
+    """Three gateways under watch, for a test with a schedule of its own. For example::
+
+        with GatewayCheck(MyGateway) as check:
+            check.add("alice")
+            first = check.wait_served("alice")
+            check.crash(first)
+            check.wait_served("alice", away_from=first)
+
+    The arguments mean what the options of the command do. `gate=False` runs a hook without a gate. Other processes
+    import `gateway`, so it must stand at the top level of a file. The end of the block calls `verify`.
+
+    Every method raises `Convicted` as soon as a promise is broken, and `CouldNotCheck` if there can be no verdict. The
+    check has ended then, and its pages and logs are in `store`.
+    """
+
+    nodes = NODES  #: The ids of the three nodes.
+
+    def __init__(
+        self,
+        gateway: Callable[[Node], Gateway] | str | None = None,
+        *,
+        hook: str | Path | None = None,
+        gate: bool = True,
+        probe: Probe | str | None = None,
+        entry: Entry | None = None,
+        timing: Mapping[str, int] | None = None,
+        store: str | Path = "store",
+    ) -> None:
+        self._subject = make_subject(gateway, hook=hook, gate=gate, probe=probe, entry=entry, timing=timing)
+        self._store = Path(store)
+        self._cleanup = contextlib.ExitStack()
+        self._is_running = False
+        self._check: Check
+        self._loop: asyncio.AbstractEventLoop
+
+    def __enter__(self) -> Self:
+        try:
+            self._check = Check(self._subject, self._cleanup.enter_context(scratch_directory()))
+            self._loop = asyncio.new_event_loop()
+            self._cleanup.callback(self._loop.close)
+            thread = threading.Thread(target=self._loop.run_forever, name="gateway-check", daemon=True)
+            thread.start()
+            self._cleanup.callback(thread.join)
+            self._cleanup.callback(self._loop.call_soon_threadsafe, self._loop.stop)
+            self._is_running = True
+            self._wait(self._check.start())
+        except BaseException:
+            self.close()
+            raise
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_rest: object) -> None:
+        __tracebackhide__ = True
+        try:
+            if kind is None and self._is_running:
+                self.verify()
+        finally:
+            self.close()
+
+    # --- clients ------------------------------------------------------------------------------------------------------
+    def add(self, client: str, entry: bytes | None = None) -> None:
+        """Add a client. Without an `entry` it gets one as all others do."""
+        self._do(self._check.add, client, entry)
+
+    def move(self, client: str, to: str) -> None:
+        """Move a client, and return when the gateway `to` serves it."""
+        self._do(self._check.move, self._client(client), self._node(to))
+
+    def remove(self, client: str) -> None:
+        """Remove a client, and return when the cluster has committed that."""
+        self._do(self._check.remove, self._client(client))
+
+    def wait_served(self, client: str, *, at: str | None = None, away_from: str | None = None) -> str:
+        """Wait until a gateway serves the client, and return its node's id."""
+        among = NODES if at is None else (self._node(at),)
+        others = tuple(node for node in among if away_from is None or node != self._node(away_from))
+        return self._do(self._check.wait_served, self._client(client), others)
+
+    # --- faults -------------------------------------------------------------------------------------------------------
+    def crash(self, node: str) -> None:
+        """Kill the node's process with SIGKILL. What it has started goes on."""
+        self._do(self._check.faults.crash, self._node(node))
+
+    def drain(self, node: str) -> None:
+        """Move the node's clients away, and shut it down gracefully."""
+        self._do(self._check.faults.drain, self._node(node))
+
+    def restart(self, node: str) -> None:
+        """Start a node that has crashed or was drained, and return before it is ready."""
+        self._do(self._check.faults.restart, self._node(node))
+
+    def pause(self, node: str) -> None:
+        """Stop the node's process with SIGSTOP."""
+        self._do(self._check.faults.pause, self._node(node))
+
+    def resume(self, node: str) -> None:
+        """Let a paused process go on."""
+        self._do(self._check.faults.resume, self._node(node))
+
+    def cut_off(self, node: str) -> None:
+        """Cut the links between this node and the others. Its clients still reach it."""
+        self._do(self._check.faults.cut_off, self._node(node))
+
+    def reconnect(self, node: str) -> None:
+        """Let the links of a node work again."""
+        self._do(self._check.faults.reconnect, self._node(node))
+
+    def heal(self) -> None:
+        """End all faults. Return when all gateways are ready, each client is served, and no removed one is."""
+        self._do(self._check.faults.end_all)
+        self._do(self._check.settle)
+
+    # --- the end ------------------------------------------------------------------------------------------------------
+    def directory(self, node: str) -> Path:
+        """Return the directory that this node's data path finds in RAFTSTORE_CHECK_DIR."""
+        return home_of(self._check.gateways.directory, self._node(node))
+
+    def verify(self) -> str:
+        """Heal, judge the whole run, and end the check. Returns the verdict as text if the gateway is valid."""
+        __tracebackhide__ = True
+        self._do(self._check.finish)
+        self.close()
+        return Outcome(self._check).text()
+
+    def close(self) -> None:
+        """End all processes without a verdict."""
+        with self._cleanup:
+            self._stop()
+
+    def _stop(self) -> None:
+        if self._is_running:
+            self._is_running = False
+            asyncio.run_coroutine_threadsafe(self._check.close(), self._loop).result()
+
+    def _node(self, node: str) -> str:
+        if node not in NODES:
+            raise ValueError(f"there is no node {node!r}; use one of {', '.join(NODES)}")
+        return node
+
+    def _client(self, client: str) -> str:
+        if client not in self._check.wanted:
+            raise ValueError(f"{client!r} is no client; add it first")
+        return client
+
+    def _do(self, work: Callable[..., Coroutine[Any, Any, T]], *arguments: Any) -> T:
+        __tracebackhide__ = True
+        if not self._is_running:
+            raise RuntimeError("this check has ended")
+        return self._wait(self._check.watched(work(*arguments)))
+
+    def _wait(self, work: Coroutine[Any, Any, T]) -> T:
+        __tracebackhide__ = True
+        future = asyncio.run_coroutine_threadsafe(work, self._loop)
+        try:
+            return future.result()
+        except Found:
+            outcome = Outcome(self._check)
+        except CouldNotCheck as problem:
+            outcome = Outcome(self._check, str(problem))
+        except ValueError:
+            raise  # The test has made a wrong call, and may go on.
+        except BaseException:  # such as Ctrl-C, or the timeout of a test
+            future.cancel()
+            self.close()
+            raise
+        with self._cleanup:
+            self._stop()
+            page = record.write(outcome, runs.make_directory(self._store, "check"))
+        text = f"{outcome.text()}\nWho served whom when: {page}"
+        raise Convicted(text) if outcome.valid is False else CouldNotCheck(text)

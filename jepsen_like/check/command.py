@@ -1,0 +1,133 @@
+"""The command `check`."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shlex
+import sys
+import traceback
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import click
+
+from jepsen_like import store as runs
+from jepsen_like.check import record, schedule
+from jepsen_like.check.outcome import Outcome
+from jepsen_like.check.run import Check, Found
+from jepsen_like.check.subject import ENTRY, Subject, make_subject
+from jepsen_like.check.user_code import CouldNotCheck, WrongName, load
+from jepsen_like.checkers.verdict import Valid
+from jepsen_like.commands import CRASH, FAIL, PASS, UNKNOWN, cancel_when_interrupted, timing_option
+from jepsen_like.scratch import scratch_directory
+from raftstore.system.time_options import Duration
+
+TIME_LIMIT_MAX_S = 3_600
+INTERRUPTED = "the check was interrupted"
+STATUSES: dict[Valid, int] = {True: PASS, False: FAIL, "unknown": UNKNOWN}
+
+
+@click.command("check")
+@click.argument("gateway", required=False)
+@click.option("--hook", metavar="PROGRAM", help="Check this program for `raftstore run --hook`, and no class.")
+@click.option("--no-gate", is_flag=True, help="With --hook: run it without a gate.")
+@click.option(
+    "--probe",
+    metavar="MODULE:FUNCTION",
+    help="A function of (node_id, client, directory) that returns whether the client's packets pass at that node.",
+)
+@click.option("--entry", metavar="TEXT", help=f"A client's entry, with {{name}} and {{number}}.  [default: {ENTRY}]")
+@click.option("--entry-from", metavar="MODULE:FUNCTION", help="A function of (name, number) that returns the entry.")
+@click.option(
+    "--time-limit",
+    type=Duration("s", 1, TIME_LIMIT_MAX_S),
+    default=30,
+    show_default=True,
+    help="How many seconds the faults last.",
+)
+@click.option("--seed", type=int, help="Decides the faults and the moves. Without it, a new seed is chosen.")
+@timing_option
+@click.option("--store", default="store", show_default=True, help="The directory that keeps the pages and logs.")
+def check_command(time_limit: float, seed: int | None, store: str, **given: Any) -> None:
+    """Test your own gateway under faults.
+
+    GATEWAY is your subclass of raftstore.Gateway, or a function that takes a node and returns one. Write it as
+    module:name or as path/to/file.py:name.
+
+    Three nodes run it on this machine, without root rights. Clients are added, moved and removed, while the nodes are
+    crashed, paused, cut off and drained. The exit status is 0 if the gateway is valid, 1 if it is convicted, and 2 if
+    it could not be checked.
+    """
+    seed = int.from_bytes(os.urandom(4), "big") if seed is None else seed
+    try:
+        status = _check(given, time_limit, seed, Path(os.path.expanduser(store)))
+    except WrongName as problem:
+        raise click.UsageError(str(problem)) from None
+    except (CouldNotCheck, KeyboardInterrupt) as problem:  # click would end with the status of a conviction.
+        click.echo(f"COULD NOT CHECK: {str(problem) or INTERRUPTED}")
+        status = UNKNOWN
+    except Exception:
+        traceback.print_exc()
+        status = CRASH
+    sys.exit(status)
+
+
+def _check(given: Mapping[str, Any], time_limit_s: float, seed: int, store: Path) -> int:
+    """Do one check, print its outcome, and return the exit status."""
+    subject = _subject(**given)
+    try:
+        directory = runs.make_directory(store, "check")
+    except OSError as problem:
+        raise WrongName(f"{store} cannot keep the run ({problem.strerror}); name another with --store") from None
+    again = _command_line(given, time_limit_s, seed)
+    click.echo(f"Checking {subject.name} for {time_limit_s:g} s, with seed {seed}.")
+    with scratch_directory() as scratch:
+        outcome = asyncio.run(_run(subject, scratch, seed, time_limit_s))
+        click.echo(outcome.text())
+        page = record.write(outcome, directory, seed=seed, replay=again)
+    if outcome.valid is not True:
+        click.echo(f"Seed {seed}. To repeat it: {again}")
+    click.echo(f"Who served whom when: {page}\nThe logs of the nodes are beside that page.")
+    return STATUSES[outcome.valid]
+
+
+def _subject(entry: str | None, entry_from: str | None, no_gate: bool, **given: Any) -> Subject:
+    if entry is not None and entry_from is not None:
+        raise WrongName("give either --entry or --entry-from")
+    return make_subject(entry=load(entry_from) if entry_from else entry, gate=not no_gate, **given)
+
+
+def _command_line(given: Mapping[str, Any], time_limit_s: float, seed: int) -> str:
+    words = ["python", "-m", "jepsen_like", "check", *filter(None, [given["gateway"]])]
+    for name in ("hook", "probe", "entry", "entry_from"):
+        if given[name] is not None:
+            words += [f"--{name.replace('_', '-')}", given[name]]
+    words += ["--no-gate"] if given["no_gate"] else []
+    for key, value in given["timing"].items():
+        words += ["--timing", f"{key}={value}"]
+    return shlex.join([*words, "--time-limit", f"{time_limit_s:g}", "--seed", str(seed)])
+
+
+async def _run(subject: Subject, scratch: Path, seed: int, time_limit_s: float) -> Outcome:
+    check = Check(subject, scratch)
+
+    async def whole() -> None:
+        await check.start()
+        await check.watched(schedule.carry_out(check, seed, time_limit_s, click.echo))
+        await check.finish()
+
+    work = asyncio.ensure_future(whole())
+    cancel_when_interrupted(work)
+    try:
+        await work
+    except Found:
+        pass
+    except CouldNotCheck as problem:
+        return Outcome(check, str(problem))
+    except asyncio.CancelledError:
+        return Outcome(check, INTERRUPTED)
+    finally:
+        await check.close()
+    return Outcome(check)

@@ -1,0 +1,139 @@
+"""The single faults of a check, and the operator who orders the failover from a crashed gateway without a gate."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from jepsen_like.check.account import Account
+from jepsen_like.check.gateways import Gateways
+from jepsen_like.check.journal import now_ns
+from jepsen_like.nemeses.network import both_ways
+from raftstore import RaftstoreError
+
+CRASH = "crash"
+PAUSE = "pause"
+CUT_OFF = "cut-off"
+DRAIN = "drain"
+ORDER = "failover order"
+OPERATOR_PAUSE_S = 0.2
+
+
+@dataclass
+class Fault:
+    """What was done to a node, from when to when."""
+
+    kind: str
+    node: str
+    begin_ns: int
+    end_ns: int | None = None
+
+
+class Faults:
+    """Breaks and mends the gateways, and keeps a list of what it did."""
+
+    def __init__(self, gateways: Gateways, accounts: Mapping[str, Account], clients: Sequence[str]) -> None:
+        self._gateways = gateways
+        self._accounts = accounts
+        self._clients = clients
+        self.done: list[Fault] = []
+        self.down: set[str] = set()  # nodes whose processes were ended on purpose
+        self._unordered: dict[str, int] = {}  # crashed gateways without a gate, and since when
+        self._turn = asyncio.Lock()  # An order must not wait at a paused node, and strike when it is no longer true.
+
+    async def crash(self, node: str) -> None:
+        """Kill the process. What it has started goes on."""
+        async with self._turn:
+            self._begin(CRASH, node)
+            self.down.add(node)
+            self._gateways.kill(node)
+            self._end(node, PAUSE)
+            if not self._accounts[node].has_gate:
+                self._unordered[node] = now_ns()
+
+    async def drain(self, node: str) -> None:
+        """Move the node's clients away, and shut it down gracefully."""
+        await self.resume(node)
+        self._begin(DRAIN, node)
+        self.down.add(node)
+        async with self._gateways.client(node) as api:
+            with contextlib.suppress(RaftstoreError):  # An operator stops it all the same.
+                await api.drain()
+        await self._gateways.stop(node)
+
+    async def restart(self, node: str) -> None:
+        """Start a node that has crashed or was drained."""
+        async with self._turn:
+            self._unordered.pop(node, None)
+            self._gateways.start(node)
+            self.down.discard(node)
+            self._end(node, CRASH, DRAIN)
+
+    async def pause(self, node: str) -> None:
+        """Stop the process where it is. What it has started goes on."""
+        async with self._turn:
+            if self._gateways.is_running(node):
+                self._begin(PAUSE, node)
+                self._gateways.pause(node)
+
+    async def resume(self, node: str) -> None:
+        """Let a paused process go on."""
+        if self._gateways.is_paused(node):
+            self._gateways.resume(node)
+        self._end(node, PAUSE)
+
+    async def cut_off(self, node: str) -> None:
+        """Cut all links between this node and the others."""
+        async with self._turn:
+            self._begin(CUT_OFF, node)
+            await self._cut()
+
+    async def reconnect(self, node: str) -> None:
+        """Let the links of a node work again."""
+        self._end(node, CUT_OFF)
+        await self._cut()
+
+    async def end(self, node: str) -> None:
+        """End all faults of one node."""
+        await self.reconnect(node)
+        await self.resume(node)
+        if node in self.down:
+            await self.restart(node)
+
+    async def end_all(self) -> None:
+        for node in self._gateways.nodes:
+            await self.end(node)
+
+    async def _cut(self) -> None:
+        alone = [fault.node for fault in self.done if fault.kind == CUT_OFF and fault.end_ns is None]
+        await self._gateways.cut({(a, b) for a, b in both_ways(alone, self._gateways.nodes) if a != b})
+
+    def _begin(self, kind: str, node: str) -> None:
+        self.done.append(Fault(kind, node, now_ns()))
+
+    def _end(self, node: str, *kinds: str) -> None:
+        for fault in self.done:
+            if fault.node == node and fault.kind in kinds and fault.end_ns is None:
+                fault.end_ns = now_ns()
+
+    async def play_operator(self) -> None:
+        """Type `raftstore failover` for each crashed gateway without a gate, unless the probe says that it serves."""
+        while True:
+            await asyncio.sleep(OPERATOR_PAUSE_S)
+            async with self._turn:
+                for node, crashed_ns in list(self._unordered.items()):
+                    account = self._accounts[node]
+                    is_known = account.was_probed(self._clients, crashed_ns)
+                    if is_known and not any(account.serves(client, crashed_ns) for client in self._clients):
+                        await self._order_failover(node)
+
+    async def _order_failover(self, node: str) -> None:
+        for other in self._gateways.reachable()[:1]:
+            self._accounts[node].excuse()  # before the order, whose outcome may stay unknown
+            async with self._gateways.client(other) as api:
+                with contextlib.suppress(RaftstoreError):  # The lease has not ended yet.
+                    await api.failover_all(node)
+                    del self._unordered[node]
+                    self.done.append(Fault(ORDER, node, now_ns(), now_ns()))

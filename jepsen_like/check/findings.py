@@ -1,0 +1,109 @@
+"""Holds the accounts of all gateways against the promises, and says which ones were broken."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from jepsen_like.check import hints
+from jepsen_like.check.account import NEVER_NS, Account
+from jepsen_like.checkers import dual_owner
+
+TWO = "two gateways served one client"
+REMOVED = "a removed client was served"
+LINGERED = "a client was served after its release"
+UNSERVED = "a client was not served in the end"
+KINDS = (TWO, REMOVED, LINGERED, UNSERVED)  # from the worst to the least
+
+# A gate opens for a lease that follows a removal only when the client has left. So one lease would be enough.
+REMOVAL_LEASES = 2
+
+
+class Finding(NamedTuple):
+    """One broken promise. Its sentence begins with the client."""
+
+    kind: str
+    client: str
+    at_ns: int
+    sentence: str
+    hint: str
+
+
+@dataclass
+class Removal:
+    """From when to when a client was certainly removed, and since when it may have been."""
+
+    client: str
+    asked_ns: int
+    done_ns: int = NEVER_NS
+    back_ns: int = NEVER_NS
+
+    @property
+    def is_done(self) -> bool:
+        return self.done_ns != NEVER_NS
+
+
+class Judge:
+    """Looks at the accounts as they are now. The list of `removals` grows while the check runs."""
+
+    def __init__(self, accounts: Sequence[Account], removals: Sequence[Removal], lease_ms: int) -> None:
+        self._accounts = {account.node: account for account in accounts}
+        self._removals = removals
+        self._lease_ns = lease_ms * 1_000_000
+
+    def findings(self, clients: Sequence[str]) -> list[Finding]:
+        """Return what no later event can make good."""
+        two = [finding for client in clients for finding in self._two_gateways(client)]
+        return [*two, *self._served_after_removal(), *self._served_after_release(clients)]
+
+    def _two_gateways(self, client: str) -> Iterator[Finding]:
+        sights = [sight for account in self._accounts.values() for sight in account.sights(client)]
+        for first, second in dual_owner.at_once(sights):
+            at_ns = second.begin
+            former, later = sorted((first.node, second.node), key=lambda node: self._carried_ns(node, client, at_ns))
+            length = f", for at least {_ms(min(first.end, second.end) - at_ns)}" if second.is_exact else ""
+            sentence = f"{client} was served by {former} and {later} at once{length}"
+            yield Finding(TWO, client, at_ns, sentence, self._hint(former, client, at_ns))
+
+    def _carried_ns(self, node: str, client: str, at_ns: int) -> int:
+        story = self._accounts[node].story(client, at_ns)
+        return story[0][0] if story else 0
+
+    def _served_after_removal(self) -> Iterator[Finding]:
+        """A gateway without a gate may serve a removed client for as long as it is cut off, so it has no bound."""
+        for removal in self._removals:
+            due_ns = removal.done_ns + REMOVAL_LEASES * self._lease_ns
+            for account in self._accounts.values():
+                for sight in account.sights(removal.client) if account.is_gated else ():
+                    at_ns = dual_owner.last_moment(sight)
+                    if due_ns < at_ns and sight.end < removal.back_ns:
+                        yield self.still_served(removal, account.node, at_ns)
+                        break
+
+    def _served_after_release(self, clients: Sequence[str]) -> Iterator[Finding]:
+        for node, account in self._accounts.items():
+            for client, witness, released_ns, asked_ns in account.lingerings:
+                if client in clients:
+                    late = f"{_ms(asked_ns - released_ns)} after its release had returned"
+                    sentence = f"{client} was still served by {node}, says {witness}, {late}"
+                    yield Finding(LINGERED, client, asked_ns, sentence, self._hint(node, client, asked_ns))
+
+    def still_served(self, removal: Removal, node: str, at_ns: int) -> Finding:
+        """Return the finding that this gateway served a removed client at this time."""
+        client = removal.client
+        sentence = f"{client} was still served by {node} {_ms(at_ns - removal.done_ns)} after it had been removed"
+        return Finding(REMOVED, client, at_ns, sentence, self._hint(node, client, at_ns))
+
+    def unserved(self, client: str, at_ns: int) -> Finding:
+        """Return the finding that nobody serves this client."""
+        sentence = f"{client} is served by no gateway, although all nodes have long been healthy"
+        return Finding(UNSERVED, client, at_ns, sentence, hints.for_not_serving(self._accounts.values(), client, at_ns))
+
+    def _hint(self, node: str, client: str, at_ns: int) -> str:
+        is_removed = any(one.client == client and one.asked_ns <= at_ns < one.back_ns for one in self._removals)
+        return hints.for_serving(self._accounts[node], client, at_ns, is_removed=is_removed)
+
+
+def _ms(nanoseconds: int) -> str:
+    return f"{nanoseconds / 1e6:,.{1 if nanoseconds < 10**7 else 0}f} ms"

@@ -1,0 +1,30 @@
+"""The pytest fixture `check_gateway`. Put `pytest_plugins = ["jepsen_like.check.fixture"]` into your conftest.
+
+It has no entry point, because pytest would then load it in every run and rewrite the assertions of all of raftstore.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from jepsen_like.check.blocking import GatewayCheck
+
+
+@pytest.fixture
+def check_gateway(tmp_path: Path) -> Iterator[Callable[..., GatewayCheck]]:
+    """A function that takes the arguments of `GatewayCheck`, and returns a check that runs.
+
+    If the test has not called `verify`, that happens when it ends.
+    """
+    with contextlib.ExitStack() as checks:
+
+        def start(*arguments: Any, **options: Any) -> GatewayCheck:
+            __tracebackhide__ = True
+            return checks.enter_context(GatewayCheck(*arguments, **{"store": tmp_path / "store", **options}))
+
+        yield start

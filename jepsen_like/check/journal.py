@@ -1,0 +1,59 @@
+"""The file in which the process of a gateway notes what its data path does and says, one JSON object per line.
+
+A note is in the file before the process goes on, so it outlives a crash. All times are on CLOCK_BOOTTIME, which all
+processes of a machine share. Each note has its kind in `f` and its time in `at`:
+
+    start                         The process has made its gateway: `gate`, `prefix`.
+    attach, gate                  The stand-in was attached, or has the deadline `until`.
+    call, done, error             `what` is "carry", "release" or "reset", for `client`. An error has a `text`.
+    listed                        What `endpoints` has returned: `clients`, and when it was `asked`.
+    tick                          The process lives: `has_lease`, `why_not`, and the epochs that it `owns`.
+    failed, gave-up               The process ends, because its gateway could not start or has stopped: `text`.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+from typing import Any
+
+from raftstore.system.clock import SystemClock
+
+Note = dict[str, Any]
+
+now_ns = SystemClock.now_ns
+
+
+class JournalWriter:
+    """Adds notes to a journal. Any thread may do that."""
+
+    def __init__(self, path: Path) -> None:
+        self._descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+        os.write(self._descriptor, b"\n")  # The former process may have been killed in the middle of a line.
+
+    def note(self, f: str, **fields: Any) -> None:
+        os.write(self._descriptor, json.dumps({"f": f, "at": now_ns(), **fields}).encode() + b"\n")
+
+
+class JournalReader:
+    """Reads a journal while it grows."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._offset = 0
+        path.touch()
+
+    def new_notes(self) -> list[Note]:
+        """Return the notes that were added since the last call."""
+        with self._path.open("rb") as file:
+            file.seek(self._offset)
+            whole, newline, _ = file.read().rpartition(b"\n")
+        self._offset += len(whole) + len(newline)
+        notes = []
+        for line in whole.split(b"\n"):
+            try:
+                notes.append(json.loads(line))
+            except ValueError:
+                continue  # It is empty or torn. What a torn note announces has not happened.
+        return notes

@@ -1,0 +1,233 @@
+"""One node with the user's gateway or hook, as a process. It notes in a journal what the data path does and says.
+
+`python -m jepsen_like.check.node_process ORDER` runs until SIGTERM. `gateways.py` writes the order, which is JSON.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+import json
+import signal
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from jepsen_like.check.journal import JournalWriter, now_ns
+from jepsen_like.check.user_code import CouldNotCheck, explain, load
+from raftstore import ClusterConfig, Gateway, Node, Session
+from raftstore.gateway.api import parts_of
+from raftstore.gateway.hook_program import HookProgram
+from raftstore.hook import GatedPlace, Hook
+from raftstore.service import configure_logging
+from raftstore.stand_in import StandInGate, deadline_file
+
+SAMPLE_S = 0.05  # between two calls of `endpoints`
+TICK_S = 0.1
+JOIN_WAIT_MS = 86_400_000  # A node that starts while it is cut off waits until the check ends.
+
+
+class WatchedGate(StandInGate):
+    """A stand-in whose notes never call it open for longer than it was."""
+
+    def __init__(self, journal: JournalWriter, path: Path, name: str, *, is_attached: bool) -> None:
+        super().__init__(path, name, is_attached=is_attached)
+        self._journal = journal
+        if is_attached:
+            journal.note("attach")
+
+    def _attach(self, device: str, use: str, programs: dict[str, str], **values: int) -> None:
+        self._journal.note("attach")
+        super()._attach(device, use, programs, **values)
+
+    def open_until(self, boottime_ns: int, version: int = 0) -> None:
+        before_ns = self.deadline_ns
+        if boottime_ns < before_ns:
+            self._journal.note("gate", until=boottime_ns)
+        super().open_until(boottime_ns, version)
+        if boottime_ns > before_ns:
+            self._journal.note("gate", until=boottime_ns)
+
+
+@contextlib.contextmanager
+def noted_call(journal: JournalWriter, what: str, client: object, session: object = None) -> Iterator[None]:
+    """Note when a call into the data path begins, and how it ends."""
+    journal.note("call", what=what, client=client)
+    try:
+        yield
+    except BaseException as problem:
+        text = explain(problem) if isinstance(problem, Exception) else ""  # A cancelled call is nobody's mistake.
+        journal.note("error", what=what, client=client, text=text)
+        raise
+    journal.note("done", what=what, client=client, session=session)
+
+
+class WatchedDataPath:
+    """Stands between the library and the user's gateway. What that calls on itself does not pass here."""
+
+    def __init__(self, gateway: Gateway, journal: JournalWriter) -> None:
+        self._gateway = gateway
+        self._journal = journal
+        self._asking = asyncio.Lock()  # In production no two calls of `endpoints` overlap.
+        self._has_changed = asyncio.Event()
+
+    @property
+    def prefix(self) -> str:
+        return self._gateway.prefix
+
+    async def _call(self, method: str, *arguments: object) -> Any:
+        result = getattr(self._gateway, method)(*arguments)
+        if not inspect.isawaitable(result):
+            raise TypeError(f"`{method}` must be an `async def`")
+        return await result
+
+    async def carry(self, session: Session, entry: bytes) -> None:
+        with noted_call(self._journal, "carry", session.session_id, session.as_dict()):
+            await self._call("carry", session, entry)
+        self._has_changed.set()
+
+    async def release(self, session_id: str) -> None:
+        with noted_call(self._journal, "release", str(session_id)):
+            await self._call("release", session_id)
+        self._has_changed.set()
+
+    async def endpoints(self) -> Mapping[str, str | None]:
+        async with self._asking:
+            asked_ns = now_ns()
+            try:
+                found = await self._call("endpoints")
+                if not isinstance(found, Mapping):
+                    raise TypeError(f"`endpoints` must return a mapping, and has returned a {type(found).__name__}")
+            except Exception as problem:
+                self._journal.note("error", what="endpoints", client=None, text=explain(problem))
+                raise
+            self._journal.note("listed", asked=asked_ns, clients=[str(name) for name in found])
+            return found
+
+    async def prepare(self) -> None:
+        await self._call("prepare")
+
+    async def close(self) -> None:
+        await self._call("close")
+
+    def problem(self) -> str | None:
+        return self._gateway.problem()
+
+    def warnings(self) -> Sequence[str]:
+        return self._gateway.warnings()
+
+    async def sample(self) -> None:
+        """Ask `endpoints` again and again, and at once after each change."""
+        while True:
+            self._has_changed.clear()
+            with contextlib.suppress(Exception):  # It is in the journal.
+                await self.endpoints()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(SAMPLE_S):
+                    await self._has_changed.wait()
+
+
+class WatchedProgram(HookProgram):
+    """Notes the calls of a hook under the names of a gateway's methods."""
+
+    def __init__(self, path: str, journal: JournalWriter) -> None:
+        super().__init__(path)
+        self._journal = journal
+
+    async def call(self, what: str, session: Mapping[str, object] | None = None) -> None:
+        client = None if session is None else session["session_id"]
+        is_carry = what == "acquire"
+        with noted_call(self._journal, "carry" if is_carry else what, client, session if is_carry else None):
+            await super().call(what, session)
+
+
+async def _make_gateway(node: Node, maker: Callable[..., Any], journal: JournalWriter) -> Gateway:
+    gateway = maker(node)
+    if inspect.isawaitable(gateway):
+        gateway = await gateway
+    if not isinstance(gateway, Gateway):
+        raise CouldNotCheck(f"the function has returned {gateway!r}, which is no raftstore.Gateway")
+    try:
+        parts = parts_of(gateway)
+    except KeyError:
+        raise CouldNotCheck(f"{type(gateway).__name__}.__init__ must call super().__init__(node)") from None
+    parts.data_path = WatchedDataPath(gateway, journal)
+    deadline = parts.common.deadline
+    asked_for = deadline.open_gate
+    if asked_for is not None:
+        is_stand_in = isinstance(asked_for, partial) and asked_for.func is StandInGate
+        deadline.open_gate = partial(WatchedGate, journal, deadline_file(node), is_attached=is_stand_in)
+    journal.note("start", gate=asked_for is not None, prefix=gateway.prefix)
+    return gateway
+
+
+def _make_hook(node: Node, program: str, journal: JournalWriter, *, has_gate: bool) -> Hook:
+    open_gate = partial(WatchedGate, journal, deadline_file(node), is_attached=False)
+    hook = Hook(node, program, [GatedPlace("tun0")] if has_gate else [], open_gate)
+    hook._program = WatchedProgram(program, journal)
+    journal.note("start", gate=has_gate, prefix="")
+    return hook
+
+
+async def _start(node: Node, order: Mapping[str, Any], journal: JournalWriter) -> Gateway | Hook:
+    """Start a hook as `raftstore run` does, and a gateway as docs/embed.md shows it."""
+    serving: Gateway | Hook
+    if order["hook"]:
+        serving = _make_hook(node, order["hook"], journal, has_gate=order["hook_has_gate"])
+        await node.start(wait_ms=None)
+    else:
+        maker = load(order["gateway"])
+        await node.start(wait_ms=JOIN_WAIT_MS)
+        serving = await _make_gateway(node, maker, journal)
+    await serving.start()
+    return serving
+
+
+async def _tick(serving: Gateway | Hook, journal: JournalWriter) -> None:
+    node = serving.node
+    while True:
+        clients = serving.clients if isinstance(serving, Gateway) else dict(node._runtime.owned.held())
+        owns = {client: epoch for client in clients if (epoch := node.owned_epoch(client)) is not None}
+        journal.note("tick", has_lease=node.lease_until_ns > now_ns(), why_not=serving.why_not_serving(), owns=owns)
+        await asyncio.sleep(TICK_S)
+
+
+async def _serve(order: Mapping[str, Any], journal: JournalWriter) -> None:
+    # A hook must run on the loop of its node.
+    node = Node(ClusterConfig.load(order["config"]), order["node"], api=True, own_thread=not order["hook"])
+    try:
+        serving = await _start(node, order, journal)
+    except (Exception, SystemExit) as problem:
+        journal.note("failed", text=str(problem) if isinstance(problem, CouldNotCheck) else explain(problem))
+        await node.stop()
+        return
+    stop = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
+    tasks: list[asyncio.Task[Any]] = [asyncio.create_task(_tick(serving, journal))]
+    if isinstance(serving, Gateway) and isinstance(data_path := parts_of(serving).data_path, WatchedDataPath):
+        tasks.append(asyncio.create_task(data_path.sample()))
+    failed = asyncio.create_task(serving.wait_failed())
+    stopped = asyncio.create_task(stop.wait())
+    await asyncio.wait((failed, stopped), return_when=asyncio.FIRST_COMPLETED)
+    if failed.done():
+        journal.note("gave-up", text=str(failed.exception() or failed.result()))
+    for task in (*tasks, failed, stopped):
+        task.cancel()
+    try:
+        await serving.stop()
+    except Exception as problem:
+        journal.note("error", what="close", client=None, text=explain(problem))
+
+
+def main() -> None:
+    order = json.loads(sys.argv[1])
+    sys.path[:] = order["path"]
+    configure_logging(order["node"], "info", "text")
+    asyncio.run(_serve(order, JournalWriter(Path(order["journal"]))))
+
+
+if __name__ == "__main__":
+    main()

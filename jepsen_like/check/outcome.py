@@ -1,0 +1,109 @@
+"""Puts the end of a check into words."""
+
+from __future__ import annotations
+
+import textwrap
+from collections import Counter
+from dataclasses import dataclass
+
+from jepsen_like.check.faults import ORDER, Fault
+from jepsen_like.check.findings import KINDS
+from jepsen_like.check.run import Check
+from jepsen_like.checkers.verdict import Valid
+
+FAULTS_TOLD = 5
+ERRORS_TOLD = 3
+WIDTH = 100
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """A check that has ended. `obstacle` says why there is no verdict, unless something was found before."""
+
+    check: Check
+    obstacle: str = ""
+
+    @property
+    def valid(self) -> Valid:
+        if self.check.findings:
+            return False
+        return "unknown" if self.obstacle else True
+
+    def text(self) -> str:
+        """Return the verdict, with all that the user needs to act on it."""
+        if self.valid is False:
+            verdict = self._conviction()
+        elif self.valid is True:
+            verdict = ["VALID: no client was served twice or after its removal, and in the end each one was served."]
+        else:
+            verdict = [f"COULD NOT CHECK: {self.in_own_words(self.obstacle)}"]
+        summary = [_wrapped(line) for line in self.summary()] if self.check.was_served else []
+        return "\n".join([*summary, *self.check.remarks, *self._errors(), "", *verdict]).strip()
+
+    def summary(self) -> list[str]:
+        """Return what the run has tried, and by what it was judged."""
+        check = self.check
+        faults = Counter(fault.kind for fault in check.faults.done)
+        calls = sum((account.successes for account in check.accounts.values()), Counter[str]())
+        return [
+            self._about_gate(),
+            self._about_witnesses(),
+            f"Faults: {', '.join(f'{count} x {kind}' for kind, count in faults.items()) or 'none'}.",
+            f"Clients: {len(check.clients)} added, {len(check.removals)} removed. "
+            f"The gateways let one in {calls['carry']} times, and released one {calls['release']} times.",
+        ]
+
+    def _about_gate(self) -> str:
+        if any(account.has_gate for account in self.check.accounts.values()):
+            return "Gate: a stand-in, so takeover is automatic. Packets count only while its deadline lets them pass."
+        unless = ", unless the probe says that its packets still pass" if self.check.probers else ""
+        return (
+            "Gate: none. As in production, the clients of a paused or cut-off gateway wait for it. "
+            f"After a crash the check gives the operator's order to fail over{unless}."
+        )
+
+    def _about_witnesses(self) -> str:
+        own = "the exit statuses of the hook" if self.check.subject.hook else "`carry`, `release` and `endpoints`"
+        if self.check.probers:
+            return f"Judged by the probe and by {own}."
+        return f"Judged by {own}. Only a probe can tell whether packets pass."
+
+    def _errors(self) -> list[str]:
+        errors = sum((account.errors for account in self.check.accounts.values()), Counter[tuple[str, str]]())
+        alike: dict[tuple[str, str], list[tuple[str, int]]] = {}  # Errors of one line differ only in their clients.
+        for (method, text), count in errors.items():
+            alike.setdefault((method, text.rpartition("\n")[0]), []).append((text, count))
+        return [
+            f"`{self.method(method)}` has failed {sum(count for _, count in found)} x, for example:\n{found[0][0]}"
+            for (method, _), found in list(alike.items())[:ERRORS_TOLD]
+        ]
+
+    def method(self, name: str) -> str:
+        """Return what the user's code calls this method."""
+        return "acquire" if self.check.subject.hook and name == "carry" else name
+
+    def _conviction(self) -> list[str]:
+        findings = self.check.findings
+        worst = min(findings, key=lambda finding: (KINDS.index(finding.kind), finding.at_ns))
+        before = [fault for fault in self.check.faults.done if fault.begin_ns <= worst.at_ns]
+        others = Counter(finding.kind for finding in findings if finding.kind != worst.kind)
+        return [
+            f"CONVICTED: {worst.kind}.",
+            f"  At {self.check.seconds(worst.at_ns):.2f} s, {worst.sentence}.",
+            _wrapped(f"Likely mistake: {self.in_own_words(worst.hint)}", "  "),
+            f"  Faults before it{', the last ones' if len(before) > FAULTS_TOLD else ''}:{'' if before else ' none'}",
+            *(f"    {self._fault(fault)}" for fault in before[-FAULTS_TOLD:]),
+            *(f"  Also found: {count} x {kind}." for kind, count in others.items()),
+        ]
+
+    def in_own_words(self, text: str) -> str:
+        """Return a text with the names that the user's code has."""
+        return text.replace("`carry`", f"`{self.method('carry')}`")
+
+    def _fault(self, fault: Fault) -> str:
+        end = "" if fault.end_ns is None or fault.kind == ORDER else f", until {self.check.seconds(fault.end_ns):.2f} s"
+        return f"{self.check.seconds(fault.begin_ns):.2f} s: {fault.kind} of {fault.node}{end}"
+
+
+def _wrapped(text: str, indent: str = "") -> str:
+    return textwrap.fill(text, WIDTH, initial_indent=indent, subsequent_indent=f"{indent}  ", break_on_hyphens=False)

@@ -1,0 +1,356 @@
+"""One check from its start to its verdict: three gateways, their clients, single faults, and the watch over all."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+from jepsen_like.check import hints
+from jepsen_like.check.account import Account
+from jepsen_like.check.clients import HookClients, TableClients
+from jepsen_like.check.faults import Faults
+from jepsen_like.check.findings import LINGERED, Finding, Judge, Removal
+from jepsen_like.check.gateways import NODES, Gateways, home_of, journal_of
+from jepsen_like.check.journal import JournalReader, now_ns
+from jepsen_like.check.probing import Prober
+from jepsen_like.check.subject import Subject
+from jepsen_like.check.user_code import CouldNotCheck
+from jepsen_like.cluster.cluster import ClusterError
+from raftstore import InvalidArgument, RaftstoreError
+
+LOOK_S = 0.05
+JUDGE_S = 0.25  # or ten times as long as the last judging took
+FRESH_NS = 10**9  # An older sign of life says nothing about the present.
+PATIENCE_S = 10.0  # for how long all nodes must have been healthy and idle before a client counts as unserved
+CHECK_WAIT_MAX_S = 90.0
+AFTERMATH_S = 5.0  # A client that lingers may be about to be served twice, which is the clearer finding.
+MOVE_AGAIN_S = 0.5
+OWN_ENDS_MAX = 5
+FIRST_ERRORS_MAX = 6
+
+T = TypeVar("T")
+
+
+class Found(Exception):  # noqa: N818 - an outcome
+    """A promise was broken, so there is no need to go on. `Check.findings` has the details."""
+
+
+class Check:
+    """Runs in `directory`. All methods that wait raise Found or CouldNotCheck as soon as either is certain."""
+
+    def __init__(self, subject: Subject, directory: Path) -> None:
+        self.subject = subject
+        self.began_ns = now_ns()
+        self.gateways = Gateways(subject, directory)
+        self.accounts = {node: Account(node, has_probe=subject.probe is not None) for node in NODES}
+        self.clients: list[str] = []  # all that there ever were
+        self.wanted: list[str] = []
+        self.removals: list[Removal] = []
+        self.findings: list[Finding] = []
+        self.remarks: list[str] = []
+        self.was_served = False
+        self.faults = Faults(self.gateways, self.accounts, self.clients)
+        self._table = TableClients(self.gateways)
+        self._hook = HookClients(self.gateways)
+        self._judge = Judge(list(self.accounts.values()), self.removals, subject.lease_ms)
+        self._journals = {node: JournalReader(journal_of(directory, node)) for node in NODES}
+        self.probers = {
+            node: Prober(subject.probe, node, home_of(directory, node), self.clients)
+            for node in NODES
+            if subject.probe is not None
+        }
+        self._added = 0
+        self._own_ends = 0
+        self._last_words: dict[str, str] = {}
+        self._arriving = asyncio.Lock()  # No client of a hook arrives while it is removed.
+        self._tasks: list[asyncio.Task[None]] = []
+
+    def seconds(self, at_ns: int | None = None) -> float:
+        """Return this time, or the present one, in seconds since the check began."""
+        return ((now_ns() if at_ns is None else at_ns) - self.began_ns) / 1e9
+
+    # --- the beginning and the end ------------------------------------------------------------------------------------
+    async def start(self) -> None:
+        """Return when three gateways run. The caller must call `close`, whatever happens."""
+        try:
+            await self.gateways.launch()
+        except RaftstoreError as problem:
+            raise CouldNotCheck(f"the cluster cannot be set up: {problem}") from None
+        self._tasks.append(asyncio.create_task(self._watch()))
+        try:
+            await self.watched(self.gateways.begin())
+        except ClusterError as problem:
+            self._read()  # A journal may have a better reason.
+            raise CouldNotCheck(str(problem)) from None
+        await self._until(lambda: all(one.tick["at"] for one in self.accounts.values()), "the gateways to start")
+        for prober in self.probers.values():
+            prober.start()
+        self._tasks.append(asyncio.create_task(self.faults.play_operator()))
+        if self.subject.hook:
+            self._tasks.append(asyncio.create_task(self._reconnect()))
+
+    async def finish(self) -> None:
+        """End all faults, and return when each client is served and no removed one is."""
+        await self.watched(self.faults.end_all())
+        await self.settle()
+        self._read()
+        self._look_for_findings()
+        if self.findings:
+            raise Found
+        if not self.was_served:
+            raise CouldNotCheck("no client was ever served, so nothing was checked")
+        for method, _ in (key for account in self.accounts.values() for key in account.errors):
+            if method != "close" and not any(account.successes[method] for account in self.accounts.values()):
+                raise CouldNotCheck(f"`{method}` has failed each time that it was called")
+
+    async def close(self) -> None:
+        """End all processes and threads."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        for prober in self.probers.values():
+            prober.stop()
+        await self.gateways.close()
+
+    # --- the watch ----------------------------------------------------------------------------------------------------
+    async def watched(self, work: Coroutine[Any, Any, T]) -> T:
+        """Do this work, unless the watch finds a reason to stop first."""
+        task = asyncio.create_task(work)
+        try:
+            done, _ = await asyncio.wait((task, *self._tasks), return_when=asyncio.FIRST_COMPLETED)
+            for watcher in done - {task}:
+                watcher.result()  # It ends only with an exception.
+            return task.result()
+        finally:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+
+    async def _watch(self) -> None:
+        due = 0.0
+        while not self.findings:
+            await asyncio.sleep(LOOK_S)
+            ended = [node for node in NODES if node not in self.faults.down and not self.gateways.is_running(node)]
+            self._read()
+            for node in ended:
+                self._start_again(node)
+            if (began := time.monotonic()) > due:
+                self._look_for_findings()
+                due = began + max(JUDGE_S, 10 * (time.monotonic() - began))
+        due = time.monotonic() + AFTERMATH_S
+        with contextlib.suppress(CouldNotCheck):
+            while time.monotonic() < due and all(finding.kind == LINGERED for finding in self.findings):
+                await asyncio.sleep(JUDGE_S)
+                self._read()
+                self._look_for_findings()
+        raise Found
+
+    def _look_for_findings(self) -> None:
+        self.findings = self._judge.findings(self.clients) or self.findings
+
+    def _read(self) -> None:
+        for node, account in self.accounts.items():
+            prober = self.probers.get(node)
+            answers = [] if prober is None else prober.new_answers()  # before the journal, as `Account.probed` needs
+            for note in self._journals[node].new_notes():
+                if note["f"] == "failed":
+                    again = " again, where an earlier process had run" if account.tick["at"] else ""
+                    raise CouldNotCheck(f"{node} could not start{again}:\n{note['text']}")
+                if note["f"] == "gave-up":
+                    self._last_words[node] = note["text"]
+                account.take(note)
+            for answer in answers:
+                account.probed(*answer)
+            if prober is not None and prober.failure:
+                raise CouldNotCheck(f"the probe has failed:\n{prober.failure}")
+        self.was_served = self.was_served or any(map(self.serving, self.clients))
+
+    def _start_again(self, node: str) -> None:
+        """Do what systemd does for a process that has ended by itself."""
+        why = self._last_words.pop(node, "") or f"its log ends with:\n{self.gateways.log_end(node)}"
+        self._own_ends += 1
+        if self._own_ends > OWN_ENDS_MAX or not self.accounts[node].tick["at"]:
+            raise CouldNotCheck(f"the process of {node} ends by itself: {why}")
+        self.remarks.append(f"The process of {node} ended by itself, and was started again: {why}")
+        self.gateways.start(node)
+
+    # --- clients ------------------------------------------------------------------------------------------------------
+    def serving(self, client: str, since_ns: int = 0) -> list[str]:
+        """Return the gateways that were seen to serve the client just now, and after this time."""
+        since_ns = max(since_ns, now_ns() - FRESH_NS) if not self.probers else since_ns
+        return [node for node, account in self.accounts.items() if account.serves(client, since_ns)]
+
+    async def add(self, client: str, entry: bytes | None = None) -> None:
+        """Add a client. A gateway begins to serve it about a lease later."""
+        if client in self.wanted:
+            raise ValueError(f"{client} is a client already")
+        self._added += 1
+        entry = self.subject.entry_of(client, self._added + 1) if entry is None else entry
+        for removal in self.removals:
+            if removal.client == client:
+                removal.back_ns = min(removal.back_ns, now_ns())
+        if client not in self.clients:
+            self.clients.append(client)
+        if not self.subject.hook:
+            await self._insist(partial(self._table.change, self._name_of(client), entry), f"add {client}")
+        self.wanted.append(client)
+
+    async def remove(self, client: str) -> None:
+        """Remove a client, and return when the cluster has committed that."""
+        removal = Removal(client, now_ns())
+        async with self._arriving:
+            self.wanted.remove(client)
+        self.removals.append(removal)
+        if self.subject.hook:
+            await self._insist(partial(self._hook.end, client), f"remove {client}")
+        else:
+            await self._insist(partial(self._table.change, self._name_of(client), None), f"remove {client}")
+        removal.done_ns = now_ns()
+
+    async def try_move(self, client: str, to: str) -> None:
+        """Ask once for a client to be moved. During a fault that may well be refused."""
+        with contextlib.suppress(RaftstoreError):
+            await self._table.move(client, to)
+
+    async def move(self, client: str, to: str) -> None:
+        """Move a client, and return when that gateway serves it. A move can be refused or undone, so ask again."""
+
+        async def ask() -> None:
+            while True:
+                await self.try_move(client, to)
+                await asyncio.sleep(MOVE_AGAIN_S)
+
+        asking = asyncio.create_task(ask())
+        try:
+            await self.wait_served(client, (to,))
+        finally:
+            asking.cancel()
+            await asyncio.gather(asking, return_exceptions=True)
+
+    def _name_of(self, client: str) -> str:
+        return f"{self.accounts[NODES[0]].prefix}{client}"
+
+    async def _insist(self, attempt: Callable[[], Awaitable[None]], what: str) -> None:
+        deadline = time.monotonic() + CHECK_WAIT_MAX_S
+        while True:
+            try:
+                return await attempt()
+            except RaftstoreError as problem:
+                if isinstance(problem, InvalidArgument) or time.monotonic() > deadline:
+                    raise CouldNotCheck(f"it was not possible to {what}: {problem}") from None
+            await asyncio.sleep(2 * LOOK_S)
+
+    async def _reconnect(self) -> None:
+        """Let the clients of a hook connect when nobody has them. One that was let in does not try again."""
+        tried_ns: dict[str, int] = {}
+        while True:
+            await asyncio.sleep(LOOK_S)
+            for turn, client in enumerate(list(self.wanted)):
+                if any(account.holds(client, now_ns() - FRESH_NS) for account in self.accounts.values()):
+                    tried_ns[client] = now_ns()
+                elif now_ns() - tried_ns.get(client, 0) > FRESH_NS:
+                    async with self._arriving:
+                        with contextlib.suppress(RaftstoreError):
+                            if client in self.wanted:
+                                await self._hook.arrive(client, turn)
+                    tried_ns[client] = now_ns()
+
+    # --- waiting ------------------------------------------------------------------------------------------------------
+    async def wait_served(self, client: str, among: tuple[str, ...] = NODES) -> str:
+        """Wait until one of these gateways is seen to serve the client, and return it."""
+        since_ns = now_ns()
+        async for is_overdue in self._looks(f"{client} to be served by {' or '.join(among)}"):
+            serving = self.serving(client, since_ns)
+            if found := [node for node in serving if node in among]:
+                return found[0]
+            if is_overdue and serving:
+                raise CouldNotCheck(f"{client} stays at {serving[0]}, and does not come to {' or '.join(among)}")
+            if is_overdue:
+                self._convict_of([client], [])
+        raise AssertionError("the looks never end")
+
+    async def settle(self) -> None:
+        """Wait until all gateways are ready, each client is served, and no removed one is."""
+        since_ns = now_ns()
+        seen_ns: dict[str, int] = {}
+        async for is_overdue in self._looks("the gateways to serve their clients, and only those"):
+            seen_ns |= {client: now_ns() for client in self.wanted if self.serving(client, since_ns)}
+            unready = [one for one in self.accounts.values() if one.tick["at"] < since_ns or one.tick["why_not"]]
+            if unready and not is_overdue:
+                since_ns = max(since_ns, min(one.tick["at"] for one in self.accounts.values()))
+                continue  # What a gate hides now shows when it has opened.
+            if not all(account.was_probed(self.clients, since_ns) for account in self.accounts.values()):
+                continue
+            unserved = [client for client in self.wanted if not self.serving(client, since_ns)]
+            if is_overdue:  # One lost packet of the probe convicts nobody.
+                unserved = [client for client in unserved if seen_ns.get(client, 0) < now_ns() - PATIENCE_S / 2 * 1e9]
+            kept = [
+                (removal, node)
+                for removal in self.removals
+                for node, account in self.accounts.items()
+                if removal.client not in self.wanted and account.may_serve(removal.client, since_ns)
+            ]
+            if not unserved and not kept:
+                self.remarks += [f"{one.node} did not become ready: {one.tick['why_not']}" for one in unready]
+                return
+            if is_overdue:
+                self._convict_of(unserved, kept)
+
+    def _convict_of(self, unserved: list[str], kept: list[tuple[Removal, str]]) -> None:
+        if not self.was_served:
+            raise CouldNotCheck(self._why_nothing_is_served())
+        self.findings += [self._judge.still_served(removal, node, now_ns()) for removal, node in kept]
+        self.findings += [self._judge.unserved(client, now_ns()) for client in unserved]
+        raise Found
+
+    def _why_nothing_is_served(self) -> str:
+        why = f"no client was ever served. {hints.for_not_serving(self.accounts.values(), self.clients[0], now_ns())}"
+        if not self.subject.hook and any(key[0] == "carry" for one in self.accounts.values() for key in one.errors):
+            why += " If your clients need other entries, say so with --entry or --entry-from, or `entry=` in a test."
+        refusal = next((prober.last_refusal for prober in self.probers.values() if prober.last_refusal), "")
+        return why + (f"\nThe probe has raised:\n{refusal}" if refusal else "")
+
+    async def _until(self, holds: Callable[[], bool], what: str) -> None:
+        async for _ in self._looks(what):
+            if holds():
+                return
+
+    async def _looks(self, what: str) -> AsyncIterator[bool]:
+        """Yield again and again whether the gateways have had all the time that they can need.
+
+        That counts looks and not seconds, and only while every node holds its lease and no call is under way. So a busy
+        machine gets more time, and at worst there is no verdict.
+        """
+        deadline = time.monotonic() + CHECK_WAIT_MAX_S + 4 * self.subject.lease_ms / 1_000
+        needed = (PATIENCE_S + 2 * self.subject.lease_ms / 1_000) / LOOK_S
+        accounts = self.accounts.values()
+        calm_looks = 0
+        calm_ns = 0  # when the gateways had had enough time. A slow probe must have been asked since.
+        while time.monotonic() < deadline:
+            await self.watched(asyncio.sleep(LOOK_S))
+            has_only_failed = self.clients and not any(one.successes["carry"] for one in accounts)
+            if has_only_failed and sum(one.errors.total() for one in accounts) > FIRST_ERRORS_MAX:
+                raise CouldNotCheck(self._why_nothing_is_served())
+            if not all(one.tick["has_lease"] and one.tick["at"] > now_ns() - FRESH_NS for one in accounts):
+                calm_looks = 0
+            elif not any(one.calls for one in accounts):
+                calm_looks += 1
+            if calm_looks <= needed:
+                calm_ns = now_ns()
+            yield calm_looks > needed and all(one.was_probed(self.clients, calm_ns) for one in accounts)
+        raise CouldNotCheck(f"the check has waited in vain for {what}. {self._what_holds_up()}")
+
+    def _what_holds_up(self) -> str:
+        for node, account in self.accounts.items():
+            for (method, client), called_ns in account.calls.items():
+                if called_ns < now_ns() - FRESH_NS:
+                    return f"`{method}` of {client} at {node} does not return."
+            if not account.tick["at"]:
+                return f"{node} has not started. Does its import or `prepare` hang?"
+            if not account.was_probed(self.clients, now_ns() - int(PATIENCE_S * 1e9)):
+                return f"The probe of {node} hangs or is very slow."
+        return "Not all nodes were healthy. Either a fault goes on, a method blocks, or the machine is too busy."

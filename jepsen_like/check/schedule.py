@@ -1,0 +1,103 @@
+"""What the command `check` does to the gateways and their clients. The seed decides it.
+
+Each kind of fault comes once before any comes again, and strikes a gateway that serves somebody. So a short run tries
+them all. The seed cannot decide how fast processes run, so two runs are alike but not the same.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+from jepsen_like.check.faults import CRASH, CUT_OFF, DRAIN, PAUSE
+from jepsen_like.check.gateways import NODES
+from jepsen_like.check.run import Check
+
+FIRST_CLIENTS = 4
+CLIENT_CHANGES = 12  # additions and removals in turn, spread over the run
+MOVE_PAUSE_S = (0.3, 0.9)
+CALM_S = (1.5, 2.5)
+LONG_LEASES = (2.0, 2.8)  # long enough for a takeover
+SHORT_LEASES = (0.0, 0.6)
+
+
+class Planned(NamedTuple):
+    """One fault, after a calm time."""
+
+    calm_s: float
+    kind: str
+    leases: float  # how long it lasts
+    pick: int  # chooses the gateway
+
+
+def plan(seed: int) -> Iterator[Planned]:
+    """Yield faults without end. The same seed gives the same ones."""
+    rng = random.Random(f"{seed}:faults")
+    long = [(kind, LONG_LEASES) for kind in (CRASH, PAUSE, CUT_OFF)] + [(DRAIN, SHORT_LEASES)]
+    short = [(kind, SHORT_LEASES) for kind in (CRASH, PAUSE, CUT_OFF)]
+    for faults in itertools.cycle((long, short)):
+        for kind, leases in rng.sample(faults, len(faults)):
+            yield Planned(rng.uniform(*CALM_S), kind, rng.uniform(*leases), rng.randrange(6))
+
+
+async def carry_out(check: Check, seed: int, time_limit_s: float, say: Callable[[str], None]) -> None:
+    """Add the first clients, and when they are served, inflict faults for this long."""
+    for number in range(1, FIRST_CLIENTS + 1):
+        await check.add(f"client-{number}")
+    await check.settle()
+    end_s = asyncio.get_running_loop().time() + time_limit_s
+    lanes = [
+        asyncio.create_task(_faults(check, seed, end_s, say)),
+        asyncio.create_task(_moves(check, random.Random(f"{seed}:moves"), end_s)),
+        asyncio.create_task(_changes(check, random.Random(f"{seed}:clients"), end_s)),
+    ]
+    try:
+        await asyncio.gather(*lanes)
+    finally:
+        for lane in lanes:
+            lane.cancel()
+        await asyncio.gather(*lanes, return_exceptions=True)
+
+
+async def _slept(seconds: float, end_s: float) -> bool:
+    """Sleep for this long but not beyond the end, and return whether the run goes on."""
+    left_s = end_s - asyncio.get_running_loop().time()
+    await asyncio.sleep(min(seconds, left_s))
+    return seconds < left_s
+
+
+async def _faults(check: Check, seed: int, end_s: float, say: Callable[[str], None]) -> None:
+    faults = check.faults
+    inflict = {CRASH: faults.crash, PAUSE: faults.pause, CUT_OFF: faults.cut_off, DRAIN: faults.drain}
+    for fault in plan(seed):
+        if not await _slept(fault.calm_s, end_s):
+            return
+        busy = sorted({node for client in check.wanted for node in check.serving(client)}) or list(NODES)
+        node = busy[fault.pick % len(busy)]
+        say(f"{check.seconds():6.1f} s  {fault.kind} of {node}")
+        await inflict[fault.kind](node)
+        await asyncio.sleep(fault.leases * check.subject.lease_ms / 1_000)
+        await faults.end(node)
+
+
+async def _moves(check: Check, rng: random.Random, end_s: float) -> None:
+    while await _slept(rng.uniform(*MOVE_PAUSE_S), end_s):
+        client = check.wanted[int(rng.random() * len(check.wanted))]
+        serving = check.serving(client)
+        targets = [node for node in rng.sample(NODES, len(NODES)) if node not in serving]
+        for to in targets[:1]:
+            await check.try_move(client, to)
+
+
+async def _changes(check: Check, rng: random.Random, end_s: float) -> None:
+    pause_s = max(1.0, (end_s - asyncio.get_running_loop().time()) / (CLIENT_CHANGES + 1))
+    for change in range(CLIENT_CHANGES):
+        if not await _slept(pause_s, end_s):
+            return
+        if change % 2:
+            await check.add(f"client-{len(check.clients) + 1}")
+        else:
+            await check.remove(rng.choice(check.wanted[:-1]))  # The newest one may not be served yet.

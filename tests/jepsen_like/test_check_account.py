@@ -1,0 +1,152 @@
+"""What the notes of two gateways prove, and what they do not. Times are milliseconds."""
+
+import pytest
+
+from jepsen_like.check.account import Account
+from jepsen_like.check.findings import LINGERED, REMOVED, TWO, Judge, Removal
+from jepsen_like.check.journal import JournalReader, JournalWriter
+
+MS = 1_000_000
+
+
+class Told:
+    """Tells an account about the client alice."""
+
+    def __init__(self, node, *, gate=False, has_probe=False):
+        self.account = Account(node, has_probe=has_probe)
+        self.start(1, gate=gate)
+        if gate:
+            self.note("attach", 2)
+
+    def note(self, f, at, **fields):
+        self.account.take({"f": f, "at": at * MS, **fields})
+
+    def start(self, at, *, gate=False):
+        self.note("start", at, gate=gate, prefix="client/")
+
+    def gate(self, at, until):
+        self.note("gate", at, until=until * MS)
+
+    def call(self, what, called, returned):
+        self.note("call", called, what=what, client="alice")
+        self.note("done", returned, what=what, client="alice", session=None)
+
+    def listed(self, asked, answered, clients=("alice",)):
+        self.note("listed", answered, asked=asked * MS, clients=clients)
+
+    def probed(self, asked, answered):
+        self.account.probed("alice", True, asked * MS, answered * MS)
+
+
+def kinds(*told, removals=()):
+    return {finding.kind for finding in Judge([one.account for one in told], removals, 100).findings(["alice"])}
+
+
+def serving(begin, end):
+    other = Told("vpn-2")
+    other.call("carry", begin, begin)
+    other.listed(end, end)
+    return other
+
+
+@pytest.mark.parametrize("witness", ["listed", "probed"])
+def test_an_answer_that_arrives_late_proves_nothing_about_its_arrival(witness):
+    first = Told("vpn-1", has_probe=witness == "probed")
+    first.call("carry", 10, 11)
+    getattr(first, witness)(20, 21)
+    first.call("release", 40, 50)
+    getattr(first, witness)(30, 900)
+    assert kinds(first, serving(60, 1_000)) == set()
+
+
+def test_an_answer_from_after_the_release_convicts():
+    first = Told("vpn-1")
+    first.call("carry", 10, 11)
+    first.call("release", 40, 50)
+    first.listed(51, 52)
+    assert kinds(first, serving(60, 1_000)) == {LINGERED}
+    first.listed(70, 71)
+    assert kinds(first, serving(60, 1_000)) == {LINGERED, TWO}
+
+
+def test_a_client_that_left_and_came_back_between_two_answers_was_not_served_in_between():
+    first = Told("vpn-1", has_probe=True)
+    first.call("carry", 10, 11)
+    first.probed(20, 21)
+    first.call("release", 40, 50)
+    first.call("carry", 200, 210)
+    first.probed(150, 220)  # It was asked after the release, and may have looked after the carry.
+    first.probed(230, 231)
+    assert kinds(first, serving(60, 190)) == set()
+
+
+@pytest.mark.parametrize(("deadline", "found"), [(100, set()), (101, {TWO})])
+def test_packets_count_only_until_the_deadline_of_the_gate(deadline, found):
+    first = Told("vpn-1", gate=True, has_probe=True)
+    first.gate(5, deadline)
+    first.call("carry", 10, 11)
+    first.probed(20, 21)
+    first.probed(500, 501)
+    assert kinds(first, serving(100, 1_000)) == found
+
+
+def test_a_gate_that_was_shut_early_stays_shut_until_it_opens_again():
+    first = Told("vpn-1", gate=True)
+    first.gate(5, 400)
+    first.call("carry", 10, 11)
+    first.gate(90, 0)
+    first.gate(300, 700)
+    first.listed(500, 501)
+    assert kinds(first, serving(100, 290)) == set()
+    assert kinds(first, serving(100, 310)) == {TWO}
+
+
+def test_a_data_path_may_lose_a_client_if_it_says_so():
+    first = Told("vpn-1")
+    first.call("carry", 10, 11)
+    first.listed(20, 21)
+    first.listed(30, 31, [])
+    first.listed(500, 501, [])
+    assert kinds(first, serving(100, 1_000)) == set()
+
+
+def test_a_crashed_process_serves_only_as_long_as_it_was_seen_to():
+    first = Told("vpn-1")
+    first.call("carry", 10, 11)
+    first.listed(20, 21)
+    first.start(400)
+    first.listed(500, 501)
+    assert kinds(first, serving(100, 300)) == set()
+
+
+@pytest.mark.parametrize(("is_excused", "found"), [(True, set()), (False, {TWO})])
+def test_what_an_operator_would_have_stopped_does_not_count(is_excused, found):
+    first = Told("vpn-1")
+    first.call("carry", 10, 11)
+    if is_excused:
+        first.account.excuse()
+    first.start(400)
+    first.listed(500, 501)
+    assert kinds(first, serving(100, 1_000)) == found
+
+
+@pytest.mark.parametrize(
+    ("gate", "seen", "back", "found"),
+    [(True, 240, 999, set()), (True, 260, 999, {REMOVED}), (True, 260, 200, set()), (False, 260, 999, set())],
+)
+def test_a_removed_client_may_stay_for_two_leases_behind_a_gate(gate, seen, back, found):
+    first = Told("vpn-1", gate=gate)
+    first.gate(5, 900)
+    first.call("carry", 10, 11)
+    first.listed(seen, seen + 1)
+    assert kinds(first, removals=[Removal("alice", 40 * MS, 50 * MS, back * MS)]) == found
+
+
+def test_a_torn_note_hides_none_of_the_next_process(tmp_path):
+    path = tmp_path / "journal"
+    reader = JournalReader(path)
+    path.write_text('{"f": "ti')
+    assert reader.new_notes() == []
+    JournalWriter(path).note("attach")
+    assert [note["f"] for note in reader.new_notes()] == ["attach"]
+    assert reader.new_notes() == []

@@ -1,0 +1,148 @@
+"""The fixture convicts each wrong gateway with a message that points to its mistake, and lets correct ones pass."""
+
+import json
+import os
+import re
+from pathlib import Path
+
+import pytest
+
+from jepsen_like.check import Convicted, CouldNotCheck
+from jepsen_like.check.fixture import check_gateway  # noqa: F401 - a fixture
+from tests.jepsen_like import checked_gateways as users
+
+HOOK = Path(__file__).with_name("checked_hook")
+
+
+@pytest.fixture
+def start(check_gateway):  # noqa: F811 - the fixture
+    """Start a check with the client alice. Returns it, the gateway that serves her, and another one."""
+
+    def start(*arguments, **options):
+        check = check_gateway(*arguments, **options)
+        check.add("alice")
+        first = check.wait_served("alice")
+        return check, first, next(node for node in check.nodes if node != first)
+
+    return start
+
+
+def conviction(check, schedule):
+    """Return the message with which this schedule ends, on one line."""
+    with pytest.raises(Convicted) as caught:
+        schedule()
+        check.verify()
+    return " ".join(str(caught.value).split())
+
+
+def lose(check, fault, node):
+    fault(node)
+    return check.wait_served("alice", away_from=node)
+
+
+def test_a_release_that_returns_too_early(start):
+    check, first, other = start(users.ReleasesTooEarly)
+    said = conviction(check, lambda: check.move("alice", other))
+    assert f"alice was served by {first} and {other} at once" in said
+    assert f"`release` at {first} has returned while alice was still served" in said
+    page = Path(said.rpartition(" ")[2])
+    data = json.loads(re.search(r'id="data">(.*?)</script>', page.read_text())[1])
+    (lane,) = data["lanes"]
+    assert (data["valid"], data["notes"]) == (False, [])
+    assert {data["nodes"][bar[2]] for bar in lane["data"]} == {first, other}
+    assert any(is_two for *_, is_two in lane["bad"])
+
+
+def test_endpoints_that_forget_their_peers(start):
+    check, _, _ = start(users.ForgetsSilentPeers)
+
+    def schedule():
+        """The library does release a client until it has asked `endpoints`, which it does once a second."""
+        for node in check.nodes * 1_000:
+            check.move("alice", node)
+
+    assert "did not list alice after `carry`, so `release` was never called" in conviction(check, schedule)
+
+
+def test_endpoints_that_ask_the_memory_of_the_process(start):
+    check, first, _ = start(users.AsksItsMemory, probe=users.passes)
+    second = lose(check, check.crash, first)
+    said = conviction(check, check.heal)
+    assert f"alice was served by {first} and {second} at once" in said
+    assert f"After the restart of {first}, `endpoints` did not list alice" in said
+    assert f"crash of {first}" in said
+
+
+def test_a_gate_that_is_never_attached(start):
+    check, first, _ = start(users.NeverAttachesTheGate, probe=users.passes)
+    said = conviction(check, lambda: lose(check, check.pause, first))
+    assert "CONVICTED: two gateways served one client" in said
+    assert "`prepare` has never attached `self.gate`" in said
+
+
+def test_a_release_that_needs_the_entry(start):
+    check, _, _ = start(users.NeedsTheEntryToRelease)
+    said = conviction(check, lambda: check.remove("alice"))
+    assert "CONVICTED: a removed client was served" in said
+    assert "`self.clients` no longer had its entry" in said
+
+
+def test_a_client_that_nobody_serves_in_the_end(start, monkeypatch):
+    check, first, other = start(users.CarriesOnlyOnce, probe=users.passes)
+    check.move("alice", other)
+    monkeypatch.setattr("jepsen_like.check.run.PATIENCE_S", 0.0)
+    said = conviction(check, lambda: check.move("alice", first))
+    assert "CONVICTED: a client was not served in the end" in said
+    assert "`carry` must let the client in each time" in said
+
+
+def test_a_correct_gateway_passes_every_fault(start):
+    check, serving, _ = start(users.Correct, probe=users.passes, entry=lambda name, number: f"{name}={number}")
+    assert (check.directory(serving) / "alice").read_text() == "alice=2"
+    for fault in (check.crash, check.pause, check.cut_off, check.drain):
+        lose(check, fault, serving)
+        check.heal()
+        serving = check.wait_served("alice")
+    with pytest.raises(ValueError, match="there is no node 'vpn-4'"):
+        check.crash("vpn-4")
+    check.remove("alice")
+    said = check.verify()
+    assert "VALID" in said
+    assert "1 x crash, 1 x pause, 1 x cut-off, 1 x drain" in said
+    assert not check.directory(serving).exists()
+
+
+def test_a_gateway_without_a_gate_is_taken_over_by_order(start):
+    check, first, _ = start(users.ungated)
+    lose(check, check.crash, first)
+    assert "1 x failover order" in check.verify()
+
+
+def test_a_hook_passes_and_one_whose_reset_leaves_clients_does_not(start, monkeypatch):
+    check, first, _ = start(hook=HOOK, probe=users.passes)
+    lose(check, check.crash, first)
+    check.heal()
+    check.remove("alice")
+    assert "VALID" in check.verify()
+
+    monkeypatch.setenv("MISTAKE", "reset")
+    check, first, _ = start(hook=HOOK, probe=users.passes)
+    lose(check, check.crash, first)
+    assert f"`reset` at {first} has ended before all clients were stopped" in conviction(check, check.heal)
+
+
+def test_a_run_without_clients_is_not_valid_and_leaves_no_daemon(check_gateway):  # noqa: F811 - the fixture
+    check = check_gateway(users.StartsADaemon)
+    daemons = [int((check.directory(node).with_suffix(".pid")).read_text()) for node in check.nodes]
+    check.crash("vpn-1")
+    os.kill(daemons[0], 0)  # It outlives its gateway.
+    with pytest.raises(CouldNotCheck, match="no client was ever served"):
+        check.verify()
+    assert [pid for pid in daemons if is_alive(pid)] == []
+
+
+def is_alive(pid):
+    try:
+        return bool(Path(f"/proc/{pid}/cmdline").read_bytes())
+    except OSError:
+        return False
