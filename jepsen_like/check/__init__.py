@@ -10,6 +10,7 @@
 | `node_process.py`, `journal.py` | What runs in each process, and the file in which it notes what the data path says. |
 | `probing.py` | Asks the user's probe, from outside of these processes. |
 | `account.py` | When one gateway certainly served which client. **Read here why no conviction is false.** |
+| `patience.py` | When a client that is still not served counts against the gateway. |
 | `findings.py`, `hints.py` | What is wrong with three such accounts, and which mistake may be behind it. |
 | `outcome.py`, `record.py` | The verdict as text, and the files and pages of a run. |
 """

@@ -223,9 +223,15 @@ class Account:
         """Whether a gate stands before the data path."""
         return self.attached_ns != NEVER_NS
 
-    def serves(self, client: str, since_ns: int) -> bool:
-        """Return whether the best witness says that the client is served, and was asked after this time."""
-        return self._says_yes(client, PROBE if self.has_probe else CARRY, since_ns)
+    def serves(self, client: str, since_ns: int, *, trusts_carry: bool = True) -> bool:
+        """Return whether the best witness says that the client is served, and was asked after this time.
+
+        A client that has stayed in the data path during a restart is not carried again, so `endpoints` counts too.
+        """
+        if self.has_probe:
+            return self._says_yes(client, PROBE, since_ns)
+        is_carried = trusts_carry and self._says_yes(client, CARRY, since_ns)
+        return is_carried or self._says_yes(client, ENDPOINTS, since_ns)
 
     def may_serve(self, client: str, since_ns: int) -> bool:
         """Return whether any witness that was asked after this time says that the client is served."""

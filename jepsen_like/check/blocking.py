@@ -195,5 +195,5 @@ class GatewayCheck:
         with self._cleanup:
             self._stop()
             page = record.write(outcome, runs.make_directory(self._store, "check"))
-        text = f"{outcome.text()}\nWho served whom when: {page}"
+        text = f"{outcome.text(verdict_first=True)}\nWho served whom when: {page}"
         raise Convicted(text) if outcome.valid is False else CouldNotCheck(text)

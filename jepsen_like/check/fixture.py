@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 
-from jepsen_like.check.blocking import GatewayCheck
+from jepsen_like.check.blocking import Convicted, GatewayCheck
+from jepsen_like.check.user_code import CouldNotCheck
 
 
 @pytest.fixture
@@ -21,10 +22,14 @@ def check_gateway(tmp_path: Path) -> Iterator[Callable[..., GatewayCheck]]:
 
     If the test has not called `verify`, that happens when it ends.
     """
-    with contextlib.ExitStack() as checks:
+    checks = contextlib.ExitStack()
 
-        def start(*arguments: Any, **options: Any) -> GatewayCheck:
-            __tracebackhide__ = True
-            return checks.enter_context(GatewayCheck(*arguments, **{"store": tmp_path / "store", **options}))
+    def start(*arguments: Any, **options: Any) -> GatewayCheck:
+        __tracebackhide__ = True
+        return checks.enter_context(GatewayCheck(*arguments, **{"store": tmp_path / "store", **options}))
 
-        yield start
+    yield start
+    try:
+        checks.close()
+    except (Convicted, CouldNotCheck) as verdict:
+        raise pytest.fail.Exception(str(verdict), pytrace=False) from None  # Its traceback has no line of the test.

@@ -60,6 +60,11 @@ def for_not_serving(accounts: Iterable[Account], client: str, at_ns: int) -> str
     stories = {account: account.story(client, at_ns) for account in accounts}
     account, story = max(stories.items(), key=lambda item: item[1][0][0] if item[1] else 0)
     steps = [step for _, step in story]
+    if Step.OMITTED in steps and not account.has_probe:
+        return (
+            f"`endpoints` at {account.node} does not list {client} after `carry`. Either `carry` has not let the "
+            "client in, which it must do each time, or `endpoints` leaves clients out."
+        )
     if Step.CARRIED in steps and Step.RELEASE_CALLED not in steps:
         return (
             f"`carry` of {client} at {account.node} has returned, but its packets do not pass. `carry` must let the "

@@ -18,7 +18,7 @@ from typing import Any
 
 from jepsen_like.check.journal import JournalWriter, now_ns
 from jepsen_like.check.user_code import CouldNotCheck, explain, load
-from raftstore import ClusterConfig, Gateway, Node, Session
+from raftstore import ClusterConfig, Gateway, Node, Session, calm_collector
 from raftstore.gateway.api import parts_of
 from raftstore.gateway.hook_program import HookProgram
 from raftstore.hook import GatedPlace, Hook
@@ -226,6 +226,7 @@ def main() -> None:
     order = json.loads(sys.argv[1])
     sys.path[:] = order["path"]
     configure_logging(order["node"], "info", "text")
+    calm_collector()
     asyncio.run(_serve(order, JournalWriter(Path(order["journal"]))))
 
 

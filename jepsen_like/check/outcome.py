@@ -29,7 +29,7 @@ class Outcome:
             return False
         return "unknown" if self.obstacle else True
 
-    def text(self) -> str:
+    def text(self, *, verdict_first: bool = False) -> str:
         """Return the verdict, with all that the user needs to act on it."""
         if self.valid is False:
             verdict = self._conviction()
@@ -38,7 +38,8 @@ class Outcome:
         else:
             verdict = [f"COULD NOT CHECK: {self.in_own_words(self.obstacle)}"]
         summary = [_wrapped(line) for line in self.summary()] if self.check.was_served else []
-        return "\n".join([*summary, *self.check.remarks, *self._errors(), "", *verdict]).strip()
+        background = [*summary, *dict.fromkeys(self.check.remarks), *self._errors()]
+        return "\n".join([*verdict, "", *background] if verdict_first else [*background, "", *verdict]).strip()
 
     def summary(self) -> list[str]:
         """Return what the run has tried, and by what it was judged."""

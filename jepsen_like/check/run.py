@@ -17,17 +17,14 @@ from jepsen_like.check.faults import Faults
 from jepsen_like.check.findings import LINGERED, Finding, Judge, Removal
 from jepsen_like.check.gateways import NODES, Gateways, home_of, journal_of
 from jepsen_like.check.journal import JournalReader, now_ns
+from jepsen_like.check.patience import CHECK_WAIT_MAX_S, FRESH_NS, LOOK_S, PATIENCE_S, Patience
 from jepsen_like.check.probing import Prober
 from jepsen_like.check.subject import Subject
 from jepsen_like.check.user_code import CouldNotCheck
 from jepsen_like.cluster.cluster import ClusterError
 from raftstore import InvalidArgument, RaftstoreError
 
-LOOK_S = 0.05
 JUDGE_S = 0.25  # or ten times as long as the last judging took
-FRESH_NS = 10**9  # An older sign of life says nothing about the present.
-PATIENCE_S = 10.0  # for how long all nodes must have been healthy and idle before a client counts as unserved
-CHECK_WAIT_MAX_S = 90.0
 AFTERMATH_S = 5.0  # A client that lingers may be about to be served twice, which is the clearer finding.
 MOVE_AGAIN_S = 0.5
 OWN_ENDS_MAX = 5
@@ -179,10 +176,10 @@ class Check:
         self.gateways.start(node)
 
     # --- clients ------------------------------------------------------------------------------------------------------
-    def serving(self, client: str, since_ns: int = 0) -> list[str]:
+    def serving(self, client: str, since_ns: int = 0, *, trusts_carry: bool = True) -> list[str]:
         """Return the gateways that were seen to serve the client just now, and after this time."""
         since_ns = max(since_ns, now_ns() - FRESH_NS) if not self.probers else since_ns
-        return [node for node, account in self.accounts.items() if account.serves(client, since_ns)]
+        return [n for n, one in self.accounts.items() if one.serves(client, since_ns, trusts_carry=trusts_carry)]
 
     async def add(self, client: str, entry: bytes | None = None) -> None:
         """Add a client. A gateway begins to serve it about a lease later."""
@@ -273,19 +270,23 @@ class Check:
                 self._convict_of([client], [])
         raise AssertionError("the looks never end")
 
-    async def settle(self) -> None:
-        """Wait until all gateways are ready, each client is served, and no removed one is."""
+    async def settle(self, *, trusts_carry: bool = False) -> None:
+        """Wait until all gateways are ready, each client is served, and no removed one is.
+
+        With `trusts_carry` a client need not be listed by `endpoints`. A hook has no other witness.
+        """
+        serving = partial(self.serving, trusts_carry=trusts_carry or bool(self.subject.hook))
         since_ns = now_ns()
         seen_ns: dict[str, int] = {}
         async for is_overdue in self._looks("the gateways to serve their clients, and only those"):
-            seen_ns |= {client: now_ns() for client in self.wanted if self.serving(client, since_ns)}
+            seen_ns |= {client: now_ns() for client in self.wanted if serving(client, since_ns)}
             unready = [one for one in self.accounts.values() if one.tick["at"] < since_ns or one.tick["why_not"]]
             if unready and not is_overdue:
                 since_ns = max(since_ns, min(one.tick["at"] for one in self.accounts.values()))
                 continue  # What a gate hides now shows when it has opened.
             if not all(account.was_probed(self.clients, since_ns) for account in self.accounts.values()):
                 continue
-            unserved = [client for client in self.wanted if not self.serving(client, since_ns)]
+            unserved = [client for client in self.wanted if not serving(client, since_ns)]
             if is_overdue:  # One lost packet of the probe convicts nobody.
                 unserved = [client for client in unserved if seen_ns.get(client, 0) < now_ns() - PATIENCE_S / 2 * 1e9]
             kept = [
@@ -320,37 +321,13 @@ class Check:
                 return
 
     async def _looks(self, what: str) -> AsyncIterator[bool]:
-        """Yield again and again whether the gateways have had all the time that they can need.
-
-        That counts looks and not seconds, and only while every node holds its lease and no call is under way. So a busy
-        machine gets more time, and at worst there is no verdict.
-        """
-        deadline = time.monotonic() + CHECK_WAIT_MAX_S + 4 * self.subject.lease_ms / 1_000
-        needed = (PATIENCE_S + 2 * self.subject.lease_ms / 1_000) / LOOK_S
-        accounts = self.accounts.values()
-        calm_looks = 0
-        calm_ns = 0  # when the gateways had had enough time. A slow probe must have been asked since.
-        while time.monotonic() < deadline:
+        """Yield again and again whether the gateways have had all the time that they can need."""
+        accounts = list(self.accounts.values())
+        patience = Patience(accounts, self.clients, self.subject.lease_ms)
+        while not patience.is_spent:
             await self.watched(asyncio.sleep(LOOK_S))
             has_only_failed = self.clients and not any(one.successes["carry"] for one in accounts)
             if has_only_failed and sum(one.errors.total() for one in accounts) > FIRST_ERRORS_MAX:
                 raise CouldNotCheck(self._why_nothing_is_served())
-            if not all(one.tick["has_lease"] and one.tick["at"] > now_ns() - FRESH_NS for one in accounts):
-                calm_looks = 0
-            elif not any(one.calls for one in accounts):
-                calm_looks += 1
-            if calm_looks <= needed:
-                calm_ns = now_ns()
-            yield calm_looks > needed and all(one.was_probed(self.clients, calm_ns) for one in accounts)
-        raise CouldNotCheck(f"the check has waited in vain for {what}. {self._what_holds_up()}")
-
-    def _what_holds_up(self) -> str:
-        for node, account in self.accounts.items():
-            for (method, client), called_ns in account.calls.items():
-                if called_ns < now_ns() - FRESH_NS:
-                    return f"`{method}` of {client} at {node} does not return."
-            if not account.tick["at"]:
-                return f"{node} has not started. Does its import or `prepare` hang?"
-            if not account.was_probed(self.clients, now_ns() - int(PATIENCE_S * 1e9)):
-                return f"The probe of {node} hangs or is very slow."
-        return "Not all nodes were healthy. Either a fault goes on, a method blocks, or the machine is too busy."
+            yield patience.look()
+        raise CouldNotCheck(f"the check has waited in vain for {what}. {patience.what_holds_up()}")

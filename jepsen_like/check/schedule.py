@@ -47,7 +47,7 @@ async def carry_out(check: Check, seed: int, time_limit_s: float, say: Callable[
     """Add the first clients, and when they are served, inflict faults for this long."""
     for number in range(1, FIRST_CLIENTS + 1):
         await check.add(f"client-{number}")
-    await check.settle()
+    await check.settle(trusts_carry=True)  # If `endpoints` forgets its clients, the faults show what that costs.
     end_s = asyncio.get_running_loop().time() + time_limit_s
     lanes = [
         asyncio.create_task(_faults(check, seed, end_s, say)),

@@ -43,6 +43,8 @@ def explain(problem: BaseException) -> str:
 
 def _with_frames(problem: BaseException) -> str:
     frames = [f for f in traceback.extract_tb(problem.__traceback__) if not f.filename.startswith(_NOT_THE_USERS)]
+    if not frames and isinstance(problem, raftstore.RaftstoreError):
+        return str(problem)
     lines = traceback.format_list(frames[-FRAMES_SHOWN:]) + traceback.format_exception_only(problem)
     return "".join(lines).rstrip()
 

@@ -119,6 +119,23 @@ def test_a_crashed_process_serves_only_as_long_as_it_was_seen_to():
     assert kinds(first, serving(100, 300)) == set()
 
 
+def test_a_client_that_has_stayed_during_a_restart_is_served_without_another_carry():
+    first = Told("vpn-1")
+    first.call("carry", 10, 11)
+    first.start(400)
+    assert not first.account.serves("alice", 400 * MS)
+    first.listed(500, 501)
+    assert first.account.serves("alice", 400 * MS)
+
+
+def test_in_the_end_a_carry_is_no_proof_against_endpoints():
+    first = Told("vpn-1")
+    first.call("carry", 10, 11)
+    first.listed(20, 21, [])
+    assert first.account.serves("alice", 0)
+    assert not first.account.serves("alice", 0, trusts_carry=False)
+
+
 @pytest.mark.parametrize(("is_excused", "found"), [(True, set()), (False, {TWO})])
 def test_what_an_operator_would_have_stopped_does_not_count(is_excused, found):
     first = Told("vpn-1")

@@ -90,7 +90,7 @@ def test_a_release_that_needs_the_entry(start):
 def test_a_client_that_nobody_serves_in_the_end(start, monkeypatch):
     check, first, other = start(users.CarriesOnlyOnce, probe=users.passes)
     check.move("alice", other)
-    monkeypatch.setattr("jepsen_like.check.run.PATIENCE_S", 0.0)
+    monkeypatch.setattr("jepsen_like.check.patience.PATIENCE_S", 0.0)
     said = conviction(check, lambda: check.move("alice", first))
     assert "CONVICTED: a client was not served in the end" in said
     assert "`carry` must let the client in each time" in said
