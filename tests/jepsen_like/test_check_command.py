@@ -2,6 +2,7 @@
 
 import itertools
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -117,9 +118,10 @@ def test_the_program_of_the_readme_passes():
     assert CliRunner().invoke(main, ["analyze", "store/latest"]).exit_code == 254
 
 
-def test_a_conviction_tells_how_to_repeat_it():
+def test_a_release_that_returns_too_early_is_convicted_with_the_command_to_repeat_it():
     status, said = run(f"{USERS}:ReleasesTooEarly", "--seed", "7", "--entry", "{name} x")
     assert status == 1, said
+    assert re.search(r"`release` at vpn-\d has returned while client-\d was still served", " ".join(said.split()))
     assert f"check {USERS}:ReleasesTooEarly --entry '{{name}} x' --time-limit 30 --seed 7\n" in said
 
 

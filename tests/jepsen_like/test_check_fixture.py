@@ -1,4 +1,7 @@
-"""The fixture convicts each wrong gateway with a message that points to its mistake, and lets correct ones pass."""
+"""The fixture convicts each wrong gateway with a message that points to its mistake, and lets correct ones pass.
+
+The tests of the command have the gateway whose `release` returns too early.
+"""
 
 import json
 import os
@@ -40,19 +43,6 @@ def lose(check, fault, node):
     return check.wait_served("alice", away_from=node)
 
 
-def test_a_release_that_returns_too_early(start):
-    check, first, other = start(users.ReleasesTooEarly)
-    said = conviction(check, lambda: check.move("alice", other))
-    assert f"alice was served by {first} and {other} at once" in said
-    assert f"`release` at {first} has returned while alice was still served" in said
-    page = Path(said.rpartition(" ")[2])
-    data = json.loads(re.search(r'id="data">(.*?)</script>', page.read_text())[1])
-    (lane,) = data["lanes"]
-    assert (data["valid"], data["notes"]) == (False, [])
-    assert {data["nodes"][bar[2]] for bar in lane["data"]} == {first, other}
-    assert any(is_two for *_, is_two in lane["bad"])
-
-
 def test_endpoints_that_forget_their_peers(start):
     check, _, _ = start(users.ForgetsSilentPeers)
 
@@ -71,6 +61,12 @@ def test_endpoints_that_ask_the_memory_of_the_process(start):
     assert f"alice was served by {first} and {second} at once" in said
     assert f"After the restart of {first}, `endpoints` did not list alice" in said
     assert f"crash of {first}" in said
+    page = Path(said.rpartition(" ")[2])
+    data = json.loads(re.search(r'id="data">(.*?)</script>', page.read_text())[1])
+    (lane,) = data["lanes"]
+    assert (data["valid"], data["notes"]) == (False, [])
+    assert {data["nodes"][bar[2]] for bar in lane["data"]} >= {first, second}
+    assert any(is_two for *_, is_two in lane["bad"])
 
 
 def test_a_gate_that_is_never_attached(start):
