@@ -84,6 +84,9 @@ def verdict(views: Views) -> Verdict:
         return disagreement
     if troubled:
         worst = max(troubled, key=lambda row: (row.state == GONE, row.sessions or 0))
+        if not worst.sessions and _may_be_shut_out(worst, answered):
+            sentence = f"{worst.node} is away, and a certificate of its name is revoked. If it has no newer one, type"
+            return Verdict(Condition.DEGRADED, sentence, f"raftstore cert renew {worst.node}")
         return _about_node(worst, views[worst.node])
     for name, status in answered.items():
         if status.get("warnings"):
@@ -107,6 +110,11 @@ def _different_modes(statuses: Mapping[str, Status]) -> Verdict | None:
         return None
     listed = ", ".join(f'{name} has "{mode}"' for name, mode in modes.items())
     return Verdict(Condition.DEGRADED, f"Clients may not be served until all gateways have the same mode, but {listed}")
+
+
+def _may_be_shut_out(row: Row, statuses: Mapping[str, Status]) -> bool:
+    """Whether a revocation may be why the others do not hear this node. The name stays listed after a renewal."""
+    return row.state in (GONE, NO_ANSWER) and any(row.node in status.get("revoked", []) for status in statuses.values())
 
 
 def _about_node(row: Row, view: View) -> Verdict:

@@ -173,6 +173,8 @@ def test_a_revoked_leader_hands_over_and_comes_back_when_it_is_renewed(run):
         second = await manage.revoke_certificates(site.cluster, others[:1])
         assert "would have no majority" in second.problem
         await site.nodes[others[0]].create("meanwhile")
+        await site.nodes[others[0]].failover_all(leader)
+        assert (await site.type("status")).stdout.endswith(f"raftstore cert renew {leader}\n")
 
         (site.here / "revoked").unlink()  # as if the key of the CA were on another machine
         assert f"Add this line to {site.here}/revoked: {leader} 2" in (await site.type("config", "check")).stderr
