@@ -12,37 +12,16 @@ import subprocess
 import time
 from pathlib import Path
 
+import guest
 import pytest
+from guest import CLIENT_ENDPOINT, INSIDE, VIRTUAL_IP, reaches, run, succeeds, until
 
 UNIT = "raftstore@vpn-1"
 CONFIG = Path("/etc/raftstore")
 NETWORKD = Path("/etc/systemd/network")
-VIRTUAL_IP, CLIENT_ENDPOINT = "198.51.100.10", "198.51.100.77"
-INSIDE = ("10.0.0.100", "fd00::100")
-CLIENT = ("10.0.0.129", "fd00::8:1")  # in the tunnel
 OUTER_NETWORK = "[Match]\nName=eth0\n[Network]\nAddress=198.51.100.1/24\nGateway=198.51.100.254\n"
 INNER_NETWORK = "[Match]\nName=eth1\n[Network]\nAddress=10.0.0.1/24\nAddress=fd00::1/64\n"
-PATIENCE_S = 90  # three times as long as the watchdog waits
-POLL_S = 1
 RESTART_S = 1  # RestartSec of the unit
-
-
-def run(command):
-    """Return what a shell command prints. It must succeed."""
-    done = subprocess.run(["sh", "-ec", command], cwd=CONFIG, capture_output=True, text=True, timeout=PATIENCE_S)
-    assert done.returncode == 0, f"{command}\n{done.stdout}{done.stderr}"
-    return done.stdout.strip()
-
-
-def succeeds(command):
-    return subprocess.run(command, shell=True, cwd=CONFIG, capture_output=True, timeout=PATIENCE_S).returncode == 0
-
-
-def until(condition, what):
-    deadline = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < deadline, f"This did not happen within {PATIENCE_S} s: {what}"
-        time.sleep(POLL_S)
 
 
 def unit(name):
@@ -54,30 +33,9 @@ def wait_state(state):
     until(lambda: unit("ActiveState") == state, f"the unit is {state}")
 
 
-def reaches(host, address):
-    """Return whether a ping is answered. The inside host has to ask anew where the client is."""
-    return succeeds(f"ip -n inside neigh flush all && ip netns exec {host} ping -c 1 -W 2 {address}")
-
-
 def wait_served():
-    """Wait until packets pass in both directions, by IPv4 and by IPv6."""
     wait_state("active")
-    for inside, client in zip(INSIDE, CLIENT, strict=True):
-        until(lambda inside=inside: reaches("client", inside), f"the client reaches {inside}")
-        until(lambda client=client: reaches("inside", client), f"the inside host reaches {client}")
-
-
-def plug_in():
-    """Make eth0 and eth1, and configure their other ends."""
-    run(f"""
-        ip link add eth0 up type veth peer name eth0 netns client
-        ip -n client address add {CLIENT_ENDPOINT}/24 dev eth0
-        ip -n client link set eth0 up
-        ip link add eth1 up type veth peer name eth0 netns inside
-        ip -n inside address add {INSIDE[0]}/24 dev eth0
-        ip -n inside address add {INSIDE[1]}/64 dev eth0 nodad
-        ip -n inside link set eth0 up
-    """)
+    guest.wait_for_packets()
 
 
 def wait_configured():
@@ -100,27 +58,26 @@ class Journal:
 
 @pytest.fixture(scope="session")
 def installed():
-    """Follow docs/run.md and docs/wireguard.md, and connect a client with wg-quick."""
-    if not Path("/run/job/command").exists():
-        pytest.exit("These checks change the whole machine. Run them with tests/kernel/systemd.")
+    """Put the files in place by hand, and connect a client with wg-quick."""
+    guest.refuse_other_machines()
     CONFIG.mkdir()
     (NETWORKD / "eth0.network").write_text(OUTER_NETWORK)
     (NETWORKD / "eth1.network").write_text(INNER_NETWORK)
     run("ip netns add client; ip netns add inside; udevadm trigger /sys/class/net/lo; systemctl start systemd-networkd")
-    plug_in()
+    guest.plug_in("eth0", "eth1")
     wait_configured()
     run(f"""
-        raftstore init /root/made --nodes 1 --wireguard --host 10.0.0.1 --address {VIRTUAL_IP} \
-            --clients 10.0.0.128/25 --clients fd00::8:0/112 --network 10.0.0.0/24 --network fd00::/64
+        raftstore init /root/made --nodes 1 --host 10.0.0.1 {guest.GATEWAY_OPTIONS}
         cd /root/made
         cp cluster.conf ca.pem vpn-1.* operator.* server.key {CONFIG}
+        raftstore example raftstore@.service >/etc/systemd/system/raftstore@.service
         systemctl enable --now --no-block {UNIT}
     """)
     until(lambda: (CONFIG / "run/vpn-1.sock").exists() or unit("ActiveState") == "failed", "the node starts")
     assert unit("ActiveState") == "activating", "A node without a cluster must run, and not say that it is ready."
     run("raftstore bootstrap")
     wait_state("active")
-    run("raftstore wireguard add alice >/root/alice.conf; ip netns exec client wg-quick up /root/alice.conf")
+    guest.connect_client(run("raftstore wireguard add alice"))
 
 
 @pytest.fixture(autouse=True)
@@ -197,7 +154,7 @@ def test_devices_and_an_address_that_come_late_are_waited_for(journal):
     assert unit("ActiveState") == "activating"
 
     later = Journal()
-    plug_in()
+    guest.plug_in("eth0", "eth1")
     later.wait_for("there is no such address on this machine")
     (NETWORKD / "eth1.network").write_text(INNER_NETWORK)
     run("networkctl reload")
