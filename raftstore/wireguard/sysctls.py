@@ -10,7 +10,7 @@ from raftstore.system.steps import Step
 from raftstore.wireguard import kernel
 
 # What a gateway writes, by the last part of the name.
-_SET_TO = {"arp_ignore": 1, "arp_announce": 2, "proxy_delay": 0, "proxy_ndp": 1, "accept_ra": 2}
+_SET_TO = {"arp_ignore": 1, "arp_announce": 2, "proxy_delay": 0, "proxy_ndp": 1, "accept_ra": 2, "send_redirects": 0}
 
 
 def present_sysctls(settings: WireguardTable) -> dict[str, int]:
@@ -19,6 +19,7 @@ def present_sysctls(settings: WireguardTable) -> dict[str, int]:
     names = [f"ipv4/conf/{device}/{name}" for device in (outer, inner) for name in ("arp_ignore", "arp_announce")]
     names += [f"ipv{version}/neigh/{inner}/proxy_delay" for version in (4, 6)]
     names += [f"ipv6/conf/{device}/proxy_ndp" for device in (inner, "all")]
+    names += ["ipv4/conf/all/send_redirects"]  # The kernel's WireGuard clears it whenever a device comes up.
     names += kernel.settings_like("ipv6/conf/*/accept_ra")
     return {name: value for name in names if (value := kernel.setting(name)) is not None}
 

@@ -26,7 +26,7 @@ EVERYTHING = f"""
     (ip -brief address; ip rule; ip -6 rule; ip neigh show proxy; ip route show table all; tc qdisc
     ip maddress show dev outer | grep 03:bf || true; ls /sys/fs/bpf; {"nft list ruleset" if HAS_NFT else ":"}
     for device in outer inner; do tc filter show dev $device ingress; tc filter show dev $device egress; done
-    cd /proc/sys/net; grep . ipv*/conf/*/*forwarding ipv*/conf/*/a[rc]* ipv*/*/*/proxy_*) |
+    cd /proc/sys/net; grep . ipv*/conf/*/*forwarding ipv*/conf/*/a[rc]* ipv*/*/*/proxy_* ipv4/conf/*/send_redirects) |
     sed 's/fe80::[^ ]*//' | grep -v -e wg0 -e '^local  ' -e '^anycast'
 """
 
@@ -81,6 +81,7 @@ def test_the_kernel_is_as_before_and_no_peer_outlives_the_gate(gateway, mode, ad
     gate = open_gate(gateway, tunnel="wg0", ranges=CLIENTS)
     gateway.run(gateway.carry(public_key(new_key()), ("10.20.128.2", "fd02::8:2")))
     gateway.end_process()
+    gateway.sh("echo 0 > /proc/sys/net/ipv4/conf/all/send_redirects")  # as the kernel's WireGuard does
 
     running = everything(gateway)
     planned = clear(gateway, gateway.settings, sysctls, dry_run=True)
