@@ -81,10 +81,10 @@ def _gap(first: object, last: int | None, before: Line) -> Line:
 class OwnerFound(NamedTuple):
     """What the files of one node say about the owner of a session at a moment."""
 
-    last: Line | None  # the newest event of the session up to the moment
-    since: Line | None  # the event that had made its owner the owner
-    later: Line | None  # the next event that set an owner, if it came soon
-    gaps: list[Line]  # what is missing between `last` and the moment
+    last: Line | None  #: The newest event of the session up to the moment.
+    since: Line | None  #: The event that had made its owner the owner.
+    later: Line | None  #: The next event that set an owner, if it came soon.
+    gaps: list[Line]  #: What is missing between `last` and the moment.
 
 
 def owner_at(paths: Sequence[Path], session_id: str, at_ms: int, disk: Source = OS_DISK) -> OwnerFound:
