@@ -67,8 +67,12 @@ class Promises:
         return (until_ns - now_ns) * (_MILLION - drift_ppm) // _MILLION // _NS_PER_MS
 
     def would_break(self, request: Request) -> bool:
-        """Return whether the operation must not be proposed yet. From another thread the answer is only a hint."""
-        return self._node.clock.now_ns() < self._earliest_ns(request)
+        """Return whether the operation must not be proposed yet. From another thread the answer is only a hint.
+
+        One that the cluster will refuse in any case gives nothing away, and its caller should hear the real reason.
+        """
+        node = self._node
+        return node.clock.now_ns() < self._earliest_ns(request) and not node.core.replica.will_refuse(request)
 
     async def wait_for(self, request: Request) -> None:
         """Return when the operation breaks no promise. Its session must be off the list."""

@@ -153,3 +153,21 @@ def test_the_last_promises_of_a_node_that_is_cut_off_end_with_its_lease():
             owner.isolate([])
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("leave", [migrate, terminate, terminate_for_an_operator])
+def test_an_old_version_is_refused_as_such_while_a_promise_runs(leave, monkeypatch):
+    """A caller who heard "try again" would do that for as long as a program keeps asking."""
+
+    async def main():
+        async with local_cluster(3) as nodes:
+            owner, other = nodes["vpn-1"], nodes["vpn-2"]
+            old = await owner.attach("alice", binding=HERE)
+            await owner.renew("alice", expected_version=old.state_version)
+            with monkeypatch.context() as patch, pytest.raises(RaftstoreError) as refusal:
+                patch.setitem(owner._runtime.promises._until_ns, "alice", SystemClock.now_ns() + int(PATIENCE_S * 1e9))
+                await leave(owner, other, old)
+            assert refusal.value.reason is Reason.VERSION_MISMATCH
+            assert owner.owns("alice")
+
+    asyncio.run(main())
