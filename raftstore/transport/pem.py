@@ -24,7 +24,9 @@ from raftstore.transport.signatures import SigningKey
 PEM_BYTES_MAX = 1024 * 1024
 
 _MARKER = re.compile(r"(-----(?:BEGIN|END) [A-Z0-9 ]{1,40}-----)")
-_DAMAGED_MARKER = re.compile(r"[-\u2010-\u2015]+ ?(BEGIN|END)\b", re.IGNORECASE)
+_DAMAGED_MARKER = re.compile(  # A remark such as "--- end of the chain ---" is none.
+    r"[-\u2010-\u2015]+ ?(BEGIN|END)\s*(\Z|CERT|PRIV|(X509|TRUSTED|EC|RSA|ENCRYPTED)\b)", re.IGNORECASE
+)
 _ESCAPED_LINE_END = re.compile(r"\\[nr]")  # as in a string of JSON, or in a variable of the environment
 _BASE64 = re.compile(r"[A-Za-z0-9+/=]*")
 _DER_BEGINNING = re.compile(rb"\x30(?:\x81.|\x82..|[\x20-\x7f])[\x02\x06\x30]", re.DOTALL)

@@ -58,6 +58,7 @@ def test_harmless_changes_change_nothing(files):
         lambda text: text.replace("\n", ""),
         lambda text: text.replace("-----BEGIN", "subject=CN = FRONT-END CA #2\n-----BEGIN"),
         lambda text: text + "\0",
+        lambda text: f"----- Begin forwarded message -----\n- begin of the chain\n{text}--- END OF FILE ---\n",
         json.dumps,
     ],
 )
