@@ -17,7 +17,7 @@ from raftstore.ownership.records import acts_until_ms
 from raftstore.raft.seams import CANDIDATE, LEADER
 from raftstore.status import Explanation, LeaseStatus, Outcome, OutcomeKind, PeerStatus, Role, Status
 from raftstore.system.plurals import counted
-from raftstore.transport.revocations import told_names
+from raftstore.transport.revocations import Revocations, told_names
 from raftstore.types import OpId, Reason, Session
 
 if TYPE_CHECKING:
@@ -73,7 +73,7 @@ def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
     not_ready = why_not_serving if refusal is None else str(refusal)
     cluster_map = machine.cluster_map
     certificates = runtime.links.certificates
-    in_file = {} if certificates is None else certificates.revocations.before
+    in_file = Revocations() if certificates is None else certificates.revocations
     in_cluster = {} if certificates is None else certificates.revoked_in_cluster()
     return {
         "cluster": runtime.config.cluster,
@@ -113,10 +113,10 @@ def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
         "certificate_end_ms": None if certificates is None else round(certificates.checked.end.timestamp() * 1_000),
         "authority": None if certificates is None else certificates.checked.authority,
         "authorities": None if certificates is None else list(certificates.checked.trusted),
-        "revoked": told_names({*in_file, *in_cluster}),
-        "revoked_by_file": told_names(in_file),
+        "revoked": in_file.told_names(also=in_cluster),
+        "revoked_by_file": in_file.told_names(),
         "revoked_by_cluster": told_names(in_cluster),
-        "revoked_problems": [] if certificates is None else certificates.revocations.told_problems(),
+        "revoked_problems": in_file.told_problems(),
         "security_events": list(runtime.security_events),
         "unreleased": runtime.releases.unreleased(),
         "drain": runtime.drain.progress(),

@@ -9,19 +9,22 @@ A time begins with its day, and is in UTC unless it has a zone. "yesterday" or "
 from __future__ import annotations
 
 import codecs
+import heapq
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
-from math import inf
+from math import ceil, inf
 from pathlib import Path
 
 from raftstore.errors import ConfigError, TransportError
+from raftstore.revoked_names import time_text
 from raftstore.system.text_files import decode, expanded, with_plain_spaces
 from raftstore.system.times import ABBREVIATIONS, parse_time
 
 REVOKED_BYTES_MAX = 4 * 1024 * 1024
+REVOKED_AT_ONCE_BYTES_MAX = 2 * 1024  # A running node reads a longer list in a thread, because that may take seconds.
 REVOKED_TOLD_MAX = 20  # how many names and unclear lines a message or the status shows
 
 _NAME = re.compile(r"[A-Za-z0-9._@-]{1,64}")
@@ -42,23 +45,25 @@ class Revocations:
 
     before: dict[str, float] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)  # Each names the file, the line and the cause.
+    first_names: list[str] = field(default_factory=list)  # by the alphabet, so that no status has to sort them all
 
     def refuse(self, name: str, before: float) -> None:
         """Refuse the certificates of this name up to that time. Of several times the latest counts."""
         self.before[name] = max(before, self.before.get(name, 0))
 
-    def told_names(self) -> list[str]:
-        """Return the names, shortened for a message."""
-        return told_names(self.before)
+    def told_names(self, also: Collection[str] = ()) -> list[str]:
+        """Return the names together with those of `also`, shortened for a message."""
+        others = [name for name in also if name not in self.before]
+        return _shortened(sorted([*self.first_names, *others]), len(self.before) + len(others))
 
     def told_problems(self) -> list[str]:
         """Return the problems, shortened for a message."""
-        return _shortened(self.problems)
+        return _shortened(self.problems, len(self.problems))
 
 
-def told_names(names: Iterable[str]) -> list[str]:
+def told_names(names: Collection[str]) -> list[str]:
     """Return names in their alphabetical order, and after REVOKED_TOLD_MAX how many more there are."""
-    return _shortened(sorted(names))
+    return _shortened(sorted(names), len(names))
 
 
 def revoked_path(ca_path: str | Path) -> Path:
@@ -69,7 +74,11 @@ def revoked_path(ca_path: str | Path) -> Path:
 def read_revocations(ca_path: str | Path) -> Revocations:
     """Read the list. It is empty if there is no file. Raises TransportError if there is one that cannot be read."""
     path = revoked_path(ca_path)
-    data = _read(path)
+    return revocations_in(bytes_of_list(path), path)
+
+
+def revocations_in(data: bytes, path: Path) -> Revocations:
+    """Return what a list with these bytes says. `path` is for messages."""
     found = Revocations()
     try:
         _take_lines(found, decode(data, str(path)), path)
@@ -80,16 +89,33 @@ def read_revocations(ca_path: str | Path) -> Revocations:
         narrow = data.replace(codecs.BOM_UTF16_LE, b"").replace(codecs.BOM_UTF16_BE, b"").replace(b"\0", b"")
         mixed = Revocations(found.before)
         _take_lines(mixed, narrow.decode("latin-1"), path)
+    found.first_names = heapq.nsmallest(REVOKED_TOLD_MAX, found.before)
     return found
 
 
 def with_lines(ca_path: str | Path, lines: list[str]) -> bytes:
     """Return the list with more lines, all in UTF-8. Raises ConfigError if it is no text."""
     path = revoked_path(ca_path)
-    return "".join(f"{line}\n" for line in [*decode(_read(path), str(path)).splitlines(), *lines]).encode()
+    data = bytes_of_list(path)
+    present = decode(data, str(path)).splitlines()
+    if b"\0" in data:
+        present += _lines_for_lost(revocations_in(data, path), revocations_in(_joined(present), path))
+    return _joined([*present, *lines])
 
 
-def _read(path: Path) -> bytes:
+def _lines_for_lost(former: Revocations, converted: Revocations) -> Iterator[str]:
+    """UTF-8 that a shell has appended to UTF-16 is decoded to other letters. Whom it names must stay revoked."""
+    for name, before in former.before.items():
+        if before > converted.before.get(name, 0):
+            yield name if before == inf else f"{name} {time_text(ceil(before))}"
+
+
+def _joined(lines: list[str]) -> bytes:
+    return "".join(f"{line}\n" for line in lines).encode()
+
+
+def bytes_of_list(path: Path) -> bytes:
+    """Return the content of the file, which may be missing. Raises TransportError if it cannot be read."""
     try:
         with path.open("rb") as file:
             data = file.read(REVOKED_BYTES_MAX + 1)
@@ -133,7 +159,7 @@ def _split_time(words: list[str]) -> tuple[float, list[str]]:
     time may be later than it seems. So it counts only if a zone has ended it, and no number follows.
     """
     if len(words) == 1 and _AS_WRITTEN.fullmatch(words[0]):
-        with suppress(ValueError):  # This is many times faster, and a node reads the list in its event loop.
+        with suppress(ValueError):  # This is many times faster.
             return datetime.fromisoformat(words[0]).timestamp(), []
     if not words or not _DAY.match(words[0]):
         return inf, words
@@ -162,13 +188,13 @@ def _moment(text: str) -> float | None:
     return moment_ms / 1000 if moment_ms >= 0 else None  # A duration would count back from 0.
 
 
-def _names_in(text: str) -> list[str]:
-    """Return each name that the text may mean."""
-    written = _NAME.findall(text)
-    bare = [_FILE_ENDING.sub("", name.strip(".-")) for name in written]
-    return [name for name in (*written, *bare, *map(str.lower, bare)) if name]
+def _names_in(text: str) -> Iterator[str]:
+    """Yield each name that the text may mean. `findall` would stop all threads for as long as a long line takes."""
+    for written in _NAME.finditer(text):
+        bare = _FILE_ENDING.sub("", written[0].strip(".-"))
+        yield from filter(None, (written[0], bare, bare.lower()))
 
 
-def _shortened(texts: list[str]) -> list[str]:
-    more = len(texts) - REVOKED_TOLD_MAX
+def _shortened(texts: list[str], count: int) -> list[str]:
+    more = count - REVOKED_TOLD_MAX
     return texts[:REVOKED_TOLD_MAX] + [f"and {more} more"] * (more > 0)

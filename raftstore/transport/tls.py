@@ -14,6 +14,7 @@ from __future__ import annotations
 import logging
 import os
 import ssl
+import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -33,7 +34,14 @@ from raftstore.transport.certs import CLIENT_URI, GATEWAY, NODE_URI, OPERATOR, R
 from raftstore.transport.chains import chain_to, extension_of, may_sign
 from raftstore.transport.loading import load_authorities, load_identity, reason_of
 from raftstore.transport.pem import certificates_in as certificates_in
-from raftstore.transport.revocations import Revocations, read_revocations, revoked_path, told_names
+from raftstore.transport.revocations import (
+    REVOKED_AT_ONCE_BYTES_MAX,
+    Revocations,
+    bytes_of_list,
+    revocations_in,
+    revoked_path,
+    told_names,
+)
 
 log = logging.getLogger("raftstore.transport")
 
@@ -118,6 +126,19 @@ def start_of(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> float:
     return ssl.cert_time_to_seconds(str(shown["notBefore"])) if shown else 0
 
 
+class _LongList(threading.Thread):
+    """Reads a long list of revoked certificates, so that the node's event loop goes on renewing its lease."""
+
+    def __init__(self, data: bytes, path: Path) -> None:
+        super().__init__(name="raftstore-revoked", daemon=True)
+        self._data = data
+        self._path = path
+        self.found: Revocations | None = None
+
+    def run(self) -> None:
+        self.found = revocations_in(self._data, self._path)
+
+
 class TlsContexts:
     """The two TLS contexts of a node. They are made again when a certificate file has changed.
 
@@ -141,7 +162,8 @@ class TlsContexts:
         self._check_at_s = 0.0  # when to read the files even if none has changed
         self._readings = 0
         self.revocations = Revocations()  # of the file
-        self._read()
+        self._long_list: _LongList | None = None  # while one is being read
+        self._read(is_starting=True)
 
     def server(self) -> ssl.SSLContext:
         """Return the context for a connection that this node is about to accept."""
@@ -163,7 +185,7 @@ class TlsContexts:
         if (shared := self.revoked_in_cluster()) != self._told_of_cluster:
             self._told_of_cluster = shared
             self._readings += 1
-            self._tell(shared, "the cluster map")
+            self._tell(told_names(shared), "the cluster map")
         return self._readings
 
     def user(self, ssl_object: ssl.SSLObject | ssl.SSLSocket | None, *, is_converted: bool = False) -> ApiUser | None:
@@ -190,6 +212,11 @@ class TlsContexts:
         return ApiUser(client[2], client[3] or (GATEWAY if client[4] else without_role), client[4])
 
     def _refresh(self) -> None:
+        if self._long_list is not None:
+            if self._long_list.is_alive():
+                return  # A later call finds what has changed meanwhile.
+            found, self._long_list = self._long_list.found, None
+            self._take_revocations(found or self.revocations)
         stamps = self._stamps()
         if stamps == self._seen and time.time() < self._check_at_s:
             return
@@ -197,17 +224,22 @@ class TlsContexts:
         self._seen = stamps  # first, so that a bad file is not logged each time
         self._check_at_s = time.time() + AGAIN_S
         try:
-            self._read()
+            self._read(is_starting=False)
         except Exception as problem:  # Files can be wrong in many ways, and none of them may stop a running node.
             log.error("the certificate files cannot be used, so the former ones stay in use: %s", problem)
         else:
             if has_changed:
                 log.info("the certificate files have changed and were read again")
 
-    def _read(self) -> None:
+    def _read(self, *, is_starting: bool) -> None:
         """Read all files. The list of revoked certificates comes first, because it counts even if another is bad."""
-        self._readings += 1
-        self._take_revocations(read_revocations(self._files.ca))
+        path = revoked_path(self._files.ca)
+        data = bytes_of_list(path)
+        if is_starting or len(data) <= REVOKED_AT_ONCE_BYTES_MAX:
+            self._take_revocations(revocations_in(data, path))
+        else:
+            self._long_list = _LongList(data, path)
+            self._long_list.start()
         contexts = server_context(self._files), client_context(self._files)
         self.checked = check_contents(self._files, self._cluster, self._node_id, datetime.now(UTC))
         if refusal := why_refused(self._files, *contexts):
@@ -217,14 +249,15 @@ class TlsContexts:
         self._check_at_s = time.time() + DAY_S
 
     def _take_revocations(self, found: Revocations) -> None:
+        self._readings += 1
         if found != self.revocations:
-            self._tell(found.before, str(revoked_path(self._files.ca)))
+            self._tell(found.told_names(), str(revoked_path(self._files.ca)))
         for problem in found.told_problems():
             log.warning("%s", problem)
         self.revocations = found
 
-    def _tell(self, revoked: Mapping[str, float], source: str) -> None:
-        names = ", ".join(told_names(revoked)) or "nobody"
+    def _tell(self, revoked: list[str], source: str) -> None:
+        names = ", ".join(revoked) or "nobody"
         log.info("%s refuses the revoked certificates of %s, as %s says", self._node_id, names, source)
 
     def _stamps(self) -> tuple[object, ...]:

@@ -102,3 +102,10 @@ def test_the_file_and_what_is_told_of_it_are_bounded(tmp_path, monkeypatch):
     monkeypatch.setattr(revocations, "REVOKED_BYTES_MAX", len(data) - 1)
     with pytest.raises(TransportError, match="revoked: this list cannot be read: it has more than"):
         read(tmp_path, data)
+
+
+@pytest.mark.parametrize("line", ["bob\n", "bob 2026-12-22T10:00:00Z\n\n"])
+def test_a_line_in_another_encoding_still_counts_when_the_file_is_written_anew(tmp_path, line):
+    """Read as UTF-16, the line is a few Chinese letters."""
+    before = read(tmp_path, "alice\n".encode("utf-16") + line.encode()).before
+    assert read(tmp_path, with_lines(tmp_path / "ca.pem", [])).before["bob"] == before["bob"]

@@ -8,6 +8,7 @@ import os
 import re
 import ssl
 import stat
+import threading
 import time
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -20,9 +21,11 @@ from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
 from cryptography.hazmat.primitives.serialization import load_pem_private_key as load_key
 
 from raftstore.errors import TransportError
+from raftstore.transport import revocations
 from raftstore.transport.certs import OPERATOR, READ, Issued, create_ca, issue_client, issue_node, read_revoked
 from raftstore.transport.tls import TlsContexts, TlsFiles, check_files, client_context, server_context
 from tests.support.links import CLUSTER, Pki
+from tests.support.waiting import PATIENCE_S, POLL_S
 
 BEGAN = {"notBefore": "Dec 20 10:00:00 2026 GMT"}
 NOBODY = ("somebody", "read", None)
@@ -237,6 +240,35 @@ def test_a_list_that_cannot_be_read_is_named(pki: Pki, caplog: pytest.LogCapture
     contexts.look_again()
     assert "revoked: this list cannot be read" in caplog.text
     broken.rmdir()
+
+
+def test_a_long_list_is_read_while_the_node_goes_on(pki: Pki, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It may take longer than a lease. The former list counts meanwhile, and a change in that time is not missed."""
+    files = pki.node("vpn-1")
+    listed = Path(files.ca).with_name("revoked")
+    listed.write_text("alice\n")
+    contexts = TlsContexts(files, CLUSTER, "vpn-1")
+    may_end = threading.Event()
+    take_lines = revocations._take_lines
+
+    def slowly(*arguments: Any) -> None:
+        assert threading.current_thread() is not threading.main_thread()
+        assert may_end.wait(PATIENCE_S)
+        take_lines(*arguments)
+
+    monkeypatch.setattr(revocations, "_take_lines", slowly)
+    for name in ("bob", "carol"):
+        listed.write_text("# a remark\n" * 1_000 + name)
+        seen = contexts.look_again()
+        assert list(contexts.revocations.before) == ["alice"]
+    may_end.set()
+    deadline_s = time.monotonic() + PATIENCE_S
+    while "carol" not in contexts.revocations.before:
+        assert time.monotonic() < deadline_s
+        time.sleep(POLL_S)
+        former, seen = seen, contexts.look_again()
+    assert seen != former  # So the connections that are open get checked again.
+    listed.unlink()
 
 
 def test_the_log_says_once_a_day_that_a_certificate_ends(
