@@ -26,15 +26,25 @@ def for_serving(account: Account, client: str, at_ns: int, *, is_removed: bool) 
             "data path. So `release` was never called. `endpoints` must ask the data path, and not its own memory."
         )
     if Step.OMITTED in steps:
-        return (
-            f"`endpoints` at {node} did not list {client} after `carry`, so `release` was never called. "
-            "It must list every client in the data path, with None for one that has sent nothing."
-        )
+        return _for_omission(account, client)
     if Step.CARRY_CALLED not in steps:
         return f"{node} served {client} although nobody had told it to. Let a client in only in `carry`."
     if Step.RELEASE_CALLED in steps and Step.RELEASED not in steps:
         return f"`release` of {client} at {node} has failed or has not returned."
     return f"Look at what {node} did with {client}, on the page and in its log."
+
+
+def _for_omission(account: Account, client: str) -> str:
+    hint = (
+        f"`endpoints` at {account.node} did not list {client} after `carry`, so `release` was never called. "
+        "It must list every client in the data path, with None for one that has sent nothing."
+    )
+    if not account.has_probe:
+        hint += (
+            " Or `endpoints` is right, and `carry` has not let the client in, which it must do each time, also after "
+            "`release`. The check has believed `carry`, and only a probe can tell which of the two is wrong."
+        )
+    return hint
 
 
 def _for_lingering(account: Account, client: str, *, is_removed: bool) -> str:

@@ -51,7 +51,7 @@ class Outcome:
             self._about_witnesses(),
             f"Faults: {', '.join(f'{count} x {kind}' for kind, count in faults.items()) or 'none'}.",
             f"Clients: {len(check.clients)} added, {len(check.removals)} removed. "
-            f"The gateways let one in {calls['carry']} times, and released one {calls['release']} times.",
+            f"Calls that returned: {calls['carry']} x `{self.method('carry')}`, {calls['release']} x `release`.",
         ]
 
     def _about_gate(self) -> str:

@@ -136,6 +136,19 @@ def test_in_the_end_a_carry_is_no_proof_against_endpoints():
     assert not first.account.serves("alice", 0, trusts_carry=False)
 
 
+@pytest.mark.parametrize("has_probe", [False, True])
+def test_a_carry_that_did_nothing_is_suspected_unless_a_probe_has_seen_the_client(has_probe):
+    first = Told("vpn-1", has_probe=has_probe)
+    first.call("carry", 10, 11)
+    for asked in (20, 500):
+        first.listed(asked, asked + 1, [])
+        if has_probe:
+            first.probed(asked, asked + 1)
+    [finding] = Judge([first.account, serving(100, 1_000).account], [], 100).findings(["alice"])
+    assert "It must list every client" in finding.hint
+    assert ("`carry` has not let the client in" in finding.hint) is not has_probe
+
+
 @pytest.mark.parametrize(("is_excused", "found"), [(True, set()), (False, {TWO})])
 def test_what_an_operator_would_have_stopped_does_not_count(is_excused, found):
     first = Told("vpn-1")
