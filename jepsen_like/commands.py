@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import os
 import re
 import signal
@@ -29,6 +30,7 @@ from jepsen_like.report import write_report
 from jepsen_like.report.server import application
 from jepsen_like.runner import Plan, Run, show_progress
 from jepsen_like.workloads.catalogue import WORKLOADS
+from raftstore.config.tables import TimingTable
 from raftstore.system.programs import CommandError
 from raftstore.system.time_options import MILLISECONDS, Duration
 
@@ -58,11 +60,14 @@ def parse_concurrency(text: str, nodes: int) -> int:
 
 
 def _timing(_context: click.Context, _option: click.Parameter, values: tuple[str, ...]) -> dict[str, int]:
+    keys = [field.name for field in dataclasses.fields(TimingTable)]
     timing = {}
     for text in values:
         key, equals, value = text.partition("=")
         if not equals:
             raise click.BadParameter("write it like lease_ttl_ms=2000")
+        if key not in keys:
+            raise click.BadParameter(f"[timing] has no key {key!r}; use one of {', '.join(keys)}")
         timing[key] = (MILLISECONDS if key.endswith("_ms") else click.INT)(value)
     return timing
 

@@ -52,6 +52,8 @@ def _with_frames(problem: BaseException) -> str:
 def load(reference: str) -> Callable[..., Any]:
     """Return the class or function that "module:name" or "file.py:name" means. Raises CouldNotCheck."""
     place, _, name = reference.strip().rpartition(":")
+    if meant := _meant_by(reference.strip()):
+        raise WrongName(f"{reference!r} names no class or function; did you mean {meant}?")
     if not place or not name:
         raise WrongName(f"{reference!r} names no class or function; {FORMS}")
     found: Any = _import(place)
@@ -62,6 +64,15 @@ def load(reference: str) -> Callable[..., Any]:
     if not callable(found):
         raise WrongName(f"{reference} is no class or function")
     return found  # type: ignore[no-any-return]
+
+
+def _meant_by(reference: str) -> str | None:
+    """Return the right form of a reference that is written as for pytest, as a call, or as a dotted name."""
+    meant = reference.replace("::", ":").removesuffix("()")
+    module, _, name = meant.rpartition(".")
+    if ":" not in meant and module and name.isidentifier() and name != "py":
+        meant = f"{module}:{name}"
+    return meant if meant != reference and ":" in meant else None
 
 
 def reference_to(thing: Callable[..., Any]) -> str:
@@ -86,7 +97,8 @@ def _import(place: str) -> ModuleType:
     is_file = place.endswith(".py") or os.sep in place
     path = Path(os.path.expanduser(place))
     if is_file and not path.is_file():
-        raise WrongName(f"there is no file {place}")
+        hint = f"; did you mean {place}.py?" if os.path.isfile(f"{path}.py") else ""
+        raise WrongName(f"there is no file {place}{hint}")
     if not is_file and not all(place.split(".")):
         raise WrongName(f"{place!r} is not the name of a module; {FORMS}")
     if os.getcwd() not in sys.path:

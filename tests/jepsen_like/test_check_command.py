@@ -68,6 +68,11 @@ def run(*words):
     [
         ("", "name either a gateway"),
         ("mine", "write module:name or path/to/file.py:name"),
+        ("mine.Whole", "did you mean mine:Whole?"),
+        ("mine.py::Whole", "did you mean mine.py:Whole?"),
+        ("mine:Whole()", "did you mean mine:Whole?"),
+        ("./mine:Whole", "there is no file ./mine; did you mean ./mine.py?"),
+        ("mine:Whole --timing lease=3s", "[timing] has no key 'lease'; use one of election_timeout_min_ms"),
         (".mine:Whole", "is not the name of a module"),
         ("yours:Whole", "there is no module yours in"),
         ("yours.py:Whole", "there is no file yours.py"),
