@@ -10,12 +10,13 @@ from pathlib import Path
 import click
 from click.core import ParameterSource
 
-from raftstore.cli.exits import Failure
+from raftstore.cli.exits import USAGE, Failure
 from raftstore.cli.output import print_progress
 from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import SLOW_TIMEOUT_S, Target, common_options, node_option, timeout_option
 from raftstore.compat.options import ca_key_option
 from raftstore.config import ClusterConfig
+from raftstore.errors import ConfigError
 from raftstore.manage.bundles import offer_bundle, refresh_bundles
 from raftstore.manage.certificates import after_revocations, certify, read_ca
 from raftstore.manage.cluster import OPERATOR
@@ -52,8 +53,7 @@ def renew(target: Target, names: tuple[str, ...], ca_key: Path | None) -> None:
       raftstore cert renew vpn-1 vpn-2 vpn-3 operator
     """
     for name in names:
-        if name != OPERATOR:
-            target.config.node(name)  # This raises ConfigError if there is no such node.
+        _check_renewable(target.config, name)
     ca = _issuer(target, names, ca_key)
     for name in names:
         cert_path, key_path = certify(ca, target.config, name)
@@ -61,6 +61,16 @@ def renew(target: Target, names: tuple[str, ...], ca_key: Path | None) -> None:
         command = None if name == OPERATOR else offer_bundle(target.config_path, name)
         also = f" Or install its new bundle, which has them: {command}" if command else ""
         click.echo(f"{cert_path} and {key_path} are new. Copy both to {whose}.{also}")
+
+
+def _check_renewable(config: ClusterConfig, name: str) -> None:
+    if name == OPERATOR:
+        return
+    try:
+        config.node(name)
+    except ConfigError as problem:
+        other = f"A person or a program gets a new certificate with: raftstore cert client {name} DIR --role ROLE"
+        raise Failure(f"{problem}, {OPERATOR}. {other}", USAGE) from None
 
 
 def _refresh_bundles(target: Target) -> None:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
 from raftstore.config import ClusterConfig, NodeConfig
+from raftstore.errors import TransportError
 from raftstore.manage.cluster import OPERATOR
 from raftstore.manage.progress import Progress, silent
 from raftstore.revoked_names import beyond
@@ -18,7 +20,13 @@ from raftstore.transport.tls import RENEW_BEFORE
 
 def read_ca(config: ClusterConfig, key: Path | None = None, *, progress: Progress = silent) -> Issued:
     """Return the CA with its key, which lies beside its certificate unless `key` names another file."""
-    ca = Issued.read(config.ca_path, key or config.ca_path.with_suffix(".key"))
+    beside = config.ca_path.with_suffix(".key")
+    if key is None and os.path.exists(config.ca_path) and not os.path.exists(beside):
+        raise TransportError(
+            f"{beside}: there is no such file. Type this on the machine that keeps it, because only the key of the CA "
+            "can issue certificates."
+        )
+    ca = Issued.read(config.ca_path, key or beside)
     end = ca.certificates[0].not_valid_after_utc
     if end - datetime.now(UTC) < RENEW_BEFORE:
         progress(f"The CA expires on {end:%Y-%m-%d}. Replace it soon: raftstore cert rotate-ca")

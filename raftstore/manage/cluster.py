@@ -211,7 +211,8 @@ class Cluster:
             if not path.exists():
                 raise ProcedureError(
                     f"{path}: there is no such file, and without it no node answers commands. Copy {cert.name} and "
-                    f"{key.name} from the machine where you ran `raftstore init`."
+                    f"{key.name} from the machine where you ran `raftstore init`. If you have a certificate of your "
+                    "own, name it with RAFTSTORE_CERT and RAFTSTORE_KEY."
                 )
         command = f"{'renew' if cert.stem == OPERATOR else 'client'} {cert.stem}"
         if self._own_node is not None:

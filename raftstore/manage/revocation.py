@@ -172,14 +172,21 @@ async def _commit_at_each(
     return "; ".join(problems) or None
 
 
+def _reasons(answers: Answers) -> str:
+    """Say why these nodes have not answered. A reason that several share, such as a missing file here, stands once."""
+    alike: dict[str, list[str]] = {}
+    for node_id, answer in answers.items():
+        alike.setdefault(str(getattr(answer, "detail", "") or answer), []).append(node_id)
+    return ", ".join(f"{', '.join(node_ids)} ({reason})" for reason, node_ids in alike.items())
+
+
 async def _why_not_committed(
     cluster: Cluster, answers: Answers, wanted: Mapping[str, int], progress: Progress
 ) -> str | None:
     """Commit the revocations through one of the nodes that have answered. Returns why that has failed, or None."""
     known = {node_id: answer for node_id, answer in answers.items() if isinstance(answer, ClusterMap)}
     if not known:
-        reasons = [f"{node_id} ({getattr(answer, 'detail', '') or answer})" for node_id, answer in answers.items()]
-        return f"no node can be asked: {', '.join(reasons)}"
+        return f"no node can be asked: {_reasons(answers)}"
     # A node that is revoked may be cut off before it hears of the commit.
     order = sorted(known, key=lambda node_id: (node_id in wanted, -known[node_id].version))
     deadline = time.monotonic() + REVOKE_RETRY_MAX_S

@@ -156,7 +156,24 @@ def test_what_cannot_be_issued_is_said_in_one_line(cluster: Path, tmp_path: Path
     (tmp_path / "ca.key").unlink()
     missing = cli("cert", "renew", "-c", str(cluster), "vpn-1")
     assert missing.exit_code == 1
-    assert "ca.key: there is no such file" in missing.stderr
+    assert "ca.key: there is no such file. Type this on the machine that keeps it" in missing.stderr
+
+
+def test_whoever_renews_a_client_is_led_to_the_command_for_that(cluster: Path, tmp_path: Path) -> None:
+    assert cli("cert", "client", "-c", str(cluster), "alice", str(tmp_path)).exit_code == 0
+    refused = cli("cert", "renew", "-c", str(cluster), "alice")
+    assert (refused.exit_code, "raftstore cert client alice DIR --role ROLE" in refused.stderr) == (2, True)
+
+
+def test_a_desk_without_the_operators_files_is_told_once_how_to_name_its_own(tmp_path: Path) -> None:
+    assert cli("init", str(tmp_path), *(f"--host=127.0.0.{number}" for number in (1, 2, 3))).exit_code == 0
+    for file in tmp_path.glob("*.key"):
+        file.unlink()
+    config = str(tmp_path / "cluster.conf")
+    assert "name it with RAFTSTORE_CERT and RAFTSTORE_KEY" in cli("status", "-c", config).stderr
+    said = cli("cert", "revoke", "-c", config, "alice").stdout
+    assert "no node can be asked: vpn-1, vpn-2, vpn-3 (" in said
+    assert said.count("there is no such file") == 1
 
 
 def test_config_check_says_who_is_revoked_and_which_line_is_unclear(cluster: Path, tmp_path: Path) -> None:
