@@ -150,17 +150,24 @@ class Client(SessionOps):
         """Whether the node may act for the session.
 
         This was true when the node answered and may be over when you read it. Whoever forwards packets needs `promise`.
-        The node makes the usual promise for this question too, so a move of the session may have to wait for that.
         """
-        return bool((await self._json("GET", _of(session_id, "/owns"), query={"epoch": epoch}))["owns"])
+        return (await self._ownership(session_id, epoch))["owns"]
 
     async def owned_epoch(self, session_id: str) -> int | None:
         """The epoch under which the node may act for the session, or None if it may not.
 
         The answer ages like that of `owns`.
         """
-        epoch = (await self._json("GET", _of(session_id, "/owns")))["epoch"]
-        return epoch if isinstance(epoch, int) else None
+        return (await self._ownership(session_id, None))["epoch"]
+
+    async def _ownership(self, session_id: str, epoch: int | None) -> Ownership:
+        """Ask for no promise, because a move of the session would wait for it."""
+        try:
+            return await self.promise(session_id, epoch, for_ms=0)
+        except InvalidArgument as problem:
+            if problem.field != "for_ms":
+                raise
+        return await self.promise(session_id, epoch)  # This node is of an earlier release, and makes none.
 
     async def promise(self, session_id: str, epoch: int | None = None, *, for_ms: int = PROMISE_MS) -> Ownership:
         """Whether the node may act for the session, and for how long no other one does. See `Node.promise`.

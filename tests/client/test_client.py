@@ -14,6 +14,7 @@ from raftstore.admin import nodes
 from raftstore.client import Client, NoAnswer, Placed, RequestFailed, Unreachable
 from raftstore.client.reading import placed_from, session_from
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
+from raftstore.session_ops import PROMISE_MS
 from raftstore.types import Binding, OpId, Reason, Session, SessionState, Table
 from tests.support.fake_node import FakeNode
 from tests.support.serving import serving
@@ -345,3 +346,25 @@ def test_sessions_and_op_ids_survive_the_way_there_and_back() -> None:
     for broken in ({}, session.as_dict() | {"state": "GONE"}, session.as_dict() | {"epoch": True}):
         with pytest.raises((KeyError, TypeError, ValueError)):
             session_from(broken)
+
+
+@pytest.mark.parametrize("knows_for_ms", [True, False])
+def test_a_look_at_the_owner_asks_for_no_promise(tmp_path: Path, knows_for_ms: bool) -> None:
+    """A move would wait for it. A node of an earlier release refuses the argument, and makes no promise."""
+    asked = []
+
+    class Asked(FakeNode):
+        async def promise(self, session_id, epoch=None, *, for_ms):
+            asked.append(for_ms)
+            if for_ms == 0 and not knows_for_ms:
+                raise InvalidArgument("for_ms", "is an unknown field; known are epoch")
+            return await super().promise(session_id, epoch, for_ms=for_ms)
+
+    async def main() -> None:
+        async with connected(tmp_path) as (client, node):
+            node.__class__ = Asked
+            epoch = (await client.create("s", binding=BINDING)).epoch
+            assert await client.owns("s", epoch) and await client.owned_epoch("s") == epoch
+
+    asyncio.run(main())
+    assert asked == ([0, 0] if knows_for_ms else [0, PROMISE_MS] * 2)
