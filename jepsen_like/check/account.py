@@ -80,6 +80,7 @@ class Account:
         self.successes: Counter[str] = Counter()  # by method
         self.errors: Counter[tuple[str, str]] = Counter()  # by method and traceback
         self._probed_ns: dict[str, int] = {}  # when the probe was last asked about each client
+        self._listed_ns = 0  # when `endpoints` was asked for its last answer
         self._open: list[list[int]] = []  # from when to when the gate was open
         self._spans: dict[str, list[Span]] = {}
         self._running: dict[tuple[str, str], Span] = {}  # by client and witness, if the last answer was yes
@@ -176,6 +177,7 @@ class Account:
 
     def _listed(self, clients: set[str], asked_ns: int, answered_ns: int) -> None:
         self.successes["endpoints"] += 1
+        self._listed_ns = max(self._listed_ns, asked_ns)
         self._excused &= clients
         for client, carried_ns in self._carried_ns.items():
             if asked_ns < carried_ns:
@@ -245,6 +247,10 @@ class Account:
     def was_probed(self, clients: Iterable[str], since_ns: int) -> bool:
         """Return whether the probe, if there is one, was asked about all these clients after this time."""
         return not self.has_probe or all(self._probed_ns.get(client, 0) > since_ns for client in clients)
+
+    def was_listed(self, since_ns: int) -> bool:
+        """Return whether `endpoints` was asked after this time, and has answered."""
+        return self._listed_ns > since_ns
 
     def _says_yes(self, client: str, witness: str, since_ns: int) -> bool:
         span = self._running.get((client, witness))

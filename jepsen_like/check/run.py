@@ -286,6 +286,9 @@ class Check:
                 continue  # What a gate hides now shows when it has opened.
             if not all(account.was_probed(self.clients, since_ns) for account in self.accounts.values()):
                 continue
+            is_listed = all(account.was_listed(since_ns) for account in self.accounts.values())
+            if not (is_listed or is_overdue or self.subject.hook):
+                continue  # That `endpoints` has not answered yet does not show that a removed client has left.
             unserved = [client for client in self.wanted if not serving(client, since_ns)]
             if is_overdue:  # One lost packet of the probe convicts nobody.
                 unserved = [client for client in unserved if seen_ns.get(client, 0) < now_ns() - PATIENCE_S / 2 * 1e9]

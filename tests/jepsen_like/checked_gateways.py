@@ -106,6 +106,11 @@ class NeedsTheEntryToRelease(Correct):
         if session_id in self.clients:
             await super().release(session_id)
 
+    async def endpoints(self):
+        found = await super().endpoints()
+        await asyncio.sleep(0.4)  # So the check must wait for an answer from after the removal.
+        return found
+
 
 class CarriesOnlyOnce(Correct):
     """Remembers whom it has set up, and does not forget that in `release`."""
