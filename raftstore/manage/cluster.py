@@ -204,7 +204,8 @@ class Cluster:
 
     @functools.cached_property
     def _tls(self) -> ssl.SSLContext:
-        from raftstore.transport.tls import TlsFiles, certificates_in, check_dates, client_context  # nor this one
+        # A Unix socket does not need this import.
+        from raftstore.transport.tls import TlsFiles, certificates_in, check_dates, client_context, renewal_of
 
         cert, key = self.identity
         for path in (cert, key):
@@ -214,8 +215,7 @@ class Cluster:
                     f"{key.name} from the machine where you ran `raftstore init`. If you have a certificate of your "
                     "own, name it with RAFTSTORE_CERT and RAFTSTORE_KEY."
                 )
-        command = f"{'renew' if cert.stem == OPERATOR else 'client'} {cert.stem}"
-        if self._own_node is not None:
-            command = f"renew {self._own_node.id}"
-        check_dates(cert, certificates_in(cert)[0], command, datetime.now(UTC))
+        own = certificates_in(cert)[0]
+        command = f"renew {OPERATOR}" if cert.stem == OPERATOR else renewal_of(own)
+        check_dates(cert, own, command, datetime.now(UTC))
         return client_context(TlsFiles(self.config.ca_path, cert, key))

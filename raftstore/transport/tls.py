@@ -346,6 +346,18 @@ def check_dates(path: str | Path, cert: x509.Certificate, command: str, now: dat
         log.warning("%s: this certificate expires on %s (use 'raftstore cert %s')", path, end, command)
 
 
+def renewal_of(cert: x509.Certificate) -> str:
+    """Return the arguments of `raftstore cert` that make the next certificate with the same name and role."""
+    for uri in uris_in(cert):
+        if node := NODE_URI.match(uri):
+            return f"renew {node[2]}"
+        if client := CLIENT_URI.match(uri):
+            _cluster, name, role, gateway_at = client.groups()
+            rights = f"{GATEWAY} --node {gateway_at}" if gateway_at else role or "ROLE"
+            return f"client {name} new/ --role {rights}"  # The command overwrites no file.
+    return "client NAME new/ --role ROLE"
+
+
 def short(cert: x509.Certificate) -> str:
     """Return the beginning of the certificate's SHA-256, which is enough to tell a few of them apart."""
     return cert.fingerprint(hashes.SHA256()).hex()[:16]

@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key as
 from raftstore.errors import TransportError
 from raftstore.transport import revocations
 from raftstore.transport.certs import OPERATOR, READ, Issued, create_ca, issue_client, issue_node, read_revoked
-from raftstore.transport.tls import TlsContexts, TlsFiles, check_files, client_context, server_context
+from raftstore.transport.tls import TlsContexts, TlsFiles, check_files, client_context, renewal_of, server_context
 from tests.support.links import CLUSTER, Pki
 from tests.support.waiting import PATIENCE_S, POLL_S
 
@@ -120,6 +120,17 @@ def test_a_certificate_near_its_end_is_said(pki: Pki, caplog: pytest.LogCaptureF
     assert caplog.text == ""
     check_files(pki.node("vpn-1"), CLUSTER, "vpn-1", now=datetime.now(UTC) + timedelta(days=710))
     assert "vpn-1.pem: this certificate expires on" in caplog.text
+
+
+def test_the_advice_for_the_next_certificate_keeps_name_and_role(pki: Pki) -> None:
+    """Without the role, an operator who followed it would be able only to read."""
+    issued = {
+        "client alice new/ --role operator": issue_client(pki.ca, CLUSTER, "alice", OPERATOR),
+        "client radius new/ --role gateway --node vpn-2": issue_client(pki.ca, CLUSTER, "radius", "gateway", "vpn-2"),
+        "renew vpn-1": issue_node(pki.ca, CLUSTER, "vpn-1"),
+    }
+    for command, made in issued.items():
+        assert renewal_of(x509.load_pem_x509_certificate(made.cert_pem)) == command
 
 
 def test_a_key_that_others_may_read_is_said(pki: Pki, caplog: pytest.LogCaptureFixture) -> None:
