@@ -9,7 +9,6 @@ key of cluster.conf selects it, and each start with it logs a warning.
 from __future__ import annotations
 
 import logging
-import mmap
 import os
 from collections.abc import Callable
 from functools import partial
@@ -61,7 +60,8 @@ class StandInGate(Gate):
 
     def __init__(self, path: Path, name: str, *, is_attached: bool) -> None:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
-        os.ftruncate(descriptor, mmap.PAGESIZE)
+        # The gate maps this page. Without blocks behind it, a full disk would be a signal and no error.
+        os.posix_fallocate(descriptor, 0, os.sysconf("SC_PAGESIZE"))
         super().__init__(str(path), descriptor)
         self._is_attached = is_attached
         log.warning("%s has only a stand-in for the gate, which stops no packet and is for tests", name)

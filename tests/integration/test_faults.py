@@ -169,7 +169,7 @@ def test_an_owner_that_was_frozen_wakes_up_owning_nothing(cluster):
             # The requests wait in its sockets already, so these answers are the first thing that it does.
             cluster.thaw("vpn-2")
             for answer in asked:
-                assert await asyncio.to_thread(answer) == (200, {"owns": False, "epoch": None})
+                assert await asyncio.to_thread(answer) == (200, {"owns": False, "epoch": None, "valid_ms": 0})
             status, said = await asyncio.to_thread(late)
             assert status in (409, 503) and said["outcome"] in ("rejected", "unavailable"), said
             await cluster.wait_ready("vpn-2")

@@ -79,7 +79,10 @@ def test_a_gate_that_is_never_attached(start):
 def test_a_release_that_needs_the_entry(start):
     check, _, _ = start(users.NeedsTheEntryToRelease)
     said = conviction(check, lambda: check.remove("alice"))
-    assert "CONVICTED: a removed client was served" in said
+    # Both are true, and the check stops at the one that it proves first.
+    assert (
+        "CONVICTED: a removed client was served" in said or "CONVICTED: a client was served after its release" in said
+    )
     assert "`self.clients` no longer had its entry" in said
 
 

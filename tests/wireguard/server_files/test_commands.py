@@ -334,7 +334,7 @@ def test_init_sees_nat_and_the_endpoint_and_tells_the_next_steps(tmp_path):
     assert (made.masquerade, made.outer, made.inner, made.endpoint) == (True, "ens3", "ens3", "vpn.example.org:51820")
     assert made.clients == ("192.0.2.0/24",)
     assert "disable --now wg-quick@vpn\n" in result.stdout
-    assert result.stdout.endswith(f"raftstore wireguard import {tmp_path}/vpn.conf\n")
+    assert result.stdout.endswith(f"raftstore wireguard import {tmp_path}/vpn.conf --config {config.source}\n")
 
 
 @pytest.mark.parametrize(
