@@ -6,6 +6,8 @@ from collections.abc import Iterable
 
 from jepsen_like.check.account import Account, Step
 
+_STEPS_OF_TWO_CARRIES = 6
+
 
 def for_serving(account: Account, client: str, at_ns: int, *, is_removed: bool) -> str:
     """Return why this gateway may have served a client that it should not have."""
@@ -70,7 +72,9 @@ def for_not_serving(accounts: Iterable[Account], client: str, at_ns: int) -> str
     stories = {account: account.story(client, at_ns) for account in accounts}
     account, story = max(stories.items(), key=lambda item: item[1][0][0] if item[1] else 0)
     steps = [step for _, step in story]
-    if Step.OMITTED in steps and not account.has_probe:
+    # The library carries a client again that is not listed, so the last `carry` may be too recent to have been omitted.
+    recent = [step for _, step in account.steps.get(client, ())[-_STEPS_OF_TWO_CARRIES:]]
+    if Step.OMITTED in (*steps, *recent) and not account.has_probe:
         return (
             f"`endpoints` at {account.node} does not list {client} after `carry`. Either `carry` has not let the "
             "client in, which it must do each time, or `endpoints` leaves clients out."

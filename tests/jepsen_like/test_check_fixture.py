@@ -43,15 +43,13 @@ def lose(check, fault, node):
     return check.wait_served("alice", away_from=node)
 
 
-def test_endpoints_that_forget_their_peers(start):
+def test_endpoints_that_forget_their_peers(start, monkeypatch):
+    """The library carries a missing client again at once, so a move rarely shows this mistake. The end does."""
     check, _, _ = start(users.ForgetsSilentPeers)
-
-    def schedule():
-        """The library does release a client until it has asked `endpoints`, which it does once a second."""
-        for node in check.nodes * 1_000:
-            check.move("alice", node)
-
-    assert "did not list alice after `carry`, so `release` was never called" in conviction(check, schedule)
+    monkeypatch.setattr("jepsen_like.check.patience.PATIENCE_S", 0.0)
+    said = conviction(check, lambda: None)
+    assert "does not list alice after `carry`" in said
+    assert "`endpoints` leaves clients out" in said
 
 
 def test_endpoints_that_ask_the_memory_of_the_process(start):
