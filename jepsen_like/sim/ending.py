@@ -228,7 +228,8 @@ class Ending:
             self.world.violation(
                 "liveness", f"not ready {bound_ns // MS} ms after a leader's death: {told} {self._why_not()}"
             )
-        unknown = [name for name, outcome in told.items() if outcome == "OutcomeUnknown"]
+        running = [process.node_id for process in asking if not process.has_failed]  # The others could learn nothing.
+        unknown = [name for name in running if told.get(name) == "OutcomeUnknown"]
         if unknown:
             self.world.violation(
                 "liveness", f"callers at {unknown} did not learn the outcome within {self._hand_over_ms()} ms"
