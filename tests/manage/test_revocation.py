@@ -157,7 +157,11 @@ def test_a_revoked_leader_hands_over_and_comes_back_when_it_is_renewed(run):
     async def test(site):
         leader = site.nodes["vpn-1"].status()["leader"]
         others = sorted(site.nodes.keys() - {leader})
-        await site.nodes[leader].create("client")
+        session = await site.nodes[leader].create("client")
+
+        def is_gone_without_sessions():
+            rows = [row for node_id in others for row in site.nodes[node_id].status()["nodes"] if row["node"] == leader]
+            return not any(row["may_act_ms"] or row["sessions"] for row in rows)
 
         both = await manage.revoke_certificates(site.cluster, others)
         assert "would have no majority" in both.problem and both.confirmed == []
@@ -173,7 +177,8 @@ def test_a_revoked_leader_hands_over_and_comes_back_when_it_is_renewed(run):
         second = await manage.revoke_certificates(site.cluster, others[:1])
         assert "would have no majority" in second.problem
         await site.nodes[others[0]].create("meanwhile")
-        await site.nodes[others[0]].failover_all(leader)
+        await site.nodes[others[0]].terminate("client", expected_version=session.state_version, operator=True)
+        await until(is_gone_without_sessions)
         assert (await site.type("status")).stdout.endswith(f"raftstore cert renew {leader}\n")
 
         (site.here / "revoked").unlink()  # as if the key of the CA were on another machine
