@@ -142,7 +142,7 @@ def test_a_user_without_rights_learns_what_was_not_checked(host: Namespace, conf
     def as_nobody() -> Report:
         number = {"x86_64": 117, "aarch64": 147}[platform.machine()]  # setresuid, but for this thread alone
         if ctypes.CDLL(None).syscall(number, 65534, 65534, 65534):
-            pytest.skip("there is no other user here")
+            pytest.skip("this process may not become the user nobody")
         return examine(config, timeout_s=60)
 
     report = host.inside(as_nobody)

@@ -30,11 +30,11 @@ class Correct(Gateway):
         await asyncio.to_thread(self.gate.attach_addresses, "eth1", "10.0.0.0/24")
 
     async def carry(self, session, entry):
-        await asyncio.sleep(0.01)
+        await asyncio.sleep(0.01)  # A real data path takes time, and that must convict no correct gateway.
         (self.device / session.session_id).write_bytes(entry)
 
     async def release(self, session_id):
-        await asyncio.sleep(0.03)
+        await asyncio.sleep(0.03)  # Meanwhile the check still sees the client, whose release has not returned.
         (self.device / session_id).unlink(missing_ok=True)
 
     async def endpoints(self):
