@@ -25,7 +25,7 @@ from raftstore.errors import (
 from raftstore.system.gc_tuning import calm_collector
 from raftstore.types import Binding, OpId, Reason, Session, SessionState, Table
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 
 __all__ = [
     "Binding",

@@ -216,9 +216,9 @@ def _speak_up_to(level: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Runtime, "_make_links", with_level)
 
 
-@pytest.fixture(params=[1, 2], ids="level-{}".format)
+@pytest.fixture(params=[1, 3], ids="level-{}".format)
 def level(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> int:
-    """Run the test once for each protocol level at which a `local_cluster` can begin."""
+    """Run the test with a `local_cluster` at the lowest protocol level, and at the highest one."""
     _speak_up_to(request.param, monkeypatch)
     return int(request.param)
 

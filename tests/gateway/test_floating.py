@@ -235,12 +235,12 @@ def test_an_unhealthy_holder_gives_the_address_away_and_a_client_that_it_refuses
 
 
 def test_the_mode_waits_for_protocol_level_2(monkeypatch):
-    monkeypatch.setattr("raftstore.gateway.fetching.MODES_LEVEL", 3)
+    monkeypatch.setattr("raftstore.gateway.fetching.MODES_LEVEL", 99)
 
     async def main():
         cloud = Cloud()
         async with local_cluster(1, timing=TIMING) as nodes, DataPath(nodes["vpn-1"], [], mode=cloud.mode) as path:
-            await until(lambda: 'the mode "floating" needs protocol level 3' in str(path.node.status()["not_ready"]))
+            await until(lambda: 'the mode "floating" needs protocol level 99' in str(path.node.status()["not_ready"]))
             await until(lambda: path.node.owns(ADDRESS))
             assert path.next_step(ADDRESS, await path.node.get(ADDRESS)) is None
             assert cloud.asked == []

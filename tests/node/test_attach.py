@@ -254,12 +254,12 @@ def test_a_slow_owner_does_not_move_a_session_after_attach_was_refused(level: in
             before = await owner.attach("s", binding=HOME)
             may_release = asyncio.Event()
             owner.on_release(lambda session: may_release.wait())
-            with pytest.raises(Rejected if level == 2 else OutcomeUnknown):
+            with pytest.raises(Rejected if level >= 2 else OutcomeUnknown):
                 await other.attach("s", binding=AWAY, nonce=1, timeout_ms=500)
             assert owner._runtime._handing_over
             may_release.set()
             await until(lambda: not owner._runtime._handing_over)
-            if level == 2:
+            if level >= 2:
                 assert await other.get("s") == before and owner.owns("s")
             else:
                 assert (await other.get("s")).owner == other.node_id
