@@ -43,6 +43,8 @@ __all__ = [
     "RaftstoreError",
     "Reason",
     "Rejected",
+    "Seal",
+    "SealError",
     "Session",
     "SessionState",
     "StorageError",
@@ -68,12 +70,15 @@ if TYPE_CHECKING:
     from raftstore.local import blocking_local_cluster, local_cluster
     from raftstore.node.blocking import BlockingNode
     from raftstore.node.node import Node
+    from raftstore.sealing import Seal, SealError
 else:
     _HOMES = {
         "BlockingNode": "raftstore.node.blocking",
         "ClusterConfig": "raftstore.config",
         "Gateway": "raftstore.gateway",
         "Node": "raftstore.node.node",
+        "Seal": "raftstore.sealing",
+        "SealError": "raftstore.sealing",
         "blocking_local_cluster": "raftstore.local",
         "local_cluster": "raftstore.local",
     }

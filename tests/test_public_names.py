@@ -14,8 +14,8 @@ PUBLIC_NAMES = {
     "raftstore": {
         "Binding", "BlockingNode", "ChangeUnknown", "ClusterConfig", "ConfigError", "CorruptionError", "FormatError",
         "Gateway", "InvalidArgument", "Node", "OpId", "OutcomeUnknown", "RaftstoreError", "Reason", "Rejected",
-        "Session", "SessionState", "StorageError", "Table", "TransportError", "Unavailable", "__version__",
-        "blocking_local_cluster", "calm_collector", "local_cluster",
+        "Seal", "SealError", "Session", "SessionState", "StorageError", "Table", "TransportError", "Unavailable",
+        "__version__", "blocking_local_cluster", "calm_collector", "local_cluster",
     },
     "raftstore.client": {
         "CertificateEnded", "Client", "Forbidden", "NoAnswer", "Placed", "RequestFailed", "Unreachable",

@@ -1,44 +1,35 @@
 """Encrypts the preshared keys of clients, so that only machines with the gateways' private key can read them.
 
 The shared table reaches the witness, backups and everybody with the role `read`. So a preshared key stands there only
-*sealed*: ChaCha20-Poly1305 under a key that HKDF-SHA256 derives from the gateways' private key, with a random nonce.
-The client's public key is the associated data, so a sealed key cannot be copied to another client.
+*sealed* (`raftstore/sealing.py`) with the gateways' private key. The client's public key is the context, so a sealed
+key cannot be copied to another client.
 """
 
 from __future__ import annotations
 
-import secrets
 from base64 import b64decode, b64encode
 
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
-from cryptography.hazmat.primitives.hashes import SHA256
-from cryptography.hazmat.primitives.kdf.hkdf import HKDF
-
+import raftstore.sealing
 from raftstore.system.programs import CommandError
 
 PURPOSE = b"raftstore preshared keys 1"  # Another way to seal needs another text here.
-NONCE_BYTES = 12
 
 
 class Seal:
     """Seals and opens preshared keys. All keys are texts, as WireGuard writes them."""
 
     def __init__(self, server_private_key: str) -> None:
-        derived = HKDF(SHA256(), length=32, salt=None, info=PURPOSE).derive(_clamped(b64decode(server_private_key)))
-        self._cipher = ChaCha20Poly1305(derived)
+        self._seal = raftstore.sealing.Seal(_clamped(b64decode(server_private_key)), PURPOSE)
 
     def seal(self, preshared_key: str, client_key: str) -> str:
         """Return what may stand in the entry of the client with this public key."""
-        nonce = secrets.token_bytes(NONCE_BYTES)
-        return b64encode(nonce + self._cipher.encrypt(nonce, b64decode(preshared_key), client_key.encode())).decode()
+        return b64encode(self._seal.seal(b64decode(preshared_key), client_key)).decode()
 
     def open(self, sealed: str, client_key: str) -> str:
         """Return the preshared key. Raises CommandError if it was sealed with another key, or has been changed."""
         try:
-            raw = b64decode(sealed, validate=True)
-            return b64encode(self._cipher.decrypt(raw[:NONCE_BYTES], raw[NONCE_BYTES:], client_key.encode())).decode()
-        except (InvalidTag, ValueError):
+            return b64encode(self._seal.open(b64decode(sealed, validate=True), client_key)).decode()
+        except (raftstore.sealing.SealError, ValueError):
             advice = "use the key file with which the client was added, or add it again"
             raise CommandError(f"the client's preshared key cannot be decrypted; {advice}") from None
 
