@@ -20,7 +20,7 @@ PUBLIC_NAMES = {
     "raftstore.client": {
         "CertificateEnded", "Client", "Forbidden", "NoAnswer", "Placed", "RequestFailed", "Unreachable",
     },
-    "raftstore.gateway": {"ASLEEP", "NOWHERE", "Gateway", "take_up"},
+    "raftstore.gateway": {"ASLEEP", "NOWHERE", "Gateway", "UserSpaceGate", "take_up"},
     "raftstore.stand_in": {"StandInGate", "stand_in_gate"},
     "jepsen_like.check": {"Convicted", "CouldNotCheck", "GatewayCheck"},
     "raftstore.gate": {

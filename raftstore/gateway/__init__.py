@@ -27,6 +27,7 @@ Both kinds consist of these parts, which `common.py` puts together:
 | `installed.py` | Which clients are in the data path. Only this file calls `carry`, `release` and `endpoints`. |
 | `client_table.py` | The clients in the shared table, and from when on each may be served here. |
 | `cluster_view.py` | The cluster time, and which gateways could take clients. |
+| `user_space.py` | The gate of a data path that asks before each packet. **Read here what it cannot stop.** |
 | `health.py` | Whether this gateway can serve clients. |
 | `mode.py` | Which gateways a client's packets reach. It names the files of the modes. |
 
@@ -35,6 +36,7 @@ Both kinds consist of these parts, which `common.py` puts together:
 
 from raftstore.gateway.api import Gateway
 from raftstore.gateway.sessions import take_up
+from raftstore.gateway.user_space import UserSpaceGate
 from raftstore.gateway_names import ASLEEP, NOWHERE
 
-__all__ = ["ASLEEP", "NOWHERE", "Gateway", "take_up"]
+__all__ = ["ASLEEP", "NOWHERE", "Gateway", "UserSpaceGate", "take_up"]

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import ClassVar, Self
 
 from raftstore.gate import Gate
+from raftstore.gateway.deadline import GateChoice
 from raftstore.gateway.mode import Mode, ModeMaker
 from raftstore.gateway.parts import GatewayParts
 from raftstore.node.node import Node
@@ -24,15 +25,15 @@ class Gateway(ABC):
     give it an entry that it never had, for example with a random number. Otherwise a gateway that was cut off in
     between goes on to serve the client, although another one may still serve it under another name.
 
-    `gate` opens the gate in the kernel. With None this gateway has none, and when it is lost, its clients wait until an
-    operator orders the others to take over.
+    `gate` opens the gate in the kernel. A data path in this process can have a `UserSpaceGate` instead. With None this
+    gateway has no gate, and when it is lost, its clients wait until an operator orders the others to take over.
 
     A subclass may use every name that is not described here, because the library keeps its state elsewhere.
     """
 
     prefix: ClassVar[str] = "client/"  #: How the names of the clients begin in the shared table.
 
-    def __init__(self, node: Node, *, gate: Callable[[str], Gate] | None = Gate.open, _mode: ModeMaker = Mode) -> None:
+    def __init__(self, node: Node, *, gate: GateChoice = Gate.open, _mode: ModeMaker = Mode) -> None:
         self.node = node  #: The node whose clients this gateway serves.
         self.__parts = GatewayParts(node, self, gate, _mode)  # Only the library's own data paths have a mode.
         node.why_not_serving = self.why_not_serving

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from raftstore.gateway.deadline import GateDeadline, GateOpener
+from raftstore.gateway.deadline import GateChoice, GateDeadline
 from raftstore.gateway.lifecycle import Lifecycle
 from raftstore.gateway.loops import Loops, Work
 from raftstore.gateway.node_view import NodeView
@@ -26,7 +26,7 @@ class HealthChecks(Protocol):
 class CommonParts:
     """The parts of one gateway that do not depend on its kind. `Lifecycle` explains `empty` and `close`."""
 
-    def __init__(self, node: Node, open_gate: GateOpener | None, *, empty: Work, close: Work) -> None:
+    def __init__(self, node: Node, open_gate: GateChoice, *, empty: Work, close: Work) -> None:
         self.node = node
         self.view = NodeView(node)
         self.loops = Loops(node.node_id)

@@ -22,14 +22,17 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
+from raftstore.errors import InvalidArgument
 from raftstore.gate import FOR_GOOD, Gate, GateError
 from raftstore.gateway.departures import Departures
 from raftstore.gateway.node_view import NodeView
 from raftstore.gateway.report import OwnReport
+from raftstore.gateway.user_space import UserSpaceGate
 from raftstore.node.node import Node
 from raftstore.system.clock import SystemClock
 
 GateOpener = Callable[[str], Gate]
+GateChoice = GateOpener | UserSpaceGate | None
 
 
 class Look(NamedTuple):
@@ -43,7 +46,9 @@ class Look(NamedTuple):
 class GateDeadline:
     """The gate of one gateway, if it has one, and how far that may open."""
 
-    def __init__(self, node: Node, view: NodeView, report: OwnReport, open_gate: GateOpener | None) -> None:
+    def __init__(self, node: Node, view: NodeView, report: OwnReport, open_gate: GateChoice) -> None:
+        if isinstance(open_gate, UserSpaceGate) and open_gate.node is not node:
+            raise InvalidArgument("gate", f"was made for another node; give {node.node_id} a UserSpaceGate of its own")
         self._node = node
         self._view = view
         self._report = report
@@ -60,12 +65,20 @@ class GateDeadline:
         """Whether the packets stop by themselves when the lease ends."""
         return self.gate is not None
 
+    @property
+    def is_in_kernel(self) -> bool:
+        """Whether there is a gate that also stops the packets which the data path has accepted already."""
+        return self.has_gate and not isinstance(self.gate, UserSpaceGate)
+
     async def take_gate(self) -> None:
         """Get the gate. The node must run, because only the holder of its lock may touch the data path."""
         node_id = self._node.node_id
         self._node.table()  # raises Unavailable if the node does not run
         if self.open_gate is None:
             self._report.reporter.lacks_gate()
+            return
+        if isinstance(self.open_gate, UserSpaceGate):
+            self.gate = self.open_gate
             return
         try:
             self.gate = await asyncio.to_thread(self.open_gate, node_id)

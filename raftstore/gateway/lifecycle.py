@@ -1,8 +1,9 @@
 """The order in which a gateway and its node stop.
 
 When a node says goodbye, the others take its clients over at once, and do not wait for its lease. So no packet may pass
-here by then. The gate shuts before the node says goodbye. Without a gate the data path is emptied first. If either
-fails, the node says no goodbye.
+here by then. The gate shuts before the node says goodbye. Without a gate the data path is emptied first. A gate in
+user space needs both, because a thread may still hold a packet that it has allowed. If either fails, the node says no
+goodbye.
 """
 
 from __future__ import annotations
@@ -42,8 +43,8 @@ class Lifecycle:
 
     @property
     def stops_behind_gate(self) -> bool:
-        """Whether the gateway stops and has a gate. That is shut, so clients that stay in the data path do no harm."""
-        return self.is_stopping and self._deadline.has_gate
+        """Whether the gateway stops behind the kernel's gate. That is shut, so clients that stay do no harm."""
+        return self.is_stopping and self._deadline.is_in_kernel
 
     async def stop(self, *, drain: bool) -> None:
         """Stop the gateway and its node. With `drain` the clients move to other gateways first."""
@@ -86,7 +87,7 @@ class Lifecycle:
         try:
             if self._deadline.gate is not None:
                 self._deadline.gate.shut()  # before the node says goodbye, because a release may hang
-            else:
+            if not self._deadline.is_in_kernel:
                 async with asyncio.timeout(RELEASE_MAX_S):
                     await self._empty()
             self._node.may_say_goodbye = True

@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftstore.gateway.client_table import ClientTable
 from raftstore.gateway.cluster_view import ClusterView
 from raftstore.gateway.common import CommonParts
-from raftstore.gateway.deadline import GateOpener
+from raftstore.gateway.deadline import GateChoice
 from raftstore.gateway.guard import GATE, Guard
 from raftstore.gateway.health import DATA_PATH, Health
 from raftstore.gateway.installed import DataPath, Installed
@@ -21,7 +21,7 @@ SHOWN_MAX = 1_000  # how many clients the status names
 class GatewayParts:
     """All state of one `Gateway`."""
 
-    def __init__(self, node: Node, data_path: DataPath, open_gate: GateOpener | None, make_mode: ModeMaker) -> None:
+    def __init__(self, node: Node, data_path: DataPath, open_gate: GateChoice, make_mode: ModeMaker) -> None:
         self.data_path = data_path
         self.mode = mode = make_mode(self)
         self.common = CommonParts(node, open_gate, empty=self._release_all, close=self._close)

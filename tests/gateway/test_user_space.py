@@ -1,0 +1,102 @@
+"""A gateway that asks a `UserSpaceGate` before each packet is taken over by itself, and never shares a client."""
+
+import asyncio
+import contextlib
+from unittest.mock import MagicMock
+
+import pytest
+
+from raftstore import Gateway, InvalidArgument, local_cluster
+from raftstore.gate import GateError
+from raftstore.gateway import UserSpaceGate
+from tests.support.data_path import TIMING, change, cut_off
+from tests.support.waiting import until
+
+
+class InProcess(Gateway):
+    def __init__(self, node):
+        super().__init__(node, gate=UserSpaceGate(node))
+        self.peers = set()
+        self.releasing = set()
+        self.may_release = asyncio.Event()
+        self.may_release.set()
+
+    def passes(self, client):
+        return client in self.peers and self.gate.allows(client)
+
+    async def carry(self, session, entry):
+        self.peers.add(session.session_id)
+
+    async def release(self, session_id):
+        self.releasing.add(session_id)
+        await self.may_release.wait()
+        self.peers.discard(session_id)
+
+    async def endpoints(self):
+        return dict.fromkeys(self.peers)
+
+
+@contextlib.asynccontextmanager
+async def serving_alice(size):
+    """Yield all gateways, and the one that serves alice."""
+    async with local_cluster(size, timing=TIMING, takeover="auto") as nodes, contextlib.AsyncExitStack() as stack:
+        paths = [await stack.enter_async_context(InProcess(node)) for node in nodes.values()]
+        await change(paths[0].node, {"client/alice": b"key"})
+        await until(lambda: any(path.passes("alice") for path in paths))
+        first = next(path for path in paths if "alice" in path.peers)
+        stack.callback(first.may_release.set)
+        yield paths, first
+
+
+def test_the_others_take_over_from_a_gateway_that_is_cut_off():
+    async def main():
+        async with serving_alice(3) as (paths, first):
+            first.may_release.clear()  # So only the gate can stop alice there.
+            cut_off(paths, first)
+            await until(lambda: any("alice" in path.peers for path in paths if path is not first))
+            assert "alice" in first.peers
+            assert not first.passes("alice")
+            await until(lambda: any(path.passes("alice") for path in paths))
+
+    asyncio.run(main())
+
+
+def test_a_renamed_client_stops_under_its_old_name_although_its_release_hangs():
+    async def main():
+        async with serving_alice(3) as (paths, first):
+            first.may_release.clear()
+            await change(first.node, {"client/alice": None, "client/alicia": b"key"})
+            await until(lambda: any("alicia" in path.peers for path in paths))
+            assert "alice" in first.peers
+            assert not first.passes("alice")
+
+    asyncio.run(main())
+
+
+def test_a_graceful_shutdown_waits_for_a_packet_that_is_under_way():
+    async def main():
+        async with serving_alice(1) as (_, first):
+            first.may_release.clear()
+            stopping = asyncio.create_task(first.stop())
+            await until(lambda: first.releasing or stopping.done())
+            assert not first.passes("alice")
+            assert not first.node.may_say_goodbye
+            first.may_release.set()
+            await stopping
+            assert first.node.may_say_goodbye
+            assert not first.peers
+
+    asyncio.run(main())
+
+
+def test_it_begins_shut_and_refuses_a_device():
+    gate = UserSpaceGate(MagicMock(node_id="vpn-1"))
+    assert not gate.allows("alice")
+    with pytest.raises(GateError, match="cannot stop the packets of wg0"):
+        gate.attach_tunnel("wg0")
+
+
+def test_the_gate_of_another_node_is_refused():
+    gate = UserSpaceGate(MagicMock(node_id="vpn-1"))
+    with pytest.raises(InvalidArgument, match="give vpn-2 a UserSpaceGate of its own"):
+        Gateway.__init__(InProcess.__new__(InProcess), MagicMock(node_id="vpn-2"), gate=gate)
