@@ -9,6 +9,7 @@ from raftstore.core import membership, replica
 from raftstore.core.core import Core
 from raftstore.core.membership import BUSY, Membership
 from raftstore.members import ClusterMap, LeaderView, MapEntry, pack_map_entry
+from raftstore.node import cluster_changes
 from raftstore.ownership.machine import Machine
 from raftstore.raft import election, reads, seams
 from raftstore.raft.journal import NEW_MAP
@@ -160,6 +161,11 @@ def _by_newest_map(original: Any) -> Any:
     return holder_lease_ns
 
 
+def _keeps_nobody(original: Any) -> Any:
+    """A map that says nothing about revocations gets an empty list in place of the present one."""
+    return lambda wanted, former: original(wanted, former.with_revoked({}) if former.revoked else former)
+
+
 MEMBER_MUTANTS: dict[str, Mutant] = {
     "map-changed-before-own-term": attribute(Membership, "_change", lambda _: _before_own_term),
     "seats-given-before-the-last": attribute(Membership, "_change", lambda _: _before_the_last),
@@ -181,6 +187,8 @@ MEMBER_MUTANTS: dict[str, Mutant] = {
     "lease-by-other-terms": several(
         attribute(Core, "_use_settings", _notes_newest), attribute(replica.Replica, "holder_lease_ns", _by_newest_map)
     ),
+    "revocations-not-kept": attribute(cluster_changes, "keeping_revoked", _keeps_nobody),
+    "majority-revoked": attribute(Membership, "_why_not_shut_out", lambda _: lambda self, now, wanted: None),
     "wiped-member-votes": several(
         attribute(seams.Seams, "_is_seated", _any_directory),
         attribute(seams.Seams, "has_seat", lambda _: property(lambda self: self.self_id in self.seats)),

@@ -15,6 +15,7 @@ from raftstore.node import dispatch, runtime
 from raftstore.node.attach import Attachment
 from raftstore.node.dispatch import Releases
 from raftstore.node.persistence import DiskWatch, Persistence
+from raftstore.node.promises import Promises
 from raftstore.node.runtime import Runtime
 from raftstore.ownership import nodes, to_session
 from raftstore.raft.election import Elections
@@ -274,6 +275,8 @@ NODE_MUTANTS: dict[str, Mutant] = {
     "released-after-the-freeze": attribute(Releases, "give_up", lambda _: _releases_last),
     "loss-told-only-to-releasers": attribute(Releases, "_release", _noted_as_released),
     "attached-without-the-owner": attribute(Attachment, "_fetch", lambda _: _skips_the_owner),
+    "promise-not-awaited": attribute(Promises, "_earliest_ns", lambda _: lambda self, request: 0),
+    "promise-outlasts-the-lease": attribute(lease.Owned, "ends_ns", lambda _: lambda self, session_id: 1 << 62),
     "lease-from-the-answer": attribute(lease.LeaseKeeper, "_answered", _from_the_answer),
     "lease-ignored": attribute(lease.Owned, "keep_until", _without_lease),
     "drift-ignored": attribute(replica.Replica, "holder_lease_ns", _without_drift),

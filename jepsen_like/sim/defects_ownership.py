@@ -129,6 +129,11 @@ def _any_table_version(step: Any, actor: Any, op: Any) -> Any:
     return change_table(step, actor, [*op[:3], step.machine.table.version, op[4]])
 
 
+def _bulk_cut_short(step: Any, actor: Any, op: Any) -> Any:
+    """A change in bulk ends where an ordinary one would have to."""
+    return change_table(step, actor, [*op[:4], op[4][: ops.TABLE_CHANGES_MAX]])
+
+
 def _floor_stays(original: Any) -> Any:
     def forget(self: Any, record: Any) -> None:
         floor = self.machine.floor
@@ -187,6 +192,7 @@ OWNERSHIP_MUTANTS: dict[str, Mutant] = {
     "resume-ends-the-wait": attribute(Machine, "_resume_clock", _resume_as_if_counted),
     "floor-not-raised": attribute(machines.Step, "forget", _floor_stays),
     "table-without-version": lambda: replaced(machines.HANDLERS, ops.change_table.number, _any_table_version),
+    "bulk-change-cut-short": lambda: replaced(machines.HANDLERS, ops.change_table_in_bulk.number, _bulk_cut_short),
     "lease-not-rearmed": lambda: patched(nodes, "rearm", lambda *_: None),
     "ttl-not-checked": lambda: patched(transitions, "standing", _standing_for_ever),
 }

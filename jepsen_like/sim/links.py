@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
+from math import inf
 
 from jepsen_like.sim.network import FRAME_OVERHEAD_BYTES, End, SimConnection, SimNetwork
 from jepsen_like.sim.releases import as_read_by
@@ -47,6 +48,7 @@ class SimLinks:
         self.node_id = local.node_id
         self.handler = handler
         self.has_stopped: Callable[[], bool] = lambda: False  # A node that fails in the middle of a step sends no more.
+        self.certificate_start: Callable[[str], float] = lambda node_id: inf  # of each node, in Unix seconds
         self.limits = limits
         self._peers = dict.fromkeys(member for member in members if member != local.node_id)
         self._founders = frozenset(self._peers)
@@ -153,10 +155,6 @@ class SimLinks:
         if end is None or end.peer is None:
             return None
         return PeerInfo(end.peer.incarnation, peer_id, None, end.queued)
-
-    def certificate_start(self, _node_id: str) -> float:
-        """These connections have no certificates, so no revocation ends one."""
-        return float("inf")
 
     def too_old(self, level: int) -> list[str]:
         """The connected peers whose release does not speak this protocol level."""

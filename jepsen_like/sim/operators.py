@@ -1,7 +1,8 @@
 """Operators who add clients to the shared table and remove them, often several at the same moment.
 
 Each gives a client the first address that was free in the table that it had read. Only the version that it names keeps
-two operators from giving the same address to two clients.
+two operators from giving the same address to two clients. Where entries are large enough, some operators import or
+remove more guests at once than an ordinary change can hold.
 """
 
 from __future__ import annotations
@@ -15,10 +16,13 @@ from jepsen_like.sim.load import SimLoad
 from jepsen_like.sim.process import Process
 from jepsen_like.told import entries_told, table_told
 from raftstore.errors import OutcomeUnknown, RaftstoreError
+from raftstore.ops import BULK_ENTRY_BYTES_MIN, TABLE_CHANGES_MAX
 from raftstore.types import Table
 
 SHARE = 0.15  # how many operators there are for each operation on a session
 CLIENTS = 6
+IN_BULK = 0.3  # the share of changes that concern the guests, if they can
+GUESTS = (TABLE_CHANGES_MAX + 1, 100)  # how many come at once, at least and at most
 FIRST_CALLER = 1_000_000  # Smaller numbers are the callers of `SimLoad`.
 THINKS_S = 0.02  # how long an operator looks at the table, on average
 
@@ -46,13 +50,12 @@ class Operators:
         await asyncio.sleep(rng.expovariate(1 / THINKS_S))
         if rng.random() < 0.3:
             table = node.table()
-        changes: dict[str, bytes | None] = {}
-        for client in rng.sample([f"client-{i}" for i in range(CLIENTS)], rng.choice((1, 1, 2))):
-            taken = {*table.entries.values(), *changes.values()}
-            free = next(address for i in range(2 * CLIENTS) if (address := f"10.0.0.{i}".encode()) not in taken)
-            changes[client] = None if client in table.entries else free
+        is_bulk = self._load.plan.entry_bytes >= BULK_ENTRY_BYTES_MIN and rng.random() < IN_BULK
+        changes = _of_guests(table, rng) if is_bulk else _of_clients(table, rng)
         value = {"expected_version": table.version, "changes": entries_told(changes)}
-        await self._ask(process, "change_table", value, lambda: node.change_table(table.version, changes))
+        version = await self._ask(process, "change_table", value, lambda: node.change_table(table.version, changes))
+        if is_bulk and version is not None:
+            self._world.reached["bulk change"] += 1
 
     async def _ask(
         self, process: Process, f: str, value: dict[str, Any], call: Callable[[], Awaitable[Table | int]]
@@ -71,3 +74,21 @@ class Operators:
         told = table_told(answer) if isinstance(answer, Table) else {"version": answer}
         self._world.record(caller, "ok", f, value=told, node=node)
         return answer
+
+
+def _of_clients(table: Table, rng: Random) -> dict[str, bytes | None]:
+    """Add or remove one or two clients."""
+    changes: dict[str, bytes | None] = {}
+    for client in rng.sample([f"client-{i}" for i in range(CLIENTS)], rng.choice((1, 1, 2))):
+        taken = {*table.entries.values(), *changes.values()}
+        free = next(address for i in range(2 * CLIENTS) if (address := f"10.0.0.{i}".encode()) not in taken)
+        changes[client] = None if client in table.entries else free
+    return changes
+
+
+def _of_guests(table: Table, rng: Random) -> dict[str, bytes | None]:
+    """Remove all guests, or add many if there are none."""
+    present = [name for name in sorted(table.entries) if name.startswith("guest-")]
+    if present:
+        return dict.fromkeys(present)
+    return {f"guest-{i}": f"10.0.1.{i}".encode() for i in range(rng.randint(*GUESTS))}

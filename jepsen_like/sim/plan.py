@@ -18,6 +18,7 @@ from jepsen_like.sim.bounds import draw_bounds
 from raftstore.config import ClusterConfig
 from raftstore.config.tables import SHARED
 from raftstore.members import ClusterMap
+from raftstore.ops import BULK_ENTRY_BYTES_MIN
 
 NETWORK_FAULTS = (
     *("isolate", "halves", "one_way", "bridge", "ring", "break", "slow_net", "loss", "bandwidth", "slow_peer"),
@@ -40,6 +41,10 @@ RESTORED = 0.12  # the share of seeds in which a cluster is lost for good and re
 UPGRADED = 0.15  # the share of seeds in which the nodes get a new release while the cluster serves
 AUTOMATIC = 0.5  # the share of seeds with the policy "deny" in which nodes take over by themselves
 RELEASING = 0.9  # the share of seeds whose programs release sessions; the others hear of losses with `on_fenced` only
+PROMISING = 0.25  # the share of seeds without gateways in which data paths ask for promises
+IN_BULK = 0.3  # the share of seeds with large entries whose operators change the table in bulk
+REVOKING = 0.12  # the share of seeds in which operators revoke certificates
+REVOKE = "revoke"  # the fault that all those seeds have
 FOUNDING = "founding"  # the fault with which some seeds begin
 UPGRADE = "upgrade"  # the fault that all seeds with an upgrade have
 RESTORE = "restore"  # the fault that all seeds with a restored cluster have, once or twice
@@ -58,6 +63,7 @@ PACES: dict[str, tuple[int, int]] = {  # how many of 100 seeds have it, and how 
     "busy": (5, 8),  # the same, with many more operations
 }
 ENTRY_BYTES_MIN = 4_096  # the smallest `limits.entry_bytes_max` that files allow
+ENTRY_BYTES_MAX = 16_384  # the largest one that files allow with the small segments of the simulator
 SMALL_BOUNDS = 0.25  # the share of seeds that have some small bounds
 STYLES: dict[str, tuple[int, int, tuple[str, ...]]] = {  # how many of 100 seeds, milliseconds between faults, faults
     "swarm": (25, 0, ()),
@@ -80,12 +86,12 @@ STYLES: dict[str, tuple[int, int, tuple[str, ...]]] = {  # how many of 100 seeds
 
 
 class SimConfig(ClusterConfig):
-    """A configuration in which entries may be smaller than files allow."""
+    """A configuration in which entries may be smaller or larger than files allow."""
 
     __slots__ = ()
 
     def check_settings(self, settings: Mapping[str, int | str]) -> None:
-        allowed = max(ENTRY_BYTES_MIN, int(settings["limits.entry_bytes_max"]))
+        allowed = min(max(ENTRY_BYTES_MIN, int(settings["limits.entry_bytes_max"])), ENTRY_BYTES_MAX)
         super().check_settings({**settings, "limits.entry_bytes_max": allowed})
 
 
@@ -131,6 +137,7 @@ class Plan:
     leaves_broken: bool = False  # whether a minority stays broken at first when the run ends
     is_upgraded: bool = False  # whether the cluster begins with an old release, and a newer one exists
     releases: bool = True  # whether the programs have a data path outside of their process, and release sessions
+    has_promises: bool = False  # whether data paths in other processes ask for promises
     has_hooks: bool = False  # whether the gateways run `Hook` in place of `Gateway`
     mode: str = SHARED  # how the packets of clients reach the gateways
     is_calm: bool = False  # whether nothing fails but what `faults_gateway` does
@@ -179,7 +186,7 @@ class Plan:
             "strategy": "sticky" if self.is_sticky else "shared",
             "timing": self.timing,
             "sessions": self.sessions,
-            "limits": {"entry_bytes_max": 16_384, "send_queue_bytes_max": 1 << 20},
+            "limits": {"entry_bytes_max": ENTRY_BYTES_MAX, "send_queue_bytes_max": 1 << 20},
             "storage": {"disk_free_min_bytes": 4_096},
         }
         files = [SimConfig.from_dict({**data, "node": [_table(node_id)]}, base_dir="/sim") for node_id in node_ids]
@@ -333,6 +340,20 @@ def draw(
         # With one tiny chunk per round trip, the leader would cut its log again before the snapshot has arrived. The
         # follower would then need the next snapshot, and so on without an end.
         plan.bounds.pop("snapshot_window_chunks", None)
+    return plan if plan.has_gateways else _with_features(plan)
+
+
+def _with_features(plan: Plan) -> Plan:
+    """Add what only some programs and operators use. The rest of the plan does not depend on it."""
+    rng = Random(f"features:{plan.seed}")
+    plan = replace(plan, has_promises=rng.random() < PROMISING)
+    if plan.is_sticky:
+        return plan
+    if rng.random() < IN_BULK and plan.entry_bytes == ENTRY_BYTES_MAX:
+        plan = replace(plan, entry_bytes=BULK_ENTRY_BYTES_MIN)
+    if rng.random() < REVOKING:
+        revocations = _moments(rng, (REVOKE,), 3, 2_000, plan.time_limit_ms)
+        plan = replace(plan, faults=tuple(sorted(plan.faults + revocations)))
     return plan
 
 

@@ -16,6 +16,7 @@ from random import Random
 from typing import Any, Protocol
 
 from jepsen_like.sim.audit import SimAudit
+from jepsen_like.sim.certificates import Certificates
 from jepsen_like.sim.disk import SimDisk, SimWorker
 from jepsen_like.sim.gateway import DataPaths, Gateway
 from jepsen_like.sim.hooks import SimHook
@@ -50,6 +51,7 @@ class MachineWorld(Protocol):
     scheduler: Scheduler
     network: SimNetwork
     promise: Promise
+    certificates: Certificates
     pace: Pace
     data_paths: DataPaths
     kernels: Kernels
@@ -282,6 +284,7 @@ class Process:
         limits = LinkLimits(send_queue_bytes_max=config.limits.send_queue_bytes_max)
         self.links = SimLinks(self.world.network, self.loop, local, core, limits, members=config.node_ids)
         self.links.has_stopped = lambda: core.stopped is not None
+        self.links.certificate_start = self.world.certificates.start_s
         return self.links
 
     def _make_watchdog(self, **options: Any) -> SimWatchdog:
@@ -373,6 +376,8 @@ class Process:
             self._maps_changed(*maps)
             if raft.role == LEADER and former is not None and maps[0].level > former.level:
                 self._check_raised(maps[0])
+            if raft.role == LEADER and former is not None and maps[0].version == former.version + 1:
+                self.world.certificates.check_change(former, maps[0])
         applied = self.core.replica.machine.index
         if applied < self._applied:
             self.world.violation("applied", f"{self.node_id} went back from entry {self._applied} to {applied}")

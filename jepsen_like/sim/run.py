@@ -40,6 +40,7 @@ from jepsen_like.sim.operators import Operators
 from jepsen_like.sim.plan import Plan, draw
 from jepsen_like.sim.plan_gateways import with_gateway_timing, with_gateways
 from jepsen_like.sim.process import Process, SimMachine
+from jepsen_like.sim.promises import RemoteDataPaths
 from jepsen_like.sim.releases import two_releases
 from jepsen_like.sim.rivals import Rivals
 from jepsen_like.sim.virtual_time import MS, Spinning
@@ -113,6 +114,8 @@ class Simulation:
             world.scheduler.at(op.at_ms * MS, self.load.act, op.salt)
             if not plan.has_gateways:
                 world.scheduler.at(op.at_ms * MS, self.operators.act, op.salt)
+        if plan.has_promises:
+            RemoteDataPaths(self.load)
         for fault in plan.faults:
             world.scheduler.at(fault.at_ms * MS, self.faults.begin, fault.kind, fault.salt)
         if script is not None:
@@ -298,6 +301,7 @@ def run_plan(plan: Plan, options: Options = Options(), script: Script | None = N
         "ops": simulation.load.begun,
         "faults": simulation.faults.done,
         "fault_kinds": plan.fault_kinds,
+        "reached": dict(world.reached),
         "run_s": round(ran, 3),
         "check_s": round(time.process_time() - began - ran, 3),
     }

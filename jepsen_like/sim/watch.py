@@ -69,6 +69,14 @@ class Promise:
         self.leaders: dict[int, str] = {}
         self.intervals = 0
         self._open: dict[str, dict[str, Interval]] = {}  # session: process name: interval
+        self._vouched: dict[str, dict[str, Interval]] = {}  # the same for what processes have promised to others
+
+    def vouch(self, name: str, session_id: str, interval: Interval) -> None:
+        """That process has promised that no other one owns the session in this interval, which begins now."""
+        self.check(name, session_id, interval.node_id, interval.epoch)
+        promises = self._vouched.setdefault(session_id, {})
+        if name not in promises or promises[name].end < interval.end:
+            promises[name] = interval
 
     def claim(self, name: str, session_id: str, interval: Interval) -> None:
         """That process owns the session for this interval. Note a violation if another process owns it now."""
@@ -85,6 +93,10 @@ class Promise:
                     f"at {now}"
                 )
                 self.violation("dual_owner", detail)
+        for other_name, other in self._vouched.get(session_id, {}).items():
+            if other_name != name and other.end > now:
+                detail = f"{node_id} owns {session_id} at {now}, and {other.node_id} has promised it until {other.end}"
+                self.violation("promise", detail)
 
     def release(self, name: str, session_id: str, end: int, *, is_former: bool) -> None:
         interval = self._open[session_id].pop(name)

@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections import Counter
 from collections.abc import Awaitable, Callable, Collection
 from random import Random
 from typing import Any
 
+from jepsen_like.sim.certificates import Certificates
 from jepsen_like.sim.gateway import DataPaths
 from jepsen_like.sim.kernel import Kernels, SimGateway
 from jepsen_like.sim.maps import Maps, has_majority
@@ -63,6 +65,7 @@ class World:
         self.scheduler = Scheduler()
         self.history: list[dict[str, Any]] = []
         self.violations: list[tuple[str, str]] = []
+        self.reached: Counter[str] = Counter()  # how often things have happened that only some seeds bring about
         self.is_ending = self.is_over = False
         self.make_gateway: Callable[[Process], SimGateway] = _shared_gateway
         self.on_started: Callable[[Process], object] = _ignore
@@ -77,6 +80,7 @@ class World:
         self.network.superseded_deliver = plan.superseded_deliver
         self.network.splits = plan.splits
         self.promise = Promise(self.scheduler, self.record, self.violation)
+        self.certificates = Certificates(self.violation)
         self.pace = Pace(plan, self.scheduler, self.violation)
         self.data_paths = DataPaths(self.violation, lambda: self.scheduler.now)
         self.kernels = Kernels(self.violation, lambda: self.scheduler.now)

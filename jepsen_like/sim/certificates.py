@@ -1,0 +1,37 @@
+"""The certificates of the nodes, and the check of the revocations in the cluster map.
+
+Simulated connections have no TLS. So a certificate is only the time at which it began to be valid, in Unix seconds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from raftstore.members import ClusterMap
+
+FIRST_START_S = 1  # of a certificate that was never renewed
+
+
+class Certificates:
+    """The certificate that each node has now, and the revocations that operators have taken back."""
+
+    def __init__(self, violation: Callable[[str, str], None]) -> None:
+        self._violation = violation
+        self._starts_s: dict[str, int] = {}
+        self.forgotten: set[tuple[str, int]] = set()  # names, each with the time of its revocation
+
+    def start_s(self, node_id: str) -> int:
+        return self._starts_s.get(node_id, FIRST_START_S)
+
+    def renew(self, node_id: str, start_s: int) -> None:
+        self._starts_s[node_id] = max(start_s, self.start_s(node_id))
+
+    def check_change(self, former: ClusterMap, proposed: ClusterMap) -> None:
+        """A leader has proposed the next map. It must keep all revocations, and must not shut a majority out."""
+        for name, before_s in former.revoked.items():
+            if proposed.revoked.get(name, 0) < before_s and (name, before_s) not in self.forgotten:
+                self._violation("revocation", f"map {proposed.version} lets {name} in again, and nobody has asked")
+        is_stricter = any(before_s > former.revoked.get(name, 0) for name, before_s in proposed.revoked.items())
+        shut_out = [name for name in proposed.seats if self.start_s(name) < proposed.revoked.get(name, 0)]
+        if is_stricter and shut_out and 2 * len(shut_out) >= len(proposed.seats):
+            self._violation("revocation", f"map {proposed.version} shuts {shut_out} out, and leaves no majority")

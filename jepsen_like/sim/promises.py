@@ -1,0 +1,42 @@
+"""Data paths in other processes. They cannot ask `owns()` for each packet, so they ask their node for a `promise`.
+
+Such a data path acts for the session until the promised time is over, whatever becomes of the node. It counts from
+before it has asked. `watch` checks that no other process owns the session in that time, by the clock of the world.
+"""
+
+from __future__ import annotations
+
+from random import Random
+
+from jepsen_like.sim.load import SimLoad
+from jepsen_like.sim.process import Process
+from jepsen_like.sim.virtual_time import MS
+from jepsen_like.sim.watch import Interval
+
+ASKS_EVERY_MS = 400  # on average, at each node
+WANTED_MS = (50, 250, 1_000)
+
+
+class RemoteDataPaths:
+    """The data paths beside all nodes. They ask from their creation until the run ends."""
+
+    def __init__(self, load: SimLoad) -> None:
+        self._load = load
+        self._world = load.world
+        self._rng = Random(f"promises:{load.plan.seed}")
+        self._ask_all()
+
+    def _ask_all(self) -> None:
+        world, rng = self._world, self._rng
+        for process in world.serving(also_stopping=True):
+            work = self._ask(process, rng.choice(self._load.known).key, rng.choice(WANTED_MS), world.scheduler.now)
+            process.loop.run(process.loop.create_task, work)
+        if not world.is_ending:
+            world.later(int(rng.expovariate(1 / ASKS_EVERY_MS) * MS), self._ask_all)
+
+    async def _ask(self, process: Process, session_id: str, for_ms: int, asked_at: int) -> None:
+        answer = await process.node.promise(session_id, for_ms=for_ms)
+        now, end = self._world.scheduler.now, asked_at + answer["valid_ms"] * MS
+        if answer["epoch"] is not None and end > now:
+            self._world.reached["promise"] += 1
+            self._world.promise.vouch(process.name, session_id, Interval(process.node_id, answer["epoch"], now, end))
