@@ -51,7 +51,7 @@ Nodes = int | Sequence[str] | Mapping[str, Mapping[str, Any]]
 
 
 @contextlib.asynccontextmanager
-async def local_cluster(size: int = 3, **settings: Any) -> AsyncIterator[dict[str, Node]]:
+async def local_cluster(size: Nodes = 3, **settings: Any) -> AsyncIterator[dict[str, Node]]:
     """Run `size` connected nodes in this process. They are called vpn-1, vpn-2 and so on. For example::
 
         async with local_cluster(3) as nodes:
@@ -59,6 +59,9 @@ async def local_cluster(size: int = 3, **settings: Any) -> AsyncIterator[dict[st
 
     `settings` are keys of cluster.conf. A table is a dictionary, as in `timing={"lease_ttl_ms": 2_000}`. Every node is
     ready when the block begins. When the block ends, the nodes are stopped and their files are removed.
+
+    In the place of a number, `size` may be a list of ids, or a mapping with keys of their [[node]] tables, as in
+    `{"vpn-1": {"public_address": "127.0.0.1:4001"}}`. A node without `peer` gets a free port.
     """
     with _files(size, settings) as config:
         nodes: dict[str, Node] = {node_id: LocalNode(config, node_id) for node_id in config.node_ids}
@@ -70,7 +73,7 @@ async def local_cluster(size: int = 3, **settings: Any) -> AsyncIterator[dict[st
 
 
 @contextlib.contextmanager
-def blocking_local_cluster(size: int = 3, **settings: Any) -> Iterator[dict[str, BlockingNode]]:
+def blocking_local_cluster(size: Nodes = 3, **settings: Any) -> Iterator[dict[str, BlockingNode]]:
     """Do what `local_cluster` does, for a program with threads. For example::
 
         with blocking_local_cluster(3) as nodes:
@@ -109,10 +112,10 @@ class LocalNode(Node):
 
 
 @contextlib.contextmanager
-def _files(size: int, settings: Mapping[str, Any]) -> Iterator[ClusterConfig]:
+def _files(size: Nodes, settings: Mapping[str, Any]) -> Iterator[ClusterConfig]:
     directory = temporary_directory()
     try:
-        yield write_cluster(directory, loopback_nodes(default_ids(size)), **settings)
+        yield write_cluster(directory, _node_tables(size), **settings)
     finally:
         shutil.rmtree(directory, ignore_errors=True)
 
@@ -144,8 +147,7 @@ class LocalProcesses:
         self.clients: dict[str, raftstore.client.Client] = {}
         self.processes: dict[str, ChildProcess] = {}
         try:
-            tables = nodes if isinstance(nodes, Mapping) else loopback_nodes(self.node_ids)
-            self.config = write_cluster(self.directory, tables, **settings)
+            self.config = write_cluster(self.directory, _node_tables(nodes), **settings)
         except BaseException:
             self.close()
             raise
@@ -367,6 +369,14 @@ def loopback_nodes(node_ids: Sequence[str]) -> dict[str, dict[str, Any]]:
     """Return the [[node]] tables of nodes that all run on this machine, each on a free port."""
     ports = free_ports(len(node_ids))
     return {node_id: {"peer": f"127.0.0.1:{port}"} for node_id, port in zip(node_ids, ports, strict=True)}
+
+
+def _node_tables(nodes: Nodes) -> dict[str, dict[str, Any]]:
+    """Return the [[node]] tables of a number of nodes, of ids, or of tables that may lack `peer`."""
+    if not isinstance(nodes, Mapping):
+        return loopback_nodes(default_ids(nodes) if isinstance(nodes, int) else list(nodes))
+    peers = loopback_nodes([node_id for node_id, table in nodes.items() if "peer" not in table])
+    return {node_id: {**peers.get(node_id, {}), **table} for node_id, table in nodes.items()}
 
 
 def write_cluster(directory: Path, nodes: Mapping[str, Mapping[str, Any]], **settings: Any) -> ClusterConfig:

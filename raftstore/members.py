@@ -17,9 +17,18 @@ time, and then no two leaders can both commit. `why_not_change` has all rules.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from raftstore.errors import Unavailable
+from raftstore.public_addresses import (
+    PIECE,
+    PUBLIC_ADDRESSES_LEVEL,
+    address_changes_in_words,
+    pack_public_addresses,
+    pieces_in,
+    read_public_addresses,
+)
 from raftstore.revoked_names import NOBODY, changes_in_words, pack_revoked, read_revoked_names
 from raftstore.types import Reason
 
@@ -45,7 +54,8 @@ ADDRESS_CHOICES: Final = ("record", "omit")
 ADDRESSES_LEVEL: Final = 2  # From this protocol level on, audit events have a field for the client's address.
 
 # The revocations travel among the settings, so that a map keeps its form. They are no key of cluster.conf, though, and
-# the HTTP API shows them apart. So a command line that knows nothing of them can still change the settings.
+# the HTTP API shows them apart. So a command line that knows nothing of them can still change the settings. The
+# same holds for the public addresses (raftstore/public_addresses.py).
 REVOKED: Final = "certificates.revoked"
 REVOKED_LEVEL: Final = 2
 
@@ -124,15 +134,29 @@ class ClusterMap(NamedTuple):
         """Return the next map, with these revocations in place of the present ones."""
         return self.with_settings({REVOKED: pack_revoked(revoked)})
 
+    @property
+    def public_addresses(self) -> Mapping[str, str]:
+        """The public address of each node that has one. A sticky node's map has those of all nodes in its file."""
+        return _public_addresses_in(self.settings)
+
+    def public_address(self, node_id: str) -> str | None:
+        """Return where the clients of the VPN reach a node, as "host:port" or "[IPv6]:port", or None if nobody said."""
+        return self.public_addresses.get(node_id)
+
+    def with_public_addresses(self, addresses: Mapping[str, str]) -> ClusterMap:
+        """Return the next map, with these public addresses in place of the present ones. They need protocol level 3."""
+        return addressed(self, addresses)._replace(version=self.version + 1)
+
     def with_member(self, member: Member) -> ClusterMap:
         """Return the next map, in which this member is added or replaces the one with the same id."""
         others = [other for other in self.members if other.node_id != member.node_id]
         return self._replace(version=self.version + 1, members=tuple(sorted([*others, member])))
 
     def without_member(self, node_id: str) -> ClusterMap:
-        """Return the next map, without this member."""
+        """Return the next map, without this member and its public address."""
         others = tuple(other for other in self.members if other.node_id != node_id)
-        return self._replace(version=self.version + 1, members=others)
+        addresses = {other: address for other, address in self.public_addresses.items() if other != node_id}
+        return self._replace(members=others).with_public_addresses(addresses)
 
     def as_asked(self) -> ClusterMap:
         """Return the map without its version and its seats. What is left is what operators have asked for."""
@@ -144,17 +168,38 @@ class ClusterMap(NamedTuple):
         return self._replace(version=self.version + 1, settings=settings)
 
 
+@lru_cache(maxsize=8)  # A node asks for each refusal that names an owner.
+def _public_addresses_in(settings: tuple[tuple[str, Setting], ...]) -> Mapping[str, str]:
+    return read_public_addresses(settings) or {}
+
+
+def addressed(cluster_map: ClusterMap, addresses: Mapping[str, str]) -> ClusterMap:
+    """Return the same version of a map with these public addresses. One that never had any gets no setting for none."""
+    if not addresses and not pieces_in(cluster_map.settings):
+        return cluster_map
+    others = {name: value for name, value in cluster_map.settings if not name.startswith(PIECE)}
+    return cluster_map._replace(settings=tuple(sorted({**others, **pack_public_addresses(addresses)}.items())))
+
+
 def plain_settings(cluster_map: ClusterMap) -> dict[str, Setting]:
-    """Return the settings of a map without its revocations. These are the ones that cluster.conf has too."""
-    return {name: value for name, value in cluster_map.settings if name != REVOKED}
+    """Return the settings of a map without its revocations and public addresses: the shared keys of cluster.conf."""
+    return {name: value for name, value in cluster_map.settings if name != REVOKED and not name.startswith(PIECE)}
 
 
-def keeping_revoked(wanted: ClusterMap, former: ClusterMap) -> ClusterMap:
-    """Return `wanted` with the revocations of `former`, unless it says itself who is revoked."""
-    kept = {name: value for name, value in former.settings if name == REVOKED}
-    if not kept or REVOKED in dict(wanted.settings):
-        return wanted
-    return wanted.with_settings(kept)._replace(version=wanted.version)
+def keeping_unsaid(wanted: ClusterMap, former: ClusterMap) -> ClusterMap:
+    """Return `wanted` with the revocations and the public addresses of `former`, unless it says itself what they are.
+
+    The command line of an earlier release says nothing of them. A member that it removes loses its public address.
+    """
+    kept = {name: value for name, value in former.settings if name == REVOKED and name not in dict(wanted.settings)}
+    if pieces_in(former.settings) and not pieces_in(wanted.settings):
+        removed = set(former.node_ids) - set(wanted.node_ids)
+        addresses = {node_id: address for node_id, address in former.public_addresses.items() if node_id not in removed}
+        kept |= pack_public_addresses(addresses)
+    return wanted.with_settings(kept)._replace(version=wanted.version) if kept else wanted
+
+
+keeping_revoked = keeping_unsaid
 
 
 def why_level_too_low(applied: ClusterMap | None, level: int, feature: str) -> Unavailable | None:
@@ -173,14 +218,23 @@ def why_level_too_low(applied: ClusterMap | None, level: int, feature: str) -> U
     return Unavailable(Reason.CHANGE_REFUSED, detail)
 
 
+def why_no_public_addresses(cluster_map: ClusterMap) -> Unavailable | None:
+    """Return the refusal of a public address if the protocol level of this map is too low for one, or None."""
+    return why_level_too_low(cluster_map, PUBLIC_ADDRESSES_LEVEL, "a public address")
+
+
 def map_as_dict(cluster_map: ClusterMap) -> dict[str, object]:
     """Return a map in plain JSON types, for people and for the HTTP API. Store ids are hexadecimal digits.
 
-    The key "revoked" is there from the first revocation on.
+    The key "revoked" is there from the first revocation on, and "public_addresses" from the first such address on.
     """
     members = [{**member._asdict(), "store_id": f"{member.store_id:016x}"} for member in cluster_map.members]
     shown = {**cluster_map._asdict(), "members": members, "settings": plain_settings(cluster_map)}
-    return shown | {"revoked": dict(cluster_map.revoked)} if REVOKED in dict(cluster_map.settings) else shown
+    if REVOKED in dict(cluster_map.settings):
+        shown["revoked"] = dict(cluster_map.revoked)
+    if pieces_in(cluster_map.settings):
+        shown["public_addresses"] = dict(cluster_map.public_addresses)
+    return shown
 
 
 def map_from_dict(shown: Any) -> ClusterMap | None:
@@ -191,12 +245,17 @@ def map_from_dict(shown: Any) -> ClusterMap | None:
             for member in shown["members"]
         ]
         by_name = dict(shown["settings"].items())
-        if REVOKED in by_name:
+        if REVOKED in by_name or pieces_in(by_name.items()):
             return None
         if "revoked" in shown:
             by_name[REVOKED] = pack_revoked(shown["revoked"])
             if read_revoked_names(by_name[REVOKED]) != shown["revoked"]:
                 return None
+        if "public_addresses" in shown:
+            pieces = pack_public_addresses(shown["public_addresses"])
+            if read_public_addresses(pieces.items()) != shown["public_addresses"]:
+                return None
+            by_name |= pieces
         settings = [[name, value] for name, value in sorted(by_name.items())]
         return read_map([shown["version"], shown["cluster_id"], shown["level"], members, settings])
     except (KeyError, TypeError, ValueError, AttributeError):
@@ -258,6 +317,7 @@ def difference(before: ClusterMap | None, after: ClusterMap) -> str:
     settings = dict(before.settings)
     changes += [f"{name}={value}" for name, value in plain_settings(after).items() if settings.get(name) != value]
     changes += changes_in_words(before.revoked, after.revoked)
+    changes += address_changes_in_words(before.public_addresses, after.public_addresses)
     if before.level != after.level:
         changes.append(f"level={after.level}")
     return f"map {after.version}: {', '.join(changes) or 'nothing changed'}"
@@ -310,7 +370,7 @@ def read_map(fields: object) -> ClusterMap | None:
         return None
     ids = [member[0] for member in members]
     names = [name for name, _ in settings]
-    if ids != sorted(set(ids)) or names != sorted(set(names)):
+    if ids != sorted(set(ids)) or names != sorted(set(names)) or read_public_addresses(settings) is None:
         return None
     all_members = tuple(Member(*member) for member in members)
     return ClusterMap(version, cluster_id, level, all_members, tuple((name, value) for name, value in settings))
@@ -402,7 +462,7 @@ def why_not_change(now: ClusterMap, wanted: ClusterMap, leader: LeaderView) -> s
         )
     if wanted.cluster_id != now.cluster_id:
         return "a change cannot make another cluster"
-    missing = dict(now.settings).keys() - dict(wanted.settings)
+    missing = dict(now.settings).keys() - dict(wanted.settings) - pieces_in(now.settings).keys()
     if missing:
         # Each node would fall back to its own cluster.conf, and the files can differ.
         return f"a change cannot remove settings, but {', '.join(sorted(missing))} would be gone"
@@ -415,6 +475,8 @@ def why_not_change(now: ClusterMap, wanted: ClusterMap, leader: LeaderView) -> s
                 f"release that speaks level {level}, type `raftstore config set level {level} {name} {value}`"
             )
     if REVOKED in dict(wanted.settings) and (too_low := why_level_too_low(wanted, REVOKED_LEVEL, "a revocation")):
+        return too_low.detail
+    if pieces_in(wanted.settings) and (too_low := why_no_public_addresses(wanted)):
         return too_low.detail
     for node_id in wanted.node_ids if wanted.level > now.level else ():
         # A node may have gone back to an older release. So only what its present connection has said counts.

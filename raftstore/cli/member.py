@@ -3,29 +3,38 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 import click
 from rich.table import Table
 
 from raftstore.cli.output import print_progress, show, table_of
 from raftstore.cli.target import Target, api_command, slow_command
-from raftstore.config.pasted_addresses import read_address
+from raftstore.config import Address
+from raftstore.config.pasted_addresses import read_address, read_public_address
 from raftstore.manage import membership
 from raftstore.manage.cluster_map import member_in
 from raftstore.manage.wording import sessions_wait
 from raftstore.members import ROLES, VOTER, ClusterMap, Member, map_as_dict
 
 
-def _address(text: str) -> str:
+def _address(text: str, read: Callable[[str], Address] = read_address) -> str:
     """Read an address that somebody has typed. Click calls this."""
     try:
-        return str(read_address(text))
+        return str(read(text))
     except ValueError as problem:
         raise click.BadParameter(str(problem)) from None
 
 
+def _public_address(text: str) -> str:
+    return _address(text, read_public_address)
+
+
 member_id = click.argument("member_id", metavar="ID")
 address_of_member = click.argument("address", metavar="ADDRESS", type=_address)
+public_address_option = click.option(
+    "--public-address", type=_public_address, metavar="HOST:PORT", help="Where the clients of the VPN reach it."
+)
 
 
 @click.command()
@@ -56,7 +65,11 @@ def list_members(target: Target) -> None:
     """Show who belongs to the cluster, who has a vote, and how far behind each node is."""
     found, lags = asyncio.run(membership.list_members(target, progress=print_progress))
     rows = [(m.node_id, m.address, m.role, _vote_of(m), m.weight, lags.get(m.node_id)) for m in found.members]
-    table = table_of(("NODE", "ADDRESS", "ROLE", "VOTE", "WEIGHT", "BEHIND"), rows)
+    headings = ("NODE", "ADDRESS", "ROLE", "VOTE", "WEIGHT", "BEHIND")
+    if found.public_addresses:
+        table = table_of((*headings, "PUBLIC ADDRESS"), [(*row, found.public_address(row[0])) for row in rows])
+    else:
+        table = table_of(headings, rows)
     version = f"This is version {found.version} of the cluster map. The cluster has the id {found.cluster_id}."
     _show(target, found, table, version, lags=lags)
 
@@ -72,8 +85,9 @@ def _vote_of(member: Member) -> str:
 @address_of_member
 @click.option("--role", type=click.Choice(ROLES), default=VOTER, help="What the node is for.")
 @click.option("--weight", type=click.IntRange(0, 1000), default=1, help="Its share of new sessions.")
+@public_address_option
 @slow_command
-def add(target: Target, member_id: str, address: str, role: str, weight: int) -> None:
+def add(target: Target, member_id: str, address: str, role: str, weight: int, public_address: str | None) -> None:
     """Add the node ID, which the others reach at ADDRESS, such as 10.0.0.4:7400.
 
     A voter votes and owns sessions. A learner owns sessions and has no vote, which suits the sixth gateway and any
@@ -82,7 +96,9 @@ def add(target: Target, member_id: str, address: str, role: str, weight: int) ->
     \b
       raftstore member add vpn-4 10.0.0.4:7400
     """
-    adding = membership.add_member(target, member_id, address, role=role, weight=weight, progress=print_progress)
+    adding = membership.add_member(
+        target, member_id, address, role=role, weight=weight, public_address=public_address, progress=print_progress
+    )
     added = asyncio.run(adding)
     _show(target, added.cluster_map, f"{member_id} belongs to the cluster now. {added.next_steps}")
 
@@ -145,22 +161,40 @@ def promote(target: Target, member_id: str) -> None:
 @member_id
 @click.option("--address", type=_address, metavar="HOST:PORT", help="Where the other nodes reach it from now on.")
 @click.option("--weight", type=click.IntRange(0, 1000), help="Its share of new sessions.")
+@public_address_option
+@click.option("--no-public-address", is_flag=True, help="Remove its public address.")
 @slow_command
-def update(target: Target, member_id: str, address: str | None, weight: int | None) -> None:
-    """Change the address or the weight of the node ID, in the cluster and in cluster.conf.
+def update(
+    target: Target,
+    member_id: str,
+    address: str | None,
+    weight: int | None,
+    public_address: str | None,
+    no_public_address: bool,
+) -> None:
+    """Change the addresses or the weight of the node ID, in the cluster and in cluster.conf.
 
-    After a change of the address, the node needs a new certificate and a restart. The command lists the steps.
+    After a change of --address, the node needs a new certificate and a restart. The command lists the steps. A public
+    address counts at once.
+
+    \b
+      raftstore member update vpn-2 --public-address vpn-2.example.com:443
     """
-    given = {"weight": weight, "address": address}
-    changed = {name: value for name, value in given.items() if value is not None}
+    given = {"weight": weight, "address": address, "public address": public_address}
+    changed = [f"the {name} {value}" for name, value in given.items() if value is not None]
+    if no_public_address:
+        if public_address is not None:
+            raise click.UsageError("Give either --public-address or --no-public-address.")
+        changed.append("no public address")
+        public_address = ""
     if not changed:
-        raise click.UsageError("Say what to change with --address or --weight.")
-    updating = membership.update_member(target, member_id, address=address, weight=weight, progress=print_progress)
-    updated = asyncio.run(updating)
-    news = " and the ".join(f"{name} {value}" for name, value in changed.items())
-    _show(
-        target, updated.cluster_map, _joined(f"{member_id} has the {news} now.", updated.file_note, updated.next_steps)
+        raise click.UsageError("Say what to change with --public-address, --address or --weight.")
+    updating = membership.update_member(
+        target, member_id, address=address, weight=weight, public_address=public_address, progress=print_progress
     )
+    updated = asyncio.run(updating)
+    news = f"{member_id} has {' and '.join(changed)} now."
+    _show(target, updated.cluster_map, _joined(news, updated.file_note, updated.next_steps))
 
 
 def _show(target: Target, now: ClusterMap, *parts: str | Table, **more: object) -> None:

@@ -13,7 +13,16 @@ from raftstore.config.file import ConfigFile
 from raftstore.config.reading import ConfigReader, NodeConfig
 from raftstore.config.tables import SHARED_CHOICES, SHARED_KEYS, TABLES, Tables, WireguardTable
 from raftstore.errors import ConfigError
-from raftstore.members import LATER_SETTINGS, LEARNER, ClusterMap, Member, known_at, settings_in_force
+from raftstore.members import (
+    LATER_SETTINGS,
+    LEARNER,
+    ClusterMap,
+    Member,
+    addressed,
+    known_at,
+    settings_in_force,
+    why_no_public_addresses,
+)
 from raftstore.system.text_files import expanded
 
 
@@ -136,7 +145,32 @@ class ClusterConfig(Tables):
             for node in sorted(self.nodes, key=lambda node: node.id)
             if node.id in store_ids
         ]
-        return ClusterMap(1, cluster_id, level, tuple(members), tuple(sorted(known_at(level, self.settings()).items())))
+        settings = tuple(sorted(known_at(level, self.settings()).items()))
+        first = ClusterMap(1, cluster_id, level, tuple(members), settings)
+        return addressed(first, self.public_addresses_for(first))
+
+    def public_addresses_for(self, cluster_map: ClusterMap) -> dict[str, str]:
+        """Return the public addresses of this file that a map can hold: none below their level, else its members'.
+
+        A sticky node sends clients to nodes that are no members of its own cluster, so its map holds all of them.
+        """
+        addresses = {
+            node.id: str(node.public_address)
+            for node in self.nodes
+            if node.public_address is not None and (self.is_sticky or cluster_map.member(node.id))
+        }
+        return {} if not addresses or why_no_public_addresses(cluster_map) else addresses
+
+    def unused_public_addresses(self, cluster_map: ClusterMap) -> list[str]:
+        """Say which public addresses of this file are not those of the cluster map."""
+        if too_low := why_no_public_addresses(cluster_map):
+            has_any = any(node.public_address for node in self.nodes)
+            return [f"public_address has no effect, because {too_low.detail}"] if has_any else []
+        return [
+            f"public_address of {node_id} is {cluster_map.public_address(node_id) or 'not set'}, and not {address}"
+            for node_id, address in self.public_addresses_for(cluster_map).items()
+            if cluster_map.public_address(node_id) != address
+        ]
 
     def with_settings(self, settings: Mapping[str, int | str]) -> Self:
         """Return this configuration with the settings of a cluster map in place of the file's.
@@ -158,11 +192,16 @@ class ClusterConfig(Tables):
             there = set(cluster_map.node_ids)
             differing += [f"{node_id} is a member, but has no [[node]] table" for node_id in sorted(there - here)]
             differing += [f"{node_id} has a [[node]] table, but is no member" for node_id in sorted(here - there)]
-        return differing
+        return differing + self.unused_public_addresses(cluster_map)
 
     def other_addresses(self, cluster_map: ClusterMap) -> list[str]:
         """Say which members have another address in the cluster map than in this file."""
-        return [
+        unnamed = [
+            f"{node.id} has the public address {address}, which its [[node]] table does not name"
+            for node in self.nodes
+            if node.public_address is None and (address := cluster_map.public_address(node.id))
+        ]
+        return unnamed + [
             f"{node.id} has the address {member.address}, and not {node.peer}"
             for node in self.nodes
             if not self.is_sticky and (member := cluster_map.member(node.id)) and member.address != str(node.peer)

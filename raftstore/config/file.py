@@ -78,23 +78,28 @@ class ConfigFile:
         is_blank_below = not self._plain.split("\n")[last].strip()
         return self.saved.without_lines(first, last + is_blank_below)
 
-    def with_node_keys(self, node_id: str, keys: Mapping[str, str | int]) -> bytes | None:
+    def with_node_keys(self, node_id: str, keys: Mapping[str, str | int | None]) -> bytes | None:
         """Return the file with these values in the node's [[node]] table, or None if it has none of that form.
 
-        Raises ConfigError if a value has taken several lines.
+        A key whose value is None is deleted. Raises ConfigError if a value has taken several lines.
         """
-        id_line = self.line_of(f"node {node_id}.id")
-        if id_line is None:
+        id_key = f"node {node_id}.id"
+        if self.line_of(id_key) is None:
             return None
         changed = self
         for key, value in keys.items():
             written = json.dumps(value)  # TOML writes texts and whole numbers in the same way.
-            if line := changed.line_of(f"node {node_id}.{key}"):
+            line = changed.line_of(f"node {node_id}.{key}")
+            if line and value is None:
+                data = changed.saved.without_lines(line, line)
+            elif line:
                 data = changed.saved.with_value(line, written)
+            elif value is not None:
+                data = changed.saved.with_line_after(changed._lines[id_key], f"{key} = {written}")
             else:
-                data = changed.saved.with_line_after(id_line, f"{key} = {written}")
+                continue
             changed = type(self)(data, self._source)
-        nodes = [table | dict(keys) if table.get("id") == node_id else table for table in self.values["node"]]
+        nodes = [with_keys(table, keys) if table.get("id") == node_id else table for table in self.values["node"]]
         return changed.saved.data if changed.values == self.values | {"node": nodes} else None
 
     @cached_property  # Only a message or a change needs them.
@@ -130,6 +135,11 @@ class ConfigFile:
         else:
             advice = next((text for start, text in _ADVICE.items() if problem.startswith(start)), "Correct that line.")
         return f"line {line}: this is not valid TOML: {problem} (column {column}). {advice}"
+
+
+def with_keys(table: Mapping[str, Any], keys: Mapping[str, str | int | None]) -> dict[str, Any]:
+    """Return a table with these values, and without the keys whose value is None."""
+    return {key: value for key, value in {**table, **keys}.items() if value is not None}
 
 
 def _dotted_names(table: Mapping[str, Any]) -> Iterator[str]:

@@ -10,6 +10,7 @@ import re
 from ipaddress import ip_address
 
 from raftstore.config.addresses import Address
+from raftstore.public_addresses import PUBLIC_ADDRESS_CHARS_MAX
 from raftstore.system.text_files import with_plain_spaces
 
 ADDRESS_CHARS_MAX = 2_048  # room for the longest host name inside a URL
@@ -35,6 +36,29 @@ def read_address(text: str) -> Address:
         advice = f"Write {address}, if that is the port for other nodes and not the one of the API."
         raise ValueError(f"{text!r} cannot be used, because {_surplus(text, 'a host and a port')}. {advice}")
     return address
+
+
+def read_public_address(text: str) -> Address:
+    """Read "host:port" or "[IPv6]:port", where the clients of the VPN reach a node."""
+    text = _trimmed(text)
+    bare = _unwrapped(text)
+    try:
+        address = _address(bare)
+        _check_public(address)
+    except ValueError as problem:
+        raise ValueError(f"{text!r} cannot be used, because {problem}. Write HOST:PORT.") from None
+    if bare != text:
+        raise ValueError(f"{text!r} cannot be used, because {_surplus(text, 'a host and a port')}. Write {address}.")
+    return address
+
+
+def _check_public(address: Address) -> None:
+    if address.ip is not None and (address.ip.is_unspecified or address.ip.is_multicast):
+        raise ValueError(f"no client can reach a node at {address.host}")
+    if "%" in address.host:
+        raise ValueError("the device after the % means nothing on the machine of a client")
+    if len(str(address)) > PUBLIC_ADDRESS_CHARS_MAX:
+        raise ValueError(f"a public address has at most {PUBLIC_ADDRESS_CHARS_MAX} characters")
 
 
 def read_host(text: str) -> str:

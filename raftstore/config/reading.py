@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 from raftstore.compat import config as compat
 from raftstore.config.addresses import Address, ApiEndpoint
 from raftstore.config.file import ConfigFile
+from raftstore.config.pasted_addresses import read_public_address
 from raftstore.config.tables import (
     SHARED_CHOICES,
     STRATEGIES,
@@ -40,7 +41,7 @@ NODE_ID = re.compile(r"[a-z0-9-]{1,32}\Z")
 CLUSTER_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}\Z")
 _PLAIN_TOP_KEYS = ("cluster", "strategy", *SHARED_CHOICES)
 _TOP_KEYS = (*_PLAIN_TOP_KEYS, "node", "wireguard", *TABLES)
-_NODE_KEYS = ("id", "peer", "bind", "api", "role", "weight", "data_dir", "cert", "key")
+_NODE_KEYS = ("id", "peer", "bind", "api", "public_address", "role", "weight", "data_dir", "cert", "key")
 _PATH_KEYS = ("data_dir", "dir", "archive", "ca", "cert", "key")  # in whichever table
 _T = TypeVar("_T")
 
@@ -59,6 +60,7 @@ class NodeConfig:
     key: Path
     weight: int  # how many new sessions should begin here, compared with the other nodes
     role: str  # what the node is in a new cluster, see raftstore/members.py
+    public_address: Address | None = None  # where the clients of the VPN reach the node
 
 
 def node_tag(node_id: str) -> str:
@@ -80,9 +82,12 @@ class ConfigReader:
 
     def fail(self, key: str, problem: str, remedy: str) -> ConfigError:
         """Return the error for one key. `remedy` says what to do, and ends with a full stop or a question mark."""
+        return self._error(key, f"{problem}. {remedy}")
+
+    def _error(self, key: str, sentences: str) -> ConfigError:
         line = self._line_of(key) or self._line_of(key.rpartition(".")[0])  # A missing key has only its table.
         place = f"{self.source}: line {line}" if line else self.source
-        return ConfigError(f"{place}: {key if key.isprintable() else repr(key)}: {problem}. {remedy}")
+        return ConfigError(f"{place}: {key if key.isprintable() else repr(key)}: {sentences}")
 
     def _line_of(self, key: str) -> int | None:
         return None if self._file is None else self._file.line_of(key)
@@ -296,7 +301,15 @@ class ConfigReader:
             key=self.base_dir / table["key"] if "key" in table else tls_dir / f"{node_id}.key",
             weight=self.weight(f"{where}.weight", table, role),
             role=role,
+            public_address=self.public_address(f"{where}.public_address", table.get("public_address")),
         )
+
+    def public_address(self, key: str, text: str | None) -> Address | None:
+        """Return where clients reach a node. Nothing in the cluster connects there, so only this finds a mistake."""
+        try:
+            return None if text is None else read_public_address(text)
+        except ValueError as error:
+            raise self._error(key, str(error)) from None
 
     def role(self, where: str, table: Mapping[str, object], strategy: str) -> str:
         """Return what a node does in a new cluster."""
@@ -333,6 +346,8 @@ class ConfigReader:
         for node in nodes:
             tag = f"the tag {node_tag(node.id)}"
             places = [("peer", str(node.peer)), ("api", str(node.api)), ("data_dir", str(node.data_dir))]
+            if node.public_address is not None:
+                places.append(("public_address", str(node.public_address)))
             for key, value in [("id", node.id), ("id", tag), *places]:
                 if (key, value) in seen:
                     problem = f"node {seen[key, value]} has {value} already"

@@ -17,6 +17,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any
 
 from raftstore.config import Address
+from raftstore.config.pasted_addresses import read_public_address
 from raftstore.converted import as_converted
 from raftstore.core.answer_times import why_too_short
 from raftstore.errors import ConfigError
@@ -24,10 +25,12 @@ from raftstore.members import (
     ClusterMap,
     LeaderView,
     MapEntry,
+    addressed,
     next_seat_change,
     pack_map_entry,
     plain_settings,
     read_map_entry,
+    why_no_public_addresses,
     why_not_change,
 )
 from raftstore.raft.seams import LEADER
@@ -62,6 +65,7 @@ class Membership:
         self._removals: dict[str, int] = {}  # which nodes refuse this one, and the version of their map, which lacks it
         self._removal_due_ns = 0  # when this node believes them
         self._warned_in = 0  # the last term in which this node has said that the timeouts are too short
+        self._has_checked_level = False  # whether `_warn_of_level` has looked
         self._named_in = 0  # the newest map that names this node, as far as other nodes have shown
 
     # --- the beginning ---------------------------------------------------------------------------------------
@@ -141,6 +145,7 @@ class Membership:
         if raft.role != LEADER or now is None or not raft.takes_proposals:
             return
         self._warn_of_back_off()
+        self._warn_of_level(now)
         if self._core.is_witness:
             # Only a node that has joined can end sessions whose time is over, and a witness never joins. While a node
             # is asked to take over, nobody can change anything. So only those are asked that can do it at once.
@@ -165,16 +170,24 @@ class Membership:
                 raft.patience_ns // 1_000_000,
             )
 
+    def _warn_of_level(self, now: ClusterMap) -> None:
+        """Say once if a sticky node cannot follow its file in the public addresses. Other nodes log all differences."""
+        config = self._core.file_config
+        if config.is_sticky and not self._has_checked_level:
+            self._has_checked_level = True
+            for problem in config.unused_public_addresses(now) if why_no_public_addresses(now) else ():
+                log.warning("%s: %s: %s", self._core.node_id, config.source, problem)
+
     def next_of_sticky(self) -> ClusterMap | None:
         """Return the map that a sticky node still has to bring into force before it serves, or None.
 
-        It decides alone, so nobody but its own cluster.conf can change its settings.
+        It decides alone, so nobody but its own cluster.conf can change its settings and the public addresses.
         """
         config = self._core.file_config
         now = self._core.raft.journal.map
         if not config.is_sticky or now is None:
             return None
-        wanted = now.with_settings(config.changes_of(now))
+        wanted = addressed(now.with_settings(config.changes_of(now)), config.public_addresses_for(now))
         return None if wanted.settings == now.settings else wanted
 
     def _change(self, wanted: ClusterMap, asked_by: str) -> str | None:
@@ -189,6 +202,7 @@ class Membership:
         refusal = (
             why_not_change(now, wanted, leader)
             or self._why_unfit(wanted)
+            or self._why_unfit_for_clients(now, wanted)
             or why_not_listed(now.revoked, wanted.revoked, asked_by, core.clock.wall_ms() / 1000)
             or self._why_not_shut_out(now, wanted)
         )
@@ -271,6 +285,27 @@ class Membership:
                 f"{counted(living, 'session lives', 'sessions live')}, so with {SESSIONS_MAX} {most} no new one could "
                 "begin; choose a larger number"
             )
+        return None
+
+    def _why_unfit_for_clients(self, now: ClusterMap, wanted: ClusterMap) -> str | None:
+        """Return why clients cannot be sent to the public addresses of the new map, or None."""
+        config = self._core.file_config
+        addresses = wanted.public_addresses
+        if config.is_sticky:
+            if addresses in (now.public_addresses, config.public_addresses_for(wanted)):
+                return None
+            return "a sticky node takes the public addresses from its cluster.conf; edit that and restart the node"
+        used: dict[str, str] = {}
+        for node_id, address in addresses.items():
+            if wanted.member(node_id) is None:
+                return f"{node_id} would have a public address, but be no member; leave its address out"
+            try:
+                usual = str(read_public_address(address))
+            except ValueError as problem:
+                return f"the public address of {node_id} is wrong: {problem}"
+            other = used.setdefault(usual, node_id)
+            if other != node_id:
+                return f"{other} and {node_id} would have the same public address {usual}; give each its own"
         return None
 
     # --- requests of operators -------------------------------------------------------------------------------

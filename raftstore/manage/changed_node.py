@@ -1,4 +1,4 @@
-"""Keeps the files on the operator's machine in step with the cluster when a node gets another address or weight."""
+"""Keeps the files on the operator's machine in step with the cluster when a node's addresses or weight change."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from raftstore.config import Address, ClusterConfig, NodeConfig
-from raftstore.config.file import ConfigFile
+from raftstore.config.file import ConfigFile, with_keys
 from raftstore.errors import ConfigError
 from raftstore.manage.cluster import Cluster
 from raftstore.system.text_files import expanded
 
-Keys = dict[str, str | int]  # new values for the [[node]] table of one node
+Keys = dict[str, str | int | None]  # new values for the [[node]] table of one node. None deletes a key.
 
 
 class TableChange(NamedTuple):
@@ -22,8 +22,10 @@ class TableChange(NamedTuple):
     keys: Keys
 
 
-def plan_change(cluster: Cluster, node_id: str, peer: Address | None, weight: int | None) -> TableChange | None:
-    """Return what has to change in the node's table, or None if it has none.
+def plan_change(
+    cluster: Cluster, node_id: str, peer: Address | None, weight: int | None, public_address: str | None = None
+) -> TableChange | None:
+    """Return what has to change in the node's table, or None if it has none. An empty `public_address` removes it.
 
     Raises ConfigError if cluster.conf would be wrong then. No node could start with such a file, so ask this before the
     cluster takes the change.
@@ -36,7 +38,9 @@ def plan_change(cluster: Cluster, node_id: str, peer: Address | None, weight: in
     keys = {} if peer is None else _address_keys(node, peer, has_bind="bind" in table)
     if weight is not None and weight != node.weight:
         keys["weight"] = weight
-    table.update(keys)
+    if public_address is not None and public_address != str(node.public_address or ""):
+        keys["public_address"] = public_address or None
+    values["node"] = [with_keys(table, keys) if other is table else other for other in values["node"]]
     config = ClusterConfig.from_dict(values, base_dir=cluster.config.base_dir, source=cluster.config.source)
     return TableChange(config.node(node_id), keys)
 
@@ -48,7 +52,9 @@ def write_change(cluster: Cluster, change: TableChange | None) -> str:
     if change is None or not change.keys:
         return ""
     file = cluster.config_path
-    lines = ", ".join(f"{key} = {json.dumps(value)}" for key, value in change.keys.items())
+    lines = ", ".join(
+        f"no {key}" if value is None else f"{key} = {json.dumps(value)}" for key, value in change.keys.items()
+    )
     with suppress(ConfigError, OSError):  # Somebody else may look after the file.
         found = ConfigFile.read(file)
         if changed := found.with_node_keys(change.node.id, change.keys):

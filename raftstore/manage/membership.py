@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from raftstore.client import Client
 from raftstore.config import Address
-from raftstore.config.pasted_addresses import read_address
+from raftstore.config.pasted_addresses import read_address, read_public_address
 from raftstore.errors import InvalidArgument
 from raftstore.manage import changed_node, node_files
 from raftstore.manage.cluster import Cluster
@@ -27,7 +27,7 @@ from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, reporting, silent
 from raftstore.manage.removal import connected_to, probe, take_out
 from raftstore.manage.views import best_of, lease_of
-from raftstore.members import LEARNER, VOTER, ClusterMap, Member
+from raftstore.members import LEARNER, VOTER, ClusterMap, Member, addressed, why_no_public_addresses
 
 SEAT_WAIT_S = 600.0  # how long a new node may take to start and to copy the state of the cluster
 POLL_S = 0.2
@@ -109,18 +109,30 @@ async def list_members(cluster: Cluster, *, progress: Progress = silent) -> Memb
 
 
 async def add_member(
-    cluster: Cluster, node_id: str, address: str, *, role: str = VOTER, weight: int = 1, progress: Progress = silent
+    cluster: Cluster,
+    node_id: str,
+    address: str,
+    *,
+    role: str = VOTER,
+    weight: int = 1,
+    progress: Progress = silent,
+    public_address: str | None = None,
 ) -> Added:
     """Add a node, which the others reach at `address`, such as "10.0.0.4:7400". Start it afterwards.
 
     The role is "voter", "learner" or "witness", and the weight is the node's share of new sessions. A new voter gets
     its vote when it has caught up. This also appends the node's table to cluster.conf, and issues its certificate if
     the CA's key is on this machine.
+
+    `public_address` is where the clients of the VPN reach the node. It needs protocol level 3. Without it, the one in
+    the node's table counts, if cluster.conf has that table already.
     """
-    wanted = _new_member(cluster, Member(node_id, address, role, weight))
+    public_address = _checked_public_address(public_address) or None
+    wanted = _new_member(cluster, Member(node_id, address, role, weight), public_address)
     async with _connect(cluster) as client:
-        now = await change_map(client, _adding(wanted), progress)
-    return Added(now, node_files.prepare(cluster, wanted, revoked=now.revoked, progress=progress))
+        now = await change_map(client, _adding(cluster, wanted, public_address), progress)
+    steps = node_files.prepare(cluster, wanted, revoked=now.revoked, progress=progress, public_address=public_address)
+    return Added(now, steps)
 
 
 async def remove_member(cluster: Cluster, node_id: str, *, lost: bool = False, progress: Progress = silent) -> Removed:
@@ -174,13 +186,16 @@ async def update_member(
     address: str | None = None,
     weight: int | None = None,
     progress: Progress = silent,
+    public_address: str | None = None,
 ) -> Updated:
-    """Change the address or the weight of a member, in the cluster and in cluster.conf. What is None stays as it is.
+    """Change the addresses or the weight of a member, in the cluster and in cluster.conf. What is None stays as it is.
 
-    In the node's table, `api` and `bind` follow the address if they had the same host.
+    In the node's table, `api` and `bind` follow `address` if they had the same host. `public_address` is where the
+    clients of the VPN reach the node, and needs protocol level 3. The empty text removes it.
     """
     peer = None if address is None else _checked_address(address)
-    change = changed_node.plan_change(cluster, node_id, peer, weight)
+    public_address = _checked_public_address(public_address)
+    change = changed_node.plan_change(cluster, node_id, peer, weight, public_address)
 
     def edit(now: ClusterMap) -> ClusterMap | None:
         found = member_in(now, node_id)
@@ -188,7 +203,8 @@ async def update_member(
             address=found.address if peer is None else str(peer),
             weight=found.weight if weight is None else weight,
         )
-        return None if wanted == found else now.with_member(wanted)
+        changed = _with_public_address(now.with_member(wanted), node_id, public_address)
+        return None if changed.as_asked() == now.as_asked() else changed
 
     async with _connect(cluster) as client:
         now = await change_map(client, edit, progress)
@@ -211,10 +227,28 @@ def _checked_address(text: str) -> Address:
         raise InvalidArgument("address", str(problem)) from None
 
 
-def _new_member(cluster: Cluster, wanted: Member) -> Member:
+def _checked_public_address(text: str | None) -> str | None:
+    """Return the address in its usual form. None and the empty text stay as they are."""
+    try:
+        return text and str(read_public_address(text))
+    except ValueError as problem:
+        raise InvalidArgument("public_address", str(problem)) from None
+
+
+def _with_public_address(wanted: ClusterMap, node_id: str, address: str | None) -> ClusterMap:
+    """Return the map with this public address of a node. None changes nothing, and the empty text removes it."""
+    if address is None:
+        return wanted
+    if address and (too_low := why_no_public_addresses(wanted)):
+        raise too_low  # A node of an earlier release would ignore the address, and answer that all went well.
+    addresses = {**wanted.public_addresses, node_id: address}
+    return addressed(wanted, {other: public for other, public in addresses.items() if public})
+
+
+def _new_member(cluster: Cluster, wanted: Member, public_address: str | None = None) -> Member:
     """Return the member with its address in the usual form, if cluster.conf can take it."""
     wanted = wanted._replace(address=str(_checked_address(wanted.address)))
-    node_files.check_new(cluster, wanted)
+    node_files.check_new(cluster, wanted, public_address)
     return wanted
 
 
@@ -226,17 +260,20 @@ async def _after_removal(cluster: Cluster, now: ClusterMap, node_id: str, lost: 
     return Removed(now, file_note, lease["sessions"] if lease else 0)
 
 
-def _adding(wanted: Member) -> Edit:
+def _adding(cluster: Cluster, wanted: Member, public_address: str | None = None) -> Edit:
     def edit(now: ClusterMap) -> ClusterMap | None:
         found = now.member(wanted.node_id)
-        if found is not None and found._replace(store_id=0) == wanted:
+        has_address = public_address in (None, now.public_address(wanted.node_id))
+        if found is not None and found._replace(store_id=0) == wanted and has_address:
             return None  # An earlier try has added it already.
         if found is not None:
             raise RefusedError(
                 f"{found.node_id} belongs to the cluster already, as {found.role} at {found.address} with weight "
                 f"{found.weight}. To change that, use `raftstore member update`."
             )
-        return now.with_member(wanted)
+        added = now.with_member(wanted)
+        in_file = cluster.config.public_addresses_for(added).get(wanted.node_id)
+        return _with_public_address(added, wanted.node_id, public_address or in_file)
 
     return edit
 
@@ -254,7 +291,7 @@ async def _replace(
         return await _wait_for_vote(client, wanted.node_id, progress)
     await probe(cluster, await client.status(), old, lost=lost)
     wanted = wanted._replace(role=former.role, weight=former.weight)
-    await change_map(client, _adding(wanted), progress)
+    await change_map(client, _adding(cluster, wanted), progress)
     steps = node_files.prepare(cluster, wanted, revoked=now.revoked, progress=progress)
     progress(f"{wanted.node_id} belongs to the cluster now. {steps}")
     if lost:

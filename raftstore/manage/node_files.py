@@ -34,24 +34,30 @@ def node_table(node_id: str, peer: Address, api: ApiEndpoint, role: str = VOTER,
     return lines
 
 
-def check_new(cluster: Cluster, wanted: Member) -> None:
+def check_new(cluster: Cluster, wanted: Member, public_address: str | None = None) -> None:
     """Raise ConfigError if cluster.conf would be wrong with the table of this new member.
 
     No node could start with such a file, so ask this before the cluster takes the member.
     """
     if wanted.node_id not in cluster.config.node_ids:
         values = ConfigFile.read(cluster.config_path).values
-        values["node"] += tomllib.loads("\n".join(_new_table(cluster.config, wanted)))["node"]
+        values["node"] += tomllib.loads("\n".join(_new_table(cluster.config, wanted, public_address)))["node"]
         ClusterConfig.from_dict(values, base_dir=cluster.config.base_dir, source=cluster.config.source)
 
 
-def _new_table(config: ClusterConfig, wanted: Member) -> list[str]:
+def _new_table(config: ClusterConfig, wanted: Member, public_address: str | None) -> list[str]:
     peer = Address.parse(wanted.address)
-    return node_table(wanted.node_id, peer, _api_like_the_others(config, peer), wanted.role, wanted.weight)
+    lines = node_table(wanted.node_id, peer, _api_like_the_others(config, peer), wanted.role, wanted.weight)
+    return lines if public_address is None else [*lines, f'public_address = "{public_address}"']
 
 
 def prepare(
-    cluster: Cluster, wanted: Member, *, revoked: Mapping[str, int] = NOBODY, progress: Progress = silent
+    cluster: Cluster,
+    wanted: Member,
+    *,
+    revoked: Mapping[str, int] = NOBODY,
+    progress: Progress = silent,
+    public_address: str | None = None,
 ) -> str:
     """Write the files of a new member that are missing, and return what the operator has to do next.
 
@@ -69,7 +75,7 @@ def prepare(
     config = cluster.config
     steps = []
     if node_id not in config.node_ids:
-        lines = _new_table(config, wanted)
+        lines = _new_table(config, wanted, public_address)
         try:
             _append(file, lines)
         except (ConfigError, OSError):

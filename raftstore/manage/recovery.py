@@ -30,7 +30,7 @@ from raftstore.founding import write_founder
 from raftstore.manage.backup import DISK, SavedState, load_backup, stopped_node
 from raftstore.manage.errors import ProcedureError
 from raftstore.manage.progress import Progress, silent
-from raftstore.members import CLIENT_ADDRESSES, Member, keeping_revoked
+from raftstore.members import CLIENT_ADDRESSES, ClusterMap, Member, addressed, keeping_unsaid
 from raftstore.ops import NUMBER_MAX
 from raftstore.ownership import Machine
 from raftstore.ownership.recovery import begin_again
@@ -189,7 +189,7 @@ def make_directory(
     if is_converted(found.cluster_map.cluster_id):
         cluster_id = as_converted(cluster_id)
     seatless = _keeping_privacy(config, found).first_map(cluster_id, found.cluster_map.level, dict.fromkeys(members, 0))
-    seatless = keeping_revoked(seatless, found.cluster_map)
+    seatless = _keeping_public_addresses(config, keeping_unsaid(seatless, found.cluster_map), found.cluster_map)
     machine = begin_again(found.machine, seatless, wall_ms=wall_ms, above=above, end_sessions=end_sessions)
     source = f"entry {machine.index} with chain head {machine.head.hex()} of cluster {found.cluster_map.cluster_id}"
     index, term = found.end
@@ -225,6 +225,20 @@ def _keeping_privacy(config: ClusterConfig, found: SavedState) -> ClusterConfig:
     omitting = {CLIENT_ADDRESSES: "omit"}
     has_omitted = omitting.items() <= set(found.cluster_map.settings)
     return config.with_settings(omitting) if has_omitted and not config.is_sticky else config
+
+
+def _keeping_public_addresses(config: ClusterConfig, first: ClusterMap, former: ClusterMap) -> ClusterMap:
+    """Return the first map, in which a member has its former public address unless the file gives it another one.
+
+    The file of this machine may never have heard of `raftstore member update`. A sticky node always follows its file.
+    """
+    in_file = config.public_addresses_for(first)
+    kept = {
+        node_id: address
+        for node_id, address in former.public_addresses.items()
+        if not config.is_sticky and first.member(node_id) and address not in in_file.values()
+    }
+    return addressed(first, {**kept, **in_file})
 
 
 def _refuse_if_others_answer(config: ClusterConfig, node: NodeConfig, members: tuple[Member, ...]) -> None:

@@ -8,7 +8,8 @@ from typing import cast
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.cluster_map import change_map
 from raftstore.manage.progress import Progress, silent
-from raftstore.members import LATER_SETTINGS, ClusterMap, known_at, plain_settings, settings_in_force
+from raftstore.members import LATER_SETTINGS, ClusterMap, addressed, known_at, plain_settings, settings_in_force
+from raftstore.public_addresses import PUBLIC_ADDRESSES_LEVEL
 
 
 def settings_of(cluster_map: ClusterMap) -> dict[str, int | str]:
@@ -24,6 +25,7 @@ async def change_settings(
     The keys are those of cluster.conf, such as "timing.lease_ttl_ms". All change at the same moment, because some must
     fit together. If they do not, nothing changes. After "level" is raised, no node can go back to the release before.
     A setting that comes with the new level has the value of cluster.conf from that moment on, unless `changes` has one.
+    So have the public addresses of the nodes.
     """
 
     def edit(now: ClusterMap) -> ClusterMap | None:
@@ -34,6 +36,8 @@ async def change_settings(
             new = (in_file.keys() & LATER_SETTINGS.keys()) - settings_in_force(now).keys()
             values = {name: in_file[name] for name in new} | values
         wanted = now._replace(level=level).with_settings(values)
+        if type(level) is int and now.level < PUBLIC_ADDRESSES_LEVEL <= level:
+            wanted = addressed(wanted, cluster.config.public_addresses_for(wanted))
         cluster.config.check_settings(plain_settings(now) | values)
         return None if changes.items() <= settings_of(now).items() else wanted
 

@@ -4,122 +4,20 @@ import asyncio
 import shutil
 import subprocess
 import sys
-from contextlib import asynccontextmanager
 from dataclasses import replace
 
 import pytest
-from click.testing import CliRunner
 
-from raftstore import Node, manage
+from raftstore import manage
 from raftstore.admin import server
-from raftstore.cli.main import main
 from raftstore.client import Forbidden
-from raftstore.config import ClusterConfig
 from raftstore.errors import ConfigError, RaftstoreError
-from raftstore.local import free_ports, write_cluster
+from raftstore.local import free_ports
 from raftstore.members import REVOKED, map_as_dict, map_from_dict
-from raftstore.node.environment import Environment
 from raftstore.revoked_names import REVOKED_NAMES_MAX
-from raftstore.transport.certs import Issued, issue_client, read_revoked
-from tests.support.waiting import BUSY_TIMING, until
-
-HOLDERS = {"operator": ("operator",), "alice": ("operator",), "radius": ("gateway", "vpn-1")}
-
-
-class Site:
-    """The machine of the operator, and one for each node."""
-
-    def __init__(self, root, size, settings):
-        self.root = root
-        self.here = root / "operator"
-        self.here.mkdir()
-        ports = iter(free_ports(2 * size))
-        tables = {
-            f"vpn-{number}": {"peer": f"127.0.0.1:{next(ports)}", "api": f"tcp:127.0.0.1:{next(ports)}"}
-            for number in range(1, size + 1)
-        }
-        self.config = write_cluster(self.here, tables, timing=BUSY_TIMING, **settings)
-        ca = Issued.read(self.here / "ca.pem", self.here / "ca.key")
-        for name, role in HOLDERS.items():
-            issue_client(ca, "local", name, *role).write(self.here / f"{name}.pem", self.here / f"{name}.key")
-        self.cluster = manage.Cluster(self.here / "cluster.conf", timeout_s=60)
-        self.nodes = {}
-        for node_id in tables:
-            self.copy(node_id, "cluster.conf", "ca.pem", f"{node_id}.pem", f"{node_id}.key")
-
-    def copy(self, machine, *files):
-        (self.root / machine).mkdir(exist_ok=True)
-        for file in files:
-            shutil.copy(self.here / file, self.root / machine)
-
-    def config_of(self, node_id):
-        return ClusterConfig.load(self.root / node_id / "cluster.conf")
-
-    async def start(self, node_id):
-        self.nodes[node_id] = Node(self.config_of(node_id), node_id, api=True, environment=Environment(keep_entries=1))
-        await self.nodes[node_id].start(wait_ms=None)
-
-    async def stop(self, *node_ids):
-        await asyncio.gather(*(self.nodes.pop(node_id).stop() for node_id in node_ids))
-
-    async def serving(self, *node_ids):
-        await until(lambda: all(self.nodes[node_id].status()["ready"] for node_id in node_ids), f"{node_ids} serve")
-
-    async def seated(self):
-        """Wait until the leader knows that all nodes have its log, which it needs to change the map."""
-
-        def is_known(node):
-            status = node.status()
-            return status["role"] == "leader" and all(peer.get("lag") == 0 for peer in status["peers"])
-
-        await self.serving(*self.nodes)
-        await until(lambda: any(map(is_known, self.nodes.values())), "all have caught up")
-
-    def client(self, holder, node_id):
-        files = {"cert_path": self.here / f"{holder}.pem", "key_path": self.here / f"{holder}.key"}
-        return replace(self.cluster, **files).client(self.config.node(node_id))
-
-    async def refusing(self, holder):
-        """Return the running nodes that refuse this holder."""
-        found = []
-        for node_id in sorted(self.nodes):
-            try:
-                async with self.client(holder, node_id) as client:
-                    await client.status()
-            except Forbidden:
-                found.append(node_id)
-        return found
-
-    async def type(self, *words):
-        return await asyncio.to_thread(CliRunner().invoke, main, [*words, "-c", str(self.here / "cluster.conf")])
-
-
-@pytest.fixture
-def run(tmp_path, monkeypatch):
-    """Run a test with a cluster that serves."""
-    monkeypatch.setattr("raftstore.node.runtime.STOP_STEP_MS", 300)  # The last nodes would wait for a majority.
-
-    @asynccontextmanager
-    async def running(size, settings):
-        site = Site(tmp_path, size, settings)
-        try:
-            for node_id in site.config.node_ids:
-                await site.start(node_id)
-            if not site.config.is_sticky:
-                await site.nodes["vpn-1"].bootstrap()
-            await site.seated()
-            yield site
-        finally:
-            await site.stop(*site.nodes)
-
-    def run(test, size=3, **settings):
-        async def whole():
-            async with running(size, settings) as site:
-                await test(site)
-
-        asyncio.run(whole())
-
-    return run
+from raftstore.transport.certs import read_revoked
+from tests.support.site import Site
+from tests.support.waiting import until
 
 
 def test_all_nodes_refuse_a_revoked_holder_also_after_a_stop(run):
@@ -352,7 +250,7 @@ def test_at_level_1_only_the_file_is_written(run, monkeypatch):
     ("lines", "problem"), [("", "does not revoke anybody"), ("alice 2999-01-01", "has come"), ("a b", "Mend that")]
 )
 def test_only_clear_lines_whose_time_has_come_are_committed(tmp_path, lines, problem):
-    site = Site(tmp_path, 1, {})
+    site = Site(tmp_path, 1, {}, {})
     (site.here / "revoked").write_text(lines)
     with pytest.raises(manage.ProcedureError, match=problem):
         asyncio.run(manage.share_revocations(site.cluster))

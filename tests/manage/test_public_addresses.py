@@ -1,0 +1,132 @@
+"""Public addresses at real nodes: from cluster.conf into the map, through commands, and through a restore."""
+
+import asyncio
+import json
+import shutil
+
+import pytest
+
+from raftstore import ClusterConfig, Unavailable, local_cluster, manage
+from raftstore.local import free_ports
+from tests.support.waiting import until
+
+FIRST, SECOND = "vpn-1.example.com:443", "[2001:db8::2]:443"
+
+
+def in_file(site):
+    nodes = ClusterConfig.load(site.here / "cluster.conf").nodes
+    return {node.id: str(node.public_address) for node in nodes if node.public_address}
+
+
+async def all_know(site, addresses):
+    def known():
+        return [node.cluster_map() and node.cluster_map().public_addresses for node in site.nodes.values()]
+
+    await until(lambda: known() == [addresses] * len(site.nodes), f"all nodes know {addresses}")
+
+
+def test_commands_set_show_and_remove_them(run):
+    async def test(site):
+        await all_know(site, {"vpn-1": FIRST})
+        told = await site.type("member", "update", "vpn-2", "--public-address", "[2001:DB8::2]:443")
+        assert told.stdout.startswith(f"vpn-2 has the public address {SECOND} now. "), told.output
+        [port] = free_ports(1)
+        told = await site.type("member", "add", "vpn-4", f"127.0.0.1:{port}", "--role=learner", "--public-address=x:4")
+        assert told.exit_code == 0, told.output
+        addresses = {"vpn-1": FIRST, "vpn-2": SECOND, "vpn-4": "x:4"}
+        await all_know(site, addresses)
+        assert in_file(site) == addresses
+        assert json.loads((await site.type("member", "list", "-o", "json")).stdout)["public_addresses"] == addresses
+        assert SECOND in (await site.type("member", "list")).stdout
+
+        assert (await site.type("member", "remove", "vpn-4", "--lost")).exit_code == 0
+        for node_id in ("vpn-1", "vpn-2"):
+            told = await site.type("member", "update", node_id, "--no-public-address")
+            assert told.stdout.startswith(f"{node_id} has no public address now. "), told.output
+        await all_know(site, {})
+        assert in_file(site) == {}
+
+    run(test, public_addresses={"vpn-1": FIRST})
+
+
+def test_the_leader_refuses_addresses_that_help_no_client(monkeypatch):
+    monkeypatch.setattr("raftstore.node.cluster_changes.REFUSED_TIMES", 1)
+
+    async def test():
+        async with local_cluster({"a": {"public_address": FIRST}, "b": {"role": "learner"}}) as nodes:
+            now = nodes["a"].cluster_map()
+            assert (now.public_address("a"), now.public_address("b")) == (FIRST, None)
+            for wrong, why in (
+                ({"c": "x:1"}, "c would have a public address, but be no member"),
+                ({"a": "0.0.0.0:1"}, "no client can reach a node at 0.0.0.0"),
+                ({"a": "x:1", "b": "X:1"}, "a and b would have the same public address x:1"),
+            ):
+                with pytest.raises(Unavailable, match=why):
+                    await nodes["a"].change_map(now.with_public_addresses(wrong))
+
+    asyncio.run(test())
+
+
+@pytest.mark.parametrize("strategy", ["shared", "sticky"])
+def test_at_level_2_the_cluster_serves_and_takes_them_when_the_level_is_raised(run, monkeypatch, caplog, strategy):
+    monkeypatch.setattr("raftstore.core.core.LEVEL_MAX", 2)
+
+    async def test(site):
+        node = site.nodes["vpn-1"]
+        await node.create()
+        assert node.cluster_map().public_address("vpn-1") is None
+        assert "public_address has no effect" in caplog.text
+        assert "`raftstore config set level 3`" in (await site.type("config", "check")).stderr
+        with pytest.raises(Unavailable, match="a public address needs protocol level 3"):
+            await node.change_map(node.cluster_map().with_public_addresses({"vpn-1": FIRST}))
+        if strategy == "shared":
+            told = await site.type("member", "update", "vpn-1", "--public-address", SECOND)
+            assert told.exit_code != 0 and "`raftstore config set level 3`" in told.stderr
+            assert in_file(site) == {"vpn-1": FIRST}
+
+        monkeypatch.setattr("raftstore.core.core.LEVEL_MAX", 3)
+        await site.stop("vpn-1")
+        await site.start("vpn-1")
+        await site.seated()
+        assert (await site.type("config", "set", "level", "3")).exit_code == 0
+        await all_know(site, {"vpn-1": FIRST})
+
+    run(test, 1, {"vpn-1": FIRST}, strategy=strategy)
+
+
+def test_a_sticky_node_knows_those_of_all_nodes_and_follows_its_file(run):
+    async def test(site):
+        await all_know(site, {"vpn-1": FIRST, "vpn-2": SECOND})
+        node = site.nodes["vpn-1"]
+        with pytest.raises(Unavailable, match=r"takes the public addresses from its cluster\.conf"):
+            await node.change_map(node.cluster_map().with_public_addresses({}))
+
+        await site.stop("vpn-1", "vpn-2")
+        file = site.root / "vpn-1" / "cluster.conf"
+        file.write_text(file.read_text().replace(f'public_address = "{FIRST}"', "").replace(SECOND, "x:2"))
+        await site.start("vpn-1")
+        await site.serving("vpn-1")
+        assert site.nodes["vpn-1"].cluster_map().public_addresses == {"vpn-2": "x:2"}
+
+    run(test, 2, {"vpn-1": FIRST, "vpn-2": SECOND}, strategy="sticky")
+
+
+def test_a_restore_keeps_those_for_which_the_file_has_no_other(run):
+    async def test(site):
+        # The file on the machine of vpn-1 does not hear of these changes.
+        await manage.update_member(site.cluster, "vpn-1", public_address="x:1")
+        await manage.update_member(site.cluster, "vpn-2", public_address=SECOND)
+        await manage.update_member(site.cluster, "vpn-3", public_address=FIRST)
+        await all_know(site, {"vpn-1": "x:1", "vpn-2": SECOND, "vpn-3": FIRST})
+        await manage.save_backup(site.cluster, site.root / "backup")
+        await site.stop(*site.nodes)
+        for node_id in site.config.node_ids:
+            shutil.rmtree(site.config_of(node_id).node(node_id).data_dir)
+        restored = manage.restore_cluster(site.config_of("vpn-1"), "vpn-1", site.root / "backup")
+        assert restored.changed_settings == [f"public_address of vpn-1 is x:1, and not {FIRST}"]
+        for node_id in site.config.node_ids:
+            await site.start(node_id)
+        await site.serving(*site.nodes)
+        await all_know(site, {"vpn-1": FIRST, "vpn-2": SECOND})
+
+    run(test, public_addresses={"vpn-1": FIRST})
