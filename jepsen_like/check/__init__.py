@@ -8,10 +8,12 @@
 | `subject.py`, `user_code.py` | What is checked, how the user's code is found, and how its errors are shown. |
 | `gateways.py`, `faults.py`, `clients.py` | The three processes, their faults, and their clients. |
 | `node_process.py`, `journal.py` | What runs in each process, and the file in which it notes what the data path says. |
+| `extra_calls.py`, `loop_watch.py` | In that process: the calls that are rare otherwise, and who blocks the loop. |
 | `probing.py` | Asks the user's probe, from outside of these processes. |
 | `account.py` | When one gateway certainly served which client. **Read here why no conviction is false.** |
 | `patience.py` | When a client that is still not served counts against the gateway. |
 | `findings.py`, `hints.py` | What is wrong with three such accounts, and which mistake may be behind it. |
+| `warnings.py` | What breaks no promise, and is worth mending all the same. |
 | `outcome.py`, `record.py` | The verdict as text, and the files and pages of a run. |
 """
 

@@ -11,6 +11,11 @@ process was last seen alive, or until `endpoints` drops the client after it has 
 
 Of all these spans only the parts count in which the stand-in for the gate was certainly open. A slow machine makes the
 spans shorter, and so it can only hide a mistake.
+
+A gate in user space is real, so each yes of the probe counts there, also while that gate is shut. The same holds with a
+probe for a gate that was never attached, because the data path may ask `owns()` instead. Such a data path can stop a
+client and go on to list it. So the other witnesses count only while the gate is open, and the probe begins a new span
+whenever the gate opens.
 """
 
 from __future__ import annotations
@@ -62,6 +67,13 @@ class Lingering(NamedTuple):
     asked_ns: int
 
 
+class ThrownOut(NamedTuple):
+    """`endpoints` has lost a client while another one was released."""
+
+    client: str
+    released: str
+
+
 class Account:
     """All that is known about the data path of one gateway."""
 
@@ -69,12 +81,19 @@ class Account:
         self.node = node
         self.has_probe = has_probe
         self.has_gate = False
+        self.is_in_user_space = False  # whether its gate is a UserSpaceGate
         self.prefix: str | None = None  # None until a process has made its gateway
         self.attached_ns = NEVER_NS
         self.tick: Note = {"at": 0, "has_lease": False, "why_not": "it has not started"}
         self.steps: dict[str, list[tuple[int, Step]]] = {}
         self.owned_ns: dict[tuple[str, int], int] = {}  # when the node last owned a client under an epoch
         self.lingerings: list[Lingering] = []
+        self.returns: set[Lingering] = set()  # those whose witness had seen the client gone after its release
+        self.thrown_out: list[ThrownOut] = []
+        self.refusals: list[Note] = []  # of extra calls
+        self.repeated: set[tuple[str, int]] = set()  # the clients whose `carry` was repeated, and when
+        self.entry_sums: dict[str, str | None] = {}  # with which each client was carried last
+        self.blocked: Counter[str] = Counter()  # how often each place in the user's code has blocked the loop
         self.calls: dict[tuple[str, str | None], int] = {}  # those under way, and when they began
         self.finished: list[tuple[int, Note]] = []  # the beginning and the last note of all other calls
         self.successes: Counter[str] = Counter()  # by method
@@ -88,6 +107,8 @@ class Account:
         self._carry_called_ns: dict[str, int] = {}
         self._carried_ns: dict[str, int] = {}  # the clients that were carried, and not released since
         self._released_ns: dict[str, int] = {}  # the clients that were released, and not carried since
+        self._gone: set[tuple[str, str]] = set()  # by client and witness, if it has said no since the last release
+        self._last_release = (0, "")  # when a call of `release` has ended last, and for whom
         self._excused: set[str] = set()
 
     # --- what comes in ------------------------------------------------------------------------------------------------
@@ -104,6 +125,10 @@ class Account:
                 self._call(note)
             case "done" | "error":
                 self._end_call(note)
+            case "refused":
+                self.refusals.append(note)
+            case "blocked":
+                self.blocked[note["text"]] += 1
             case "listed":
                 self._listed(set(note["clients"]), note["asked"], note["at"])
             case "tick":
@@ -118,6 +143,7 @@ class Account:
             self._see(client, PROBE, asked_ns, answered_ns)
         else:
             self._running.pop((client, PROBE), None)
+            self._miss(client, PROBE, asked_ns)
 
     def excuse(self) -> None:
         """Take note that an operator has stopped this VPN, which a check cannot do. So its leftovers do not count."""
@@ -125,6 +151,7 @@ class Account:
 
     def _start(self, note: Note) -> None:
         self.has_gate = note["gate"]
+        self.is_in_user_space = note.get("in_user_space", False)
         self.prefix = note["prefix"]
         self._began_ns = note["at"]
         self.calls.clear()
@@ -132,6 +159,8 @@ class Account:
         self._released_ns.clear()  # `prepare` may bring back old clients, if `endpoints` names them.
         for client in self._carried_ns:
             self._step(client, note["at"], Step.RESTARTED)
+        if self.is_in_user_space:
+            self._move_deadline(note["at"], 0)  # That gate has ended with the former process.
 
     def _move_deadline(self, at_ns: int, until_ns: int) -> None:
         if self._open and at_ns <= self._open[-1][1]:
@@ -145,8 +174,11 @@ class Account:
         for client in self._clients_of(note):
             self._running.pop((client, CARRY), None)
             self._carried_ns.pop(client, None)
+            self._gone -= {(client, PROBE), (client, ENDPOINTS)}
             if note["what"] == "carry":
                 self._carry_called_ns[client] = at_ns
+                if note.get("is_extra"):
+                    self.repeated.add((client, at_ns))
                 self._released_ns.pop(client, None)
                 self._excused.discard(client)
             self._step(client, at_ns, Step.CARRY_CALLED if note["what"] == "carry" else Step.RELEASE_CALLED)
@@ -157,13 +189,17 @@ class Account:
         called_ns = self.calls.pop((what, note["client"]), None)
         if called_ns is not None:
             self.finished.append((called_ns, note))
+        if what == "release":
+            self._last_release = at_ns, note["client"]
+        is_counted = not note.get("is_extra")  # An extra call says nothing about those that the library needs.
         if note["f"] == "error":
-            if note["text"]:
+            if note["text"] and is_counted:
                 self.errors[what, note["text"]] += 1
             return
-        self.successes[what] += 1
+        self.successes[what] += is_counted
         for client in self._clients_of(note):
             if what == "carry":
+                self.entry_sums[client] = note.get("entry_sum")
                 self._carried_ns[client] = at_ns
                 self._step(client, at_ns, Step.CARRIED)
                 if not self.has_probe:
@@ -173,10 +209,14 @@ class Account:
                 self._step(client, at_ns, Step.RELEASED)
 
     def _clients_of(self, note: Note) -> list[str]:
+        """Return the clients whose state a call changes. The release of an absent one changes nothing."""
+        if note["what"] == "release" and note.get("is_extra"):
+            return []
         return list(self.steps) if note["what"] == "reset" else [note["client"]]
 
     def _listed(self, clients: set[str], asked_ns: int, answered_ns: int) -> None:
         self.successes["endpoints"] += 1
+        released = self._released_since(self._listed_ns)
         self._listed_ns = max(self._listed_ns, asked_ns)
         self._excused &= clients
         for client, carried_ns in self._carried_ns.items():
@@ -184,6 +224,8 @@ class Account:
                 continue
             if client not in clients and self.steps[client][-1][1] is Step.LISTED:
                 self._running.pop((client, CARRY), None)  # A data path may lose a client, if it says so.
+                if released is not None:
+                    self.thrown_out.append(ThrownOut(client, released))
             self._step(client, asked_ns, Step.LISTED if client in clients else Step.OMITTED)
         self._extend_claims(asked_ns)
         for client, witness in list(self._running):
@@ -191,6 +233,18 @@ class Account:
                 del self._running[client, witness]
         for client in clients - self._excused:
             self._see(client, ENDPOINTS, asked_ns, answered_ns)
+        for client in self._released_ns.keys() - clients:
+            self._miss(client, ENDPOINTS, asked_ns)
+
+    def _released_since(self, since_ns: int) -> str | None:
+        """Return a client whose release was under way at some moment after this time."""
+        ended_ns, last = self._last_release
+        under_way = (client for what, client in self.calls if what == "release")
+        return last if ended_ns > since_ns else next(under_way, None)
+
+    def _miss(self, client: str, witness: str, asked_ns: int) -> None:
+        if self._released_ns.get(client, NEVER_NS) < asked_ns:
+            self._gone.add((client, witness))
 
     def _extend_claims(self, until_ns: int) -> None:
         for span in self._running.values():
@@ -200,6 +254,8 @@ class Account:
     def _see(self, client: str, witness: str, asked_ns: int, answered_ns: int) -> None:
         span = self._running.get((client, witness))
         may_have_come_ns = max(self._began_ns, self._carry_called_ns.get(client, 0))
+        if self._stops_by_itself and self._open:
+            may_have_come_ns = max(may_have_come_ns, self._open[-1][0])
         if span is not None and may_have_come_ns < span.last_asked:
             span.last_asked = asked_ns
         else:
@@ -208,6 +264,8 @@ class Account:
         if released_ns < asked_ns:
             del self._released_ns[client]
             self.lingerings.append(Lingering(client, witness, released_ns, asked_ns))
+            if (client, witness) in self._gone:
+                self.returns.add(self.lingerings[-1])
             self._step(client, asked_ns, Step.LINGERED)
 
     def _begin_span(self, client: str, span: Span) -> None:
@@ -224,6 +282,11 @@ class Account:
     def is_gated(self) -> bool:
         """Whether a gate stands before the data path."""
         return self.attached_ns != NEVER_NS
+
+    @property
+    def _stops_by_itself(self) -> bool:
+        """Whether the data path may stop the packets of clients that it lists."""
+        return self.is_in_user_space or (self.has_probe and self.has_gate and not self.is_gated)
 
     def serves(self, client: str, since_ns: int, *, trusts_carry: bool = True) -> bool:
         """Return whether the best witness says that the client is served, and was asked after this time.
@@ -248,6 +311,10 @@ class Account:
         """Return whether the probe, if there is one, was asked about all these clients after this time."""
         return not self.has_probe or all(self._probed_ns.get(client, 0) > since_ns for client in clients)
 
+    def was_shut(self, at_ns: int) -> bool:
+        """Return whether the gate was not known to be open at this time."""
+        return not any(opened_ns <= at_ns < shut_ns for opened_ns, shut_ns in self._open)
+
     def was_listed(self, since_ns: int) -> bool:
         """Return whether `endpoints` was asked after this time, and has answered."""
         return self._listed_ns > since_ns
@@ -256,21 +323,26 @@ class Account:
         span = self._running.get((client, witness))
         if span is None or span.last_asked < since_ns:
             return False
-        return any(self._while_open(span.last_asked, span.last_asked + 1))
+        return any(self._while_valid(witness, span.last_asked, span.last_asked + 1))
 
     def sights(self, client: str) -> list[Sight]:
         """Return the intervals and moments in which the client's packets certainly passed here."""
         spans = self._spans.get(client, ())
-        certain = _joined((s.first_answered, s.last_asked) for s in spans if s.first_answered < s.last_asked)
-        found = [Sight(*part, self.node, None, True, 0) for whole in certain for part in self._while_open(*whole)]
+        certain = [part for s in spans for part in self._while_valid(s.witness, s.first_answered, s.last_asked)]
+        found = [Sight(*part, self.node, None, True, 0) for part in _joined(certain)]
         for span in spans:
             moment = span.first_asked, span.first_answered
-            if span.last_asked <= span.first_answered and moment in self._while_open(*moment):
+            if span.last_asked <= span.first_answered and moment in self._while_valid(span.witness, *moment):
                 found.append(Sight(*moment, self.node, None, False, 0))
         return found
 
-    def _while_open(self, begin_ns: int, end_ns: int) -> Iterator[tuple[int, int]]:
-        for opened_ns, shut_ns in ([0, self.attached_ns], *self._open):
+    def _while_valid(self, witness: str, begin_ns: int, end_ns: int) -> Iterator[tuple[int, int]]:
+        """Yield the parts of an interval in which a yes of this witness means that packets pass."""
+        if not self._stops_by_itself:
+            valid = [[0, self.attached_ns], *self._open]
+        else:
+            valid = [[0, NEVER_NS]] if witness == PROBE else self._open
+        for opened_ns, shut_ns in valid:
             if max(begin_ns, opened_ns) < min(end_ns, shut_ns):
                 yield max(begin_ns, opened_ns), min(end_ns, shut_ns)
 

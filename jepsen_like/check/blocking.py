@@ -91,6 +91,10 @@ class GatewayCheck:
         """Add a client. Without an `entry` it gets one as all others do."""
         self._do(self._check.add, client, entry)
 
+    def change(self, client: str, entry: bytes | None = None) -> None:
+        """Give a client another entry, by default one with the next number. `wait_served` then waits for that one."""
+        self._do(self._check.change, self._client(client), entry)
+
     def move(self, client: str, to: str) -> None:
         """Move a client, and return when the gateway `to` serves it."""
         self._do(self._check.move, self._client(client), self._node(to))

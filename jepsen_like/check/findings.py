@@ -14,7 +14,8 @@ TWO = "two gateways served one client"
 REMOVED = "a removed client was served"
 LINGERED = "a client was served after its release"
 UNSERVED = "a client was not served in the end"
-KINDS = (TWO, REMOVED, LINGERED, UNSERVED)  # from the worst to the least
+REFUSED = "a call that the API allows has failed"
+KINDS = (TWO, REMOVED, LINGERED, UNSERVED, REFUSED)  # from the worst to the least
 
 # A gate opens for a lease that follows a removal only when the client has left. So one lease would be enough.
 REMOVAL_LEASES = 2
@@ -51,16 +52,17 @@ class Judge:
         self._accounts = {account.node: account for account in accounts}
         self._removals = removals
         self._lease_ns = lease_ms * 1_000_000
+        self.changed: dict[str, str] = {}  # the sum of the present entry, for each client whose entry was changed
 
     def findings(self, clients: Sequence[str]) -> list[Finding]:
         """Return what no later event can make good."""
         two = [finding for client in clients for finding in self._two_gateways(client)]
-        return [*two, *self._served_after_removal(), *self._served_after_release(clients)]
+        return [*two, *self._served_after_removal(), *self._served_after_release(clients), *self._refused_calls()]
 
     def _two_gateways(self, client: str) -> Iterator[Finding]:
         sights = [sight for account in self._accounts.values() for sight in account.sights(client)]
         for first, second in dual_owner.at_once(sights):
-            at_ns = second.begin
+            at_ns = second.begin if second.is_exact else second.end  # `carry` may have come after the question.
             former, later = sorted((first.node, second.node), key=lambda node: self._carried_ns(node, client, at_ns))
             length = f", for at least {_ms(min(first.end, second.end) - at_ns)}" if second.is_exact else ""
             sentence = f"{client} was served by {former} and {later} at once{length}"
@@ -83,11 +85,22 @@ class Judge:
 
     def _served_after_release(self, clients: Sequence[str]) -> Iterator[Finding]:
         for node, account in self._accounts.items():
-            for client, witness, released_ns, asked_ns in account.lingerings:
+            for lingering in account.lingerings:
+                client, witness, released_ns, asked_ns = lingering
                 if client in clients:
+                    served = "served again" if lingering in account.returns else "still served"
                     late = f"{_ms(asked_ns - released_ns)} after its release had returned"
-                    sentence = f"{client} was still served by {node}, says {witness}, {late}"
+                    sentence = f"{client} was {served} by {node}, says {witness}, {late}"
                     yield Finding(LINGERED, client, asked_ns, sentence, self._hint(node, client, asked_ns))
+
+    def _refused_calls(self) -> Iterator[Finding]:
+        for node, account in self._accounts.items():
+            for note in account.refusals:
+                client = note["client"]
+                method = note["what"]
+                state = "in the data path of" if method == "carry" else "not in the data path of"
+                sentence = f"{client} was {state} {node}, and `{method}` of it failed each time"
+                yield Finding(REFUSED, client, note["at"], sentence, hints.FOR_REFUSAL[method])
 
     def still_served(self, removal: Removal, node: str, at_ns: int) -> Finding:
         """Return the finding that this gateway served a removed client at this time."""
@@ -102,7 +115,13 @@ class Judge:
 
     def _hint(self, node: str, client: str, at_ns: int) -> str:
         is_removed = any(one.client == client and one.asked_ns <= at_ns < one.back_ns for one in self._removals)
-        return hints.for_serving(self._accounts[node], client, at_ns, is_removed=is_removed)
+        account = self._accounts[node]
+        is_changed = not self.has_present_entry(account, client)
+        return hints.for_serving(account, client, at_ns, is_removed=is_removed, is_changed=is_changed)
+
+    def has_present_entry(self, account: Account, client: str) -> bool:
+        """Return False if the client's entry was changed, and this gateway has not carried it with the new one."""
+        return client not in self.changed or self.changed[client] == account.entry_sums.get(client)
 
 
 def _ms(nanoseconds: int) -> str:

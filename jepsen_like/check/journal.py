@@ -3,9 +3,12 @@
 A note is in the file before the process goes on, so it outlives a crash. All times are on CLOCK_BOOTTIME, which all
 processes of a machine share. Each note has its kind in `f` and its time in `at`:
 
-    start                         The process has made its gateway: `gate`, `prefix`.
-    attach, gate                  The stand-in was attached, or has the deadline `until`.
-    call, done, error             `what` is "carry", "release" or "reset", for `client`. An error has a `text`.
+    start                         The process has made its gateway: `gate`, `in_user_space`, `prefix`.
+    attach, gate                  The gate was attached, or has the deadline `until`.
+    call, done, error             `what` is "carry", "release" or "reset", for `client`. An error has a `text`, and the
+                                  call of a `carry` has the `entry_sum`. `is_extra` marks those of `extra_calls.py`.
+    refused                       An extra call of `what` for `client` has failed again and again: `text`.
+    blocked                       The user's code blocks the event loop, in the lines `text`.
     listed                        What `endpoints` has returned: `clients`, and when it was `asked`.
     tick                          The process lives: `has_lease`, `why_not`, and the epochs that it `owns`.
     failed, gave-up               The process ends, because its gateway could not start or has stopped: `text`.
@@ -15,6 +18,7 @@ from __future__ import annotations
 
 import json
 import os
+from hashlib import blake2b
 from pathlib import Path
 from typing import Any
 
@@ -25,11 +29,17 @@ Note = dict[str, Any]
 now_ns = SystemClock.now_ns
 
 
+def sum_of(entry: bytes) -> str:
+    """Return what stands for a client's entry in a journal. The entry itself may hold a key."""
+    return blake2b(entry, digest_size=8).hexdigest()
+
+
 class JournalWriter:
     """Adds notes to a journal. Any thread may do that."""
 
     def __init__(self, path: Path) -> None:
         self._descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+        self.is_first = os.fstat(self._descriptor).st_size == 0  # Whether no other process has written here.
         os.write(self._descriptor, b"\n")  # The former process may have been killed in the middle of a line.
 
     def note(self, f: str, **fields: Any) -> None:

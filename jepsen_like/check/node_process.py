@@ -16,9 +16,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from jepsen_like.check.journal import JournalWriter, now_ns
+from jepsen_like.check.extra_calls import ExtraCalls
+from jepsen_like.check.journal import JournalWriter, now_ns, sum_of
+from jepsen_like.check.loop_watch import watch_loop
 from jepsen_like.check.user_code import CouldNotCheck, explain, load
 from raftstore import ClusterConfig, Gateway, Node, Session, calm_collector
+from raftstore.gate import Gate
+from raftstore.gateway import UserSpaceGate
 from raftstore.gateway.api import parts_of
 from raftstore.gateway.hook_program import HookProgram
 from raftstore.hook import GatedPlace, Hook
@@ -30,12 +34,28 @@ TICK_S = 0.1
 JOIN_WAIT_MS = 86_400_000  # A node that starts while it is cut off waits until the check ends.
 
 
+def note_deadlines(gate: Gate, journal: JournalWriter) -> None:
+    """Let a gate note each move of its deadline. The notes never call it open for longer than it was."""
+    move = gate.open_until
+
+    def open_until(boottime_ns: int, version: int = 0) -> None:
+        before_ns = gate.deadline_ns
+        if boottime_ns < before_ns:
+            journal.note("gate", until=boottime_ns)
+        move(boottime_ns, version)
+        if boottime_ns > before_ns:
+            journal.note("gate", until=boottime_ns)
+
+    gate.open_until = open_until  # type: ignore[method-assign]  # The user's code may hold this very object.
+
+
 class WatchedGate(StandInGate):
-    """A stand-in whose notes never call it open for longer than it was."""
+    """A stand-in that notes when it is attached, and until when it is open."""
 
     def __init__(self, journal: JournalWriter, path: Path, name: str, *, is_attached: bool) -> None:
         super().__init__(path, name, is_attached=is_attached)
         self._journal = journal
+        note_deadlines(self, journal)
         if is_attached:
             journal.note("attach")
 
@@ -43,26 +63,21 @@ class WatchedGate(StandInGate):
         self._journal.note("attach")
         super()._attach(device, use, programs, **values)
 
-    def open_until(self, boottime_ns: int, version: int = 0) -> None:
-        before_ns = self.deadline_ns
-        if boottime_ns < before_ns:
-            self._journal.note("gate", until=boottime_ns)
-        super().open_until(boottime_ns, version)
-        if boottime_ns > before_ns:
-            self._journal.note("gate", until=boottime_ns)
-
 
 @contextlib.contextmanager
-def noted_call(journal: JournalWriter, what: str, client: object, session: object = None) -> Iterator[None]:
+def noted_call(
+    journal: JournalWriter, what: str, client: object, session: object = None, **more: object
+) -> Iterator[None]:
     """Note when a call into the data path begins, and how it ends."""
-    journal.note("call", what=what, client=client)
+    fields = {"what": what, "client": client, **more}
+    journal.note("call", **fields)
     try:
         yield
     except BaseException as problem:
         text = explain(problem) if isinstance(problem, Exception) else ""  # A cancelled call is nobody's mistake.
-        journal.note("error", what=what, client=client, text=text)
+        journal.note("error", text=text, **fields)
         raise
-    journal.note("done", what=what, client=client, session=session)
+    journal.note("done", session=session, **fields)
 
 
 class WatchedDataPath:
@@ -73,6 +88,7 @@ class WatchedDataPath:
         self._journal = journal
         self._asking = asyncio.Lock()  # In production no two calls of `endpoints` overlap.
         self._has_changed = asyncio.Event()
+        self._extra = ExtraCalls(gateway, journal, self.endpoints)
 
     @property
     def prefix(self) -> str:
@@ -85,14 +101,28 @@ class WatchedDataPath:
         return await result
 
     async def carry(self, session: Session, entry: bytes) -> None:
-        with noted_call(self._journal, "carry", session.session_id, session.as_dict()):
+        self._extra.note_carry(session.session_id)
+        await self._carry(session, entry, is_extra=False)
+        await self._extra.repeat_carry(session, partial(self._carry, session, entry, is_extra=True))
+
+    async def _carry(self, session: Session, entry: bytes, *, is_extra: bool) -> None:
+        client = session.session_id
+        with noted_call(self._journal, "carry", client, session.as_dict(), entry_sum=sum_of(entry), is_extra=is_extra):
             await self._call("carry", session, entry)
         self._has_changed.set()
 
     async def release(self, session_id: str) -> None:
-        with noted_call(self._journal, "release", str(session_id)):
+        await self._release(session_id, is_extra=False)
+        self._extra.note_release(session_id)
+
+    async def _release(self, session_id: str, *, is_extra: bool) -> None:
+        with noted_call(self._journal, "release", str(session_id), is_extra=is_extra):
             await self._call("release", session_id)
         self._has_changed.set()
+
+    async def release_absent(self, *, is_first_process: bool) -> None:
+        """Make the extra calls of `release`."""
+        await self._extra.release_absent(partial(self._release, is_extra=True), is_first_process=is_first_process)
 
     async def endpoints(self) -> Mapping[str, str | None]:
         async with self._asking:
@@ -157,10 +187,14 @@ async def _make_gateway(node: Node, maker: Callable[..., Any], journal: JournalW
     parts.data_path = WatchedDataPath(gateway, journal)
     deadline = parts.common.deadline
     asked_for = deadline.open_gate
-    if asked_for is not None:
+    if isinstance(asked_for, UserSpaceGate):
+        note_deadlines(asked_for, journal)
+        journal.note("attach")
+    elif asked_for is not None:
         is_stand_in = isinstance(asked_for, partial) and asked_for.func is StandInGate
         deadline.open_gate = partial(WatchedGate, journal, deadline_file(node), is_attached=is_stand_in)
-    journal.note("start", gate=asked_for is not None, prefix=gateway.prefix)
+    in_user_space = isinstance(asked_for, UserSpaceGate)
+    journal.note("start", gate=asked_for is not None, in_user_space=in_user_space, prefix=gateway.prefix)
     return gateway
 
 
@@ -209,6 +243,8 @@ async def _serve(order: Mapping[str, Any], journal: JournalWriter) -> None:
     tasks: list[asyncio.Task[Any]] = [asyncio.create_task(_tick(serving, journal))]
     if isinstance(serving, Gateway) and isinstance(data_path := parts_of(serving).data_path, WatchedDataPath):
         tasks.append(asyncio.create_task(data_path.sample()))
+        tasks.append(asyncio.create_task(data_path.release_absent(is_first_process=journal.is_first)))
+        watch_loop(journal)
     failed = asyncio.create_task(serving.wait_failed())
     stopped = asyncio.create_task(stop.wait())
     await asyncio.wait((failed, stopped), return_when=asyncio.FIRST_COMPLETED)

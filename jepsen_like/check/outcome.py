@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from jepsen_like.check.faults import ORDER, Fault
 from jepsen_like.check.findings import KINDS
 from jepsen_like.check.run import Check
+from jepsen_like.check.warnings import warnings_of
 from jepsen_like.checkers.verdict import Valid
 
 FAULTS_TOLD = 5
@@ -38,7 +39,7 @@ class Outcome:
         else:
             verdict = [f"COULD NOT CHECK: {self.in_own_words(self.obstacle)}"]
         summary = [_wrapped(line) for line in self.summary()] if self.check.was_served else []
-        background = [*summary, *dict.fromkeys(self.check.remarks), *self._errors()]
+        background = [*summary, *dict.fromkeys(self.check.remarks), *self._errors(), *self._warnings()]
         return "\n".join([*verdict, "", *background] if verdict_first else [*background, "", *verdict]).strip()
 
     def summary(self) -> list[str]:
@@ -50,11 +51,14 @@ class Outcome:
             self._about_gate(),
             self._about_witnesses(),
             f"Faults: {', '.join(f'{count} x {kind}' for kind, count in faults.items()) or 'none'}.",
-            f"Clients: {len(check.clients)} added, {len(check.removals)} removed. "
+            f"Clients: {len(check.clients)} added, {check.changes} changed, {len(check.removals)} removed. "
             f"Calls that returned: {calls['carry']} x `{self.method('carry')}`, {calls['release']} x `release`.",
         ]
 
     def _about_gate(self) -> str:
+        if any(account.is_in_user_space for account in self.check.accounts.values()):
+            unseen = "" if self.check.probers else " Without a probe the check believes that it is asked."
+            return f"Gate: in user space, so takeover is automatic.{unseen}"
         if any(account.has_gate for account in self.check.accounts.values()):
             return "Gate: a stand-in, so takeover is automatic. Packets count only while its deadline lets them pass."
         unless = ", unless the probe says that its packets still pass" if self.check.probers else ""
@@ -74,10 +78,16 @@ class Outcome:
         alike: dict[tuple[str, str], list[tuple[str, int]]] = {}  # Errors of one line differ only in their clients.
         for (method, text), count in errors.items():
             alike.setdefault((method, text.rpartition("\n")[0]), []).append((text, count))
-        return [
+        told = [
             f"`{self.method(method)}` has failed {sum(count for _, count in found)} x, for example:\n{found[0][0]}"
             for (method, _), found in list(alike.items())[:ERRORS_TOLD]
         ]
+        refusals = {note["what"]: note["text"] for one in self.check.accounts.values() for note in one.refusals}
+        return told + [f"An extra call of `{method}` has failed:\n{text}" for method, text in refusals.items()]
+
+    def _warnings(self) -> list[str]:
+        found = warnings_of(list(self.check.accounts.values()))
+        return [f"{_wrapped(f'Warning: {one.sentences}')}\n{one.lines}".rstrip() for one in found]
 
     def method(self, name: str) -> str:
         """Return what the user's code calls this method."""

@@ -16,7 +16,7 @@ from jepsen_like.check.clients import HookClients, TableClients
 from jepsen_like.check.faults import Faults
 from jepsen_like.check.findings import LINGERED, Finding, Judge, Removal
 from jepsen_like.check.gateways import NODES, Gateways, home_of, journal_of
-from jepsen_like.check.journal import JournalReader, now_ns
+from jepsen_like.check.journal import JournalReader, now_ns, sum_of
 from jepsen_like.check.patience import CHECK_WAIT_MAX_S, FRESH_NS, LOOK_S, PATIENCE_S, Patience
 from jepsen_like.check.probing import Prober
 from jepsen_like.check.subject import Subject
@@ -48,6 +48,7 @@ class Check:
         self.clients: list[str] = []  # all that there ever were
         self.wanted: list[str] = []
         self.removals: list[Removal] = []
+        self.changes = 0  # of entries
         self.findings: list[Finding] = []
         self.remarks: list[str] = []
         self.was_served = False
@@ -177,16 +178,17 @@ class Check:
 
     # --- clients ------------------------------------------------------------------------------------------------------
     def serving(self, client: str, since_ns: int = 0, *, trusts_carry: bool = True) -> list[str]:
-        """Return the gateways that were seen to serve the client just now, and after this time."""
+        """Return the gateways that were seen to serve the client just now, after this time, and by its entry."""
         since_ns = max(since_ns, now_ns() - FRESH_NS) if not self.probers else since_ns
-        return [n for n, one in self.accounts.items() if one.serves(client, since_ns, trusts_carry=trusts_carry)]
+        current = [one for one in self.accounts.values() if self._judge.has_present_entry(one, client)]
+        return [one.node for one in current if one.serves(client, since_ns, trusts_carry=trusts_carry)]
 
     async def add(self, client: str, entry: bytes | None = None) -> None:
         """Add a client. A gateway begins to serve it about a lease later."""
         if client in self.wanted:
             raise ValueError(f"{client} is a client already")
-        self._added += 1
-        entry = self.subject.entry_of(client, self._added + 1) if entry is None else entry
+        entry = self._next_entry(client, entry)
+        self._judge.changed.pop(client, None)
         for removal in self.removals:
             if removal.client == client:
                 removal.back_ns = min(removal.back_ns, now_ns())
@@ -195,6 +197,19 @@ class Check:
         if not self.subject.hook:
             await self._insist(partial(self._table.change, self._name_of(client), entry), f"add {client}")
         self.wanted.append(client)
+
+    async def change(self, client: str, entry: bytes | None = None) -> None:
+        """Give a client another entry. From then on it counts as served only by a gateway that has carried that."""
+        if self.subject.hook:
+            raise ValueError("the clients of a hook have no entries")
+        entry = self._next_entry(client, None) if entry is None else entry
+        self._judge.changed[client] = sum_of(entry)
+        self.changes += 1
+        await self._insist(partial(self._table.change, self._name_of(client), entry), f"change {client}")
+
+    def _next_entry(self, client: str, given: bytes | None) -> bytes:
+        self._added += 1
+        return self.subject.entry_of(client, self._added + 1) if given is None else given
 
     async def remove(self, client: str) -> None:
         """Remove a client, and return when the cluster has committed that."""

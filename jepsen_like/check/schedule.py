@@ -14,11 +14,16 @@ from typing import NamedTuple
 
 from jepsen_like.check.faults import CRASH, CUT_OFF, DRAIN, PAUSE
 from jepsen_like.check.gateways import NODES
+from jepsen_like.check.journal import now_ns
+from jepsen_like.check.patience import LOOK_S
 from jepsen_like.check.run import Check
 
 FIRST_CLIENTS = 4
 CLIENT_CHANGES = 12  # additions and removals in turn, spread over the run
+CHANGED_NUMBER = 100  # Changed entries count from here, so that all others keep the numbers that a probe may expect.
 MOVE_PAUSE_S = (0.3, 0.9)
+HASTY_MOVES = 0.4  # the share of moves after which the client moves on as soon as it has arrived
+ARRIVAL_WAIT_S = 0.5
 CALM_S = (1.5, 2.5)
 LONG_LEASES = (2.0, 2.8)  # long enough for a takeover
 SHORT_LEASES = (0.0, 0.6)
@@ -88,16 +93,36 @@ async def _moves(check: Check, rng: random.Random, end_s: float) -> None:
         client = check.wanted[int(rng.random() * len(check.wanted))]
         serving = check.serving(client)
         targets = [node for node in rng.sample(NODES, len(NODES)) if node not in serving]
+        is_hasty = rng.random() < HASTY_MOVES
+        began_ns = now_ns()
         for to in targets[:1]:
             await check.try_move(client, to)
+        if is_hasty and len(targets) > 1 and await _arrives(check, client, targets[0], began_ns):
+            await check.try_move(client, targets[1])  # So `release` meets the work that `carry` has left for later.
+
+
+async def _arrives(check: Check, client: str, node: str, since_ns: int) -> bool:
+    """Wait a moment until this gateway lets the client in, and return whether it does."""
+    for _ in range(round(ARRIVAL_WAIT_S / LOOK_S)):
+        await asyncio.sleep(LOOK_S)
+        if check.accounts[node].holds(client, since_ns):
+            return True
+    return False
 
 
 async def _changes(check: Check, rng: random.Random, end_s: float) -> None:
+    """Remove and add clients in turn. Some get another entry before their removal.
+
+    Each of those is removed even if the time is up, because a probe may know only a client's first entry.
+    """
     pause_s = max(1.0, (end_s - asyncio.get_running_loop().time()) / (CLIENT_CHANGES + 1))
-    for change in range(CLIENT_CHANGES):
+    for turn in range(CLIENT_CHANGES // 2):
+        leaving = rng.choice(check.wanted[:-1])  # The newest one may not be served yet.
+        is_changed = turn % 2 == 1 and not check.subject.hook
+        if is_changed:
+            await check.change(leaving, check.subject.entry_of(leaving, CHANGED_NUMBER + turn // 2))
+        if await _slept(pause_s, end_s) or is_changed:
+            await check.remove(leaving)
         if not await _slept(pause_s, end_s):
             return
-        if change % 2:
-            await check.add(f"client-{len(check.clients) + 1}")
-        else:
-            await check.remove(rng.choice(check.wanted[:-1]))  # The newest one may not be served yet.
+        await check.add(f"client-{len(check.clients) + 1}")

@@ -12,7 +12,7 @@ import threading
 import traceback
 from collections.abc import Callable
 from pathlib import Path
-from types import ModuleType
+from types import FrameType, ModuleType
 from typing import Any
 
 import raftstore
@@ -47,6 +47,19 @@ def _with_frames(problem: BaseException) -> str:
         return str(problem)
     lines = traceback.format_list(frames[-FRAMES_SHOWN:]) + traceback.format_exception_only(problem)
     return "".join(lines).rstrip()
+
+
+def users_lines(frame: FrameType | None) -> str:
+    """Return the user's lines in the stack of a running thread, as a traceback shows them."""
+    stack = [] if frame is None else traceback.extract_stack(frame)
+    frames = [f for f in stack if not f.filename.startswith(_NOT_THE_USERS) and not _is_standard(f.filename)]
+    return "".join(traceback.format_list(frames[-FRAMES_SHOWN:])).rstrip()
+
+
+def _is_standard(file: str) -> bool:
+    """Return whether a file belongs to Python's library. Installed packages may lie in the same directory."""
+    path = Path(file)
+    return path.is_relative_to(Path(os.__file__).parent) and "site-packages" not in path.parts
 
 
 def load(reference: str) -> Callable[..., Any]:

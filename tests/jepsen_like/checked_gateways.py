@@ -5,9 +5,12 @@ Like the peers of a WireGuard device, these files outlive the process.
 
 import asyncio
 import os
+import socket
+import time
 from pathlib import Path
 
 from raftstore import Gateway
+from raftstore.gateway import UserSpaceGate
 
 
 def passes(node_id, client, directory):
@@ -123,3 +126,78 @@ class CarriesOnlyOnce(Correct):
         if session.session_id not in self.set_up:
             self.set_up.add(session.session_id)
             await super().carry(session, entry)
+
+
+class AddsARuleEachTime(Correct):
+    """Each `carry` appends a rule, and `release` deletes one."""
+
+    async def carry(self, session, entry):
+        with (self.device / session.session_id).open("ab") as rules:
+            rules.write(b"+")
+
+    async def release(self, session_id):
+        path = self.device / session_id
+        if path.exists() and path.read_bytes() != b"+":
+            path.write_bytes(path.read_bytes()[1:])
+        else:
+            path.unlink(missing_ok=True)
+
+
+class FailsForAnAbsentPeer(Correct):
+    async def release(self, session_id):
+        (self.device / session_id).unlink()
+
+
+class Careless(Correct):
+    """Breaks no promise. But `carry` blocks the loop, and `release` removes all peers."""
+
+    async def carry(self, session, entry):
+        if entry == b"slow":
+            time.sleep(0.9)  # noqa: ASYNC251 - its mistake
+        await super().carry(session, entry)
+
+    async def release(self, session_id):
+        for peer in self.device.iterdir():
+            peer.unlink()
+
+
+def answers(node_id, client, directory):
+    """The probe of a data path in user space."""
+    with socket.socket(socket.AF_UNIX) as tunnel:
+        tunnel.settimeout(0.5)
+        tunnel.connect(str(directory / "vpn.sock"))
+        tunnel.sendall(client.encode())
+        return tunnel.recv(16) == b"pong"
+
+
+class InUserSpace(Gateway):
+    """Correct. It answers each packet itself, and asks its gate before."""
+
+    def __init__(self, node):
+        super().__init__(node, gate=UserSpaceGate(node))
+        self.peers = set()
+
+    async def prepare(self):
+        self.server = await asyncio.start_unix_server(self.answer, Path(os.environ["RAFTSTORE_CHECK_DIR"], "vpn.sock"))
+
+    async def answer(self, reader, writer):
+        if self.lets_pass((await reader.read(99)).decode()):
+            writer.write(b"pong")
+        writer.close()
+
+    def lets_pass(self, client):
+        return client in self.peers and self.gate.allows(client)
+
+    async def carry(self, session, entry):
+        self.peers.add(session.session_id)
+
+    async def release(self, session_id):
+        self.peers.discard(session_id)
+
+    async def endpoints(self):
+        return dict.fromkeys(self.peers)
+
+
+class NeverAsksItsGate(InUserSpace):
+    def lets_pass(self, client):
+        return client in self.peers

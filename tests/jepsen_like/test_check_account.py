@@ -12,17 +12,17 @@ MS = 1_000_000
 class Told:
     """Tells an account about the client alice."""
 
-    def __init__(self, node, *, gate=False, has_probe=False):
+    def __init__(self, node, *, gate=False, has_probe=False, in_user_space=False, is_attached=True):
         self.account = Account(node, has_probe=has_probe)
-        self.start(1, gate=gate)
-        if gate:
+        self.start(1, gate=gate, in_user_space=in_user_space)
+        if gate and is_attached:
             self.note("attach", 2)
 
     def note(self, f, at, **fields):
         self.account.take({"f": f, "at": at * MS, **fields})
 
-    def start(self, at, *, gate=False):
-        self.note("start", at, gate=gate, prefix="client/")
+    def start(self, at, *, gate=False, in_user_space=False):
+        self.note("start", at, gate=gate, in_user_space=in_user_space, prefix="client/")
 
     def gate(self, at, until):
         self.note("gate", at, until=until * MS)
@@ -170,6 +170,85 @@ def test_a_removed_client_may_stay_for_two_leases_behind_a_gate(gate, seen, back
     first.call("carry", 10, 11)
     first.listed(seen, seen + 1)
     assert kinds(first, removals=[Removal("alice", 40 * MS, 50 * MS, back * MS)]) == found
+
+
+@pytest.mark.parametrize("kind", [{"in_user_space": True}, {"is_attached": False}])
+def test_a_data_path_that_asks_by_itself_serves_nobody_during_a_pause(kind):
+    first = Told("vpn-1", gate=True, has_probe=True, **kind)
+    first.gate(5, 100)
+    first.call("carry", 10, 11)
+    first.listed(20, 21)
+    first.probed(20, 21)
+    first.probed(90, 600)  # It was paused between the question and the send.
+    first.listed(600, 601)
+    first.gate(610, 900)
+    first.probed(620, 621)
+    assert kinds(first, serving(130, 590)) == set()
+
+
+@pytest.mark.parametrize("kind", [{"in_user_space": True}, {"is_attached": False}])
+def test_a_packet_that_passes_such_a_gate_while_it_is_shut_convicts(kind):
+    first = Told("vpn-1", gate=True, has_probe=True, **kind)
+    first.gate(5, 100)
+    first.call("carry", 10, 11)
+    first.probed(200, 201)
+    assert kinds(first, serving(130, 590)) == {TWO}
+
+
+@pytest.mark.parametrize(
+    ("has_left", "hint"), [(True, "came back without"), (False, "`release` at vpn-1 has returned")]
+)
+def test_release_is_not_blamed_for_a_client_that_was_seen_gone_and_came_back(has_left, hint):
+    first = Told("vpn-1", has_probe=True)
+    first.call("carry", 10, 11)
+    first.call("release", 40, 50)
+    first.listed(51, 52, [])  # It counts only what the same witness has said.
+    if has_left:
+        first.account.probed("alice", False, 60 * MS, 61 * MS)
+    first.probed(700, 701)
+    [finding] = Judge([first.account], [], 100).findings(["alice"])
+    assert hint in finding.hint
+
+
+def test_a_release_is_suspected_of_needing_an_entry_that_has_changed():
+    first = Told("vpn-1")
+    first.call("carry", 10, 11)
+    first.call("release", 40, 50)
+    first.listed(51, 52)
+    judge = Judge([first.account], [], 100)
+    judge.changed["alice"] = "another sum"
+    assert "Does `release` need the old one?" in judge.findings(["alice"])[0].hint
+
+
+@pytest.mark.parametrize(("released", "found"), [(25, [("alice", "bob")]), (15, [])])
+def test_a_client_counts_as_thrown_out_only_if_it_is_lost_during_a_release(released, found):
+    first = Told("vpn-1")
+    first.call("carry", 10, 11)
+    release = [(f, released, {"what": "release", "client": "bob"}) for f in ("call", "done")]
+    listings = [
+        ("listed", 20, {"asked": 20 * MS, "clients": ["alice"]}),
+        ("listed", 30, {"asked": 30 * MS, "clients": []}),
+    ]
+    for f, at, fields in sorted([*release, *listings], key=lambda note: note[1]):
+        first.note(f, at, **fields)
+    assert first.account.thrown_out == found
+
+
+def test_the_former_gateway_is_blamed_if_the_probe_was_asked_before_the_carry_of_the_next_one():
+    later = Told("vpn-1", has_probe=True)
+    later.call("carry", 200, 201)
+    later.probed(199, 205)
+    [finding] = Judge([later.account, serving(10, 1_000).account], [], 100).findings(["alice"])
+    assert "served by vpn-2 and vpn-1" in finding.sentence
+
+
+def test_a_gate_that_stays_open_for_a_lost_client_is_suspected():
+    first = Told("vpn-1", gate=True)
+    first.gate(5, 5_000)
+    first.call("carry", 10, 11)
+    first.listed(500, 501)
+    finding, *_ = Judge([first.account, serving(100, 1_000).account], [], 100).findings(["alice"])
+    assert "Only the library may move its deadline" in finding.hint
 
 
 def test_a_torn_note_hides_none_of_the_next_process(tmp_path):

@@ -64,7 +64,7 @@ def test_endpoints_that_ask_the_memory_of_the_process(start):
     (lane,) = data["lanes"]
     assert (data["valid"], data["notes"]) == (False, [])
     assert {data["nodes"][bar[2]] for bar in lane["data"]} >= {first, second}
-    assert any(is_two for *_, is_two in lane["bad"])
+    assert any(is_two for *_, is_two, _owners in lane["bad"])
 
 
 def test_a_gate_that_is_never_attached(start):
@@ -93,9 +93,61 @@ def test_a_client_that_nobody_serves_in_the_end(start, monkeypatch):
     assert "`carry` must let the client in each time" in said
 
 
+def test_a_carry_that_cannot_be_repeated(start):
+    check, _, _ = start(users.AddsARuleEachTime)
+    said = conviction(check, lambda: check.remove("alice"))
+    assert "`carry` had been called twice" in said
+
+
+def test_a_release_that_fails_for_an_absent_client(check_gateway):  # noqa: F811 - the fixture
+    check = check_gateway(users.FailsForAnAbsentPeer)
+
+    def add_and_remove():
+        check.add("alice")
+        check.wait_served("alice")
+        check.remove("alice")
+
+    said = conviction(check, add_and_remove)
+    assert "CONVICTED: a call that the API allows has failed" in said
+    assert "`release` is not idempotent" in said
+    assert "FileNotFoundError" in said
+
+
+def test_a_blocked_loop_and_clients_that_are_thrown_out_are_warnings(start):
+    check, first, _ = start(users.Careless, timing={"lease_ttl_ms": 2_000})
+    check.add("bob", b"slow")
+    check.move("bob", first)
+    check.heal()
+    check.remove("bob")
+    said = " ".join(check.verify().split())
+    assert "VALID" in said
+    assert re.search(r"Warning: Your code has blocked the event loop .* in carry time.sleep\(0.9\)", said)
+    assert re.search(r"Warning: `release` seems to throw other clients out.* lost (alice|bob) during", said)
+
+
+def test_a_data_path_in_user_space_passes_only_if_it_asks_its_gate(start):
+    check, first, _ = start(users.InUserSpace, probe=users.answers)
+    second = lose(check, check.pause, first)
+    check.heal()
+    lose(check, check.cut_off, second)
+    assert "Gate: in user space" in check.verify()
+
+    check, first, _ = start(users.NeverAsksItsGate, probe=users.answers)
+
+    def cut_off_until_two_serve():
+        second = lose(check, check.cut_off, first)
+        check.wait_served("alice", at=first)
+        check.wait_served("alice", at=second)
+
+    assert "must ask `self.gate.allows` before each packet" in conviction(check, cut_off_until_two_serve)
+
+
 def test_a_correct_gateway_passes_every_fault(start):
     check, serving, _ = start(users.Correct, probe=users.passes, entry=lambda name, number: f"{name}={number}")
     assert (check.directory(serving) / "alice").read_text() == "alice=2"
+    check.change("alice")
+    serving = check.wait_served("alice")
+    assert (check.directory(serving) / "alice").read_text() == "alice=3"
     for fault in (check.crash, check.pause, check.cut_off, check.drain):
         lose(check, fault, serving)
         check.heal()
@@ -105,6 +157,7 @@ def test_a_correct_gateway_passes_every_fault(start):
     check.remove("alice")
     said = check.verify()
     assert "VALID" in said
+    assert "throw other clients out" not in said
     assert "1 x crash, 1 x pause, 1 x cut-off, 1 x drain" in said
     assert not check.directory(serving).exists()
 
