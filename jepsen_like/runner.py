@@ -12,7 +12,7 @@ import contextlib
 import shlex
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -92,6 +92,7 @@ class Run:
     recorder: Recorder | None = None
     nemeses: schedule.Nemeses | None = None
     is_unavailable: bool = False  # whether this machine can do none of the faults that were asked for
+    impossible: dict[str, str] = field(default_factory=dict)  # why it cannot do single ones
 
     async def run(self) -> dict[str, Any]:
         """Do the run, and return the results.
@@ -130,7 +131,14 @@ class Run:
         for problem in self.problems:
             errors.add(PROBLEM, problem)
         why = "nothing was run: none of the faults asked for is available" if self.is_unavailable else ""
-        return errors.verdict("run", self._told(), unknown=why)
+        return replace(errors.verdict("run", self._told(), unknown=why), remark=self._about_missing_faults())
+
+    def _about_missing_faults(self) -> str:
+        """Name each fault that was asked for and has never happened, because a pass says nothing about it."""
+        if self.nemeses is None:
+            return ""
+        reasons = {name: self.impossible.get(name) or self.nemeses.why_never(name) for name in self.plan.nemeses}
+        return " ".join(f"The fault `{name}` never happened: {why}." for name, why in reasons.items() if why)
 
     def _told(self) -> dict[str, Any]:
         if self.nemeses is None or self.recorder is None:
@@ -182,6 +190,7 @@ class Run:
             why = schedule.NEMESES[name].why_not(cluster)
             if why:
                 cluster.unavailable[name] = why
+                self.impossible[name] = why
             else:
                 offered.append(name)
         for what, why in cluster.unavailable.items():

@@ -1,12 +1,20 @@
-"""Sessions, tables and whole states as histories show them."""
+"""Sessions, tables and whole states as histories show them, and the times of a simulation as people read them."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
 from raftstore.ownership import Machine, to_session
 from raftstore.types import Session, Table
+
+_INSTANT = re.compile(r"\b(at|since)(?: instant)? (\d{7,})\b")
+
+
+def with_seconds(violation: str) -> str:
+    """Return what a simulation says of a violation, with its instants in seconds. Histories have nanoseconds."""
+    return _INSTANT.sub(lambda found: f"{found[1]} {int(found[2]) / 1e9:.6f} s", violation)
 
 
 def session_told(session: Session) -> dict[str, Any]:

@@ -27,6 +27,7 @@ class Fault(NamedTuple):
     nodes: tuple[str, ...]
     begin: int
     end: int | None
+    sides: str = ""  # of a partition
 
 
 def faults(history: Iterable[Event]) -> list[Fault]:
@@ -46,12 +47,30 @@ def faults(history: Iterable[Event]) -> list[Fault]:
         kind = value.get("kind")
         if event["f"] == "fault":
             open_faults.append(len(found))
-            found.append(Fault(str(kind), tuple(map(str, value.get("nodes") or ())), event["time"], None))
+            nodes = tuple(map(str, value.get("nodes") or ()))
+            found.append(Fault(str(kind), nodes, event["time"], None, sides_of(value.get("detail"))))
             continue
         for place in [p for p in open_faults if kind in (None, "all", found[p].kind)]:
             found[place] = found[place]._replace(end=event["time"])
             open_faults.remove(place)
     return found
+
+
+def sides_of(detail: object) -> str:
+    """Return who is cut off from whom, such as "n1 | n2 n3", if the detail of a fault has its directed `pairs`."""
+    pairs = detail.get("pairs", ()) if isinstance(detail, Mapping) else ()
+    left = {(str(sender), str(receiver)) for sender, receiver in pairs}
+    cuts = []
+    while left:
+        unreached = {sender: sorted(b for a, b in left if a == sender) for sender, _ in sorted(left)}
+        receivers = max(unreached.values(), key=len)
+        senders = [sender for sender in unreached if unreached[sender] == receivers]
+        cut = {(sender, receiver) for sender in senders for receiver in receivers}
+        back = {(receiver, sender) for sender, receiver in cut}
+        is_mutual = back <= left
+        cuts.append(f"{' '.join(senders)} {'|' if is_mutual else 'cannot reach'} {' '.join(receivers)}")
+        left -= cut | back if is_mutual else cut
+    return "; ".join(cuts)
 
 
 def _details(event: Event) -> Mapping[str, Any]:
@@ -93,6 +112,7 @@ def _figures(fault: Fault, good: Sequence[int], end: int) -> dict[str, Any]:
     return {
         "kind": fault.kind,
         "nodes": list(fault.nodes),
+        **({"sides": fault.sides} if fault.sides else {}),
         "begin_s": round(fault.begin / 1e9, 3),
         "end_s": None if fault.end is None else round(fault.end / 1e9, 3),
         "ok_during": during,

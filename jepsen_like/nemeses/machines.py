@@ -32,6 +32,7 @@ class Kill:
 
     async def start(self, cluster: Cluster, detail: Detail) -> Done:
         nodes = [await named(cluster, target) for target in detail["targets"]]
+        nodes = [node for node in nodes if cluster.is_running(node)]
         for node in nodes:
             cluster.kill(node)
         if detail["form"] == "flap":

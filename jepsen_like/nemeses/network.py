@@ -8,7 +8,7 @@ from collections.abc import Collection, Sequence
 from jepsen_like.cluster.cluster import Cluster
 from jepsen_like.cluster.hosts import Pair
 from jepsen_like.cluster.proxy import Shape
-from jepsen_like.nemeses.fault import LEADER, Detail, Done, named, one_or_leader
+from jepsen_like.nemeses.fault import LEADER, Detail, Done, NotNow, named, one_or_leader
 
 FORMS = ("isolate", "deaf", "mute", "one-way", "halves", "bridge", "ring")
 KEPT_ON_LOOPBACK = ("delay_ms", "jitter_ms")
@@ -113,6 +113,8 @@ class Packet:
     async def start(self, cluster: Cluster, detail: Detail) -> Done:
         can_all = cluster.hosts.kind == "namespaces"
         kept = {name: value for name, value in detail.items() if can_all or name in KEPT_ON_LOOPBACK}
+        if not any(kept.values()):
+            raise NotNow("on loopback packets can only be delayed, and this fault has no delay")
         await cluster.shape(Shape(**kept))
         return Done(list(cluster.nodes), kept)
 

@@ -1,7 +1,8 @@
 """Plans from a seed which faults happen, when and for how long, and carries that plan out.
 
 There are two lanes of faults, so that faults of different families happen together. One family is never in both lanes
-at the same time. The history notes every start and stop twice: when it was ordered, and when it had taken effect.
+at the same time. Each family comes once before any comes again, so that a short run tries as many as it can. The
+history notes every start and stop twice: when it was ordered, and when it had taken effect.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import random
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from jepsen_like.checkers.availability import sides_of
 from jepsen_like.cluster.cluster import Cluster
 from jepsen_like.nemeses.disk import BACK_WAIT_S, Disk, Wipe, rebuild_refusing
 from jepsen_like.nemeses.fault import Detail, Nemesis, NotNow
@@ -94,8 +96,9 @@ def _lane(
             return faults
         taken = {other.name for other in others if other.at_s < until_s + 1 and at_s < other.until_s + 1}
         free = [name for name in names if name not in taken]
+        planned = {fault.name for fault in (*others, *faults)}
         if free:
-            name = rng.choice(free)
+            name = rng.choice([name for name in free if name not in planned] or free)
             detail = NEMESES[name].plan(rng, nodes)
             faults.append(Planned(round(at_s, 3), round(until_s, 3), name, detail))
         at_s = until_s + rng.uniform(*CALM_S)
@@ -112,8 +115,15 @@ class Nemeses:
         self.current: dict[str, str] = {}
         self.done: dict[str, int] = {}
         self.left_out: dict[str, int] = {}
+        self._why_left_out: dict[str, str] = {}  # the last reason for each family
         self.rebuilt: list[str] = []
         cluster.on_rebuild = self._rebuild
+
+    def why_never(self, name: str) -> str:
+        """Return why no fault of this family has happened, or an empty text if one has."""
+        if name in self.done:
+            return ""
+        return self._why_left_out.get(name, "the run was too short for it; raise --time-limit")
 
     async def run(self) -> None:
         """Carry out all lanes. Whoever cancels this must call `heal` afterwards."""
@@ -133,14 +143,18 @@ class Nemeses:
         self._say("fault", kind, False, [], fault.detail)
         try:
             done = await nemesis.start(self._cluster, fault.detail)
+            if not done.nodes:
+                raise NotNow("its nodes were down, or another fault was changing them")
         except NotNow as why:
+            self._why_left_out[kind] = str(why)
             self.left_out[kind] = self.left_out.get(kind, 0) + 1
             self._say("skipped", kind, False, [], {"why": str(why)})
             return
         self.done[kind] = self.done.get(kind, 0) + 1
         shown_kind = done.kind or kind
         self._say("fault", shown_kind, True, done.nodes, done.detail)
-        self.current[kind] = f"{shown_kind} {done.detail.get('form', '')} {','.join(done.nodes)}".strip()
+        struck = sides_of(done.detail) or ",".join(done.nodes)
+        self.current[kind] = f"{shown_kind} {done.detail.get('form', '')} {struck}"
         try:
             await asyncio.sleep(max(0.0, until_s - self._now_s()))
             self._say("heal", shown_kind, False, done.nodes, {})

@@ -8,11 +8,14 @@ from __future__ import annotations
 import html
 import json
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote, urlencode
 
+from jepsen_like.checkers import dual_owner
 from jepsen_like.checkers.verdict import ErrorKind, Valid, Verdict
+from jepsen_like.report import figures
 from jepsen_like.report.material import Material
 from jepsen_like.report.ownership_page import part
 from jepsen_like.report.places import Places
@@ -22,6 +25,7 @@ ERROR_CHARACTERS_MAX = 2_000
 VALUE_CHARACTERS_MAX = 400
 FAULTS_SHOWN = 200
 FILES_SHOWN = 200
+CUT_SHORT = "the simulation has found two owners itself, and has stopped before the history could show them"
 FIRST_FILES = ("history.jsonl", "history.edn", "results.json", "test.json", "cluster.conf")
 FAULT_COLUMNS = {
     "kind": "fault",
@@ -107,10 +111,12 @@ def _checks(material: Material, with_lanes: bool) -> str:
     places = Places(material.events if with_lanes else ())
     rows = []
     for check in material.checks:
-        word, look = word_of(check.valid)
+        is_cut_short = check.checker == dual_owner.NAME and check.valid is True and places.ends_with_two_owners
+        shown = replace(check, valid="not checked", why=CUT_SHORT) if is_cut_short else check
+        word, look = word_of(shown.valid)
         rows.append(
             f'<tr class="check"><td>{_text(check.checker)}</td><td><span class="word {look}">{word}</span></td>'
-            f"<td>{_said_by(check, places)}</td></tr>"
+            f"<td>{_said_by(shown, places)}</td></tr>"
         )
     heads = "<tr><th>checker</th><th>verdict</th><th>what it says</th></tr>"
     return f'<h2>Checkers</h2><div class="scroll"><table id="checks">{heads}{"".join(rows)}</table></div>'
@@ -119,7 +125,7 @@ def _checks(material: Material, with_lanes: bool) -> str:
 def _said_by(check: Verdict, places: Places) -> str:
     why = f"<p>{_text(check.why)}</p>" if check.why else ""
     remark = f'<p class="remark">Note: {_text(check.remark)}</p>' if check.remark else ""
-    return why + "".join(_errors(kind, places) for kind in check.kinds) + remark + _stats(check.stats)
+    return why + "".join(_errors(kind, places) for kind in check.kinds) + remark + _figures(check)
 
 
 def _errors(kind: ErrorKind, places: Places) -> str:
@@ -127,7 +133,7 @@ def _errors(kind: ErrorKind, places: Places) -> str:
     items = []
     for error in kind.examples:
         place = places.find(error)
-        shown = _text(_cut(error, ERROR_CHARACTERS_MAX))
+        shown = _text(_cut(places.worded(error), ERROR_CHARACTERS_MAX))
         if place is not None:
             where = urlencode({"t": f"{place.begin / 1e9:.6f}", "session": place.key}, quote_via=quote)
             shown += f' <a href="ownership.html#{_text(where)}">show</a>'
@@ -140,11 +146,9 @@ def _errors(kind: ErrorKind, places: Places) -> str:
     return f'<div class="errors"><b>{kind.total} &times; {_text(kind.what)}</b><ul>{_items(first)}</ul>{more}</div>'
 
 
-def _stats(stats: Mapping[str, Any]) -> str:
-    told = [
-        f"{name} {_short(value)}" for name, value in stats.items() if name != "faults" or not isinstance(value, list)
-    ]
-    return f'<div class="stats">{_text(", ".join(told))}</div>' if told else ""
+def _figures(check: Verdict) -> str:
+    told = [f"{_cut(sentence, VALUE_CHARACTERS_MAX)}." for sentence in figures.sentences(check.checker, check.stats)]
+    return f'<div class="stats">{_text(" ".join(told))}</div>' if told else ""
 
 
 def _short(value: Any) -> str:
@@ -174,9 +178,9 @@ def _availability(material: Material) -> str:
     body = []
     for row in rows[:FAULTS_SHOWN]:
         if isinstance(row, Mapping):
-            cells = "".join(
-                f'<td class="{_cell(row.get(name))}">{_text(_said(row.get(name)))}</td>' for name in FAULT_COLUMNS
-            )
+            shown = {**row, "nodes": row.get("sides") or row.get("nodes")}
+            values = [shown.get(name) for name in FAULT_COLUMNS]
+            cells = "".join(f'<td class="{_cell(value)}">{_text(_said(value))}</td>' for value in values)
             body.append(f"<tr>{cells}</tr>")
     more = f"<p>and {len(rows) - FAULTS_SHOWN} more in results.json</p>" if len(rows) > FAULTS_SHOWN else ""
     heads = "".join(f"<th>{name}</th>" for name in FAULT_COLUMNS.values())

@@ -86,7 +86,7 @@ function buildText() {
   const two = data.problems.filter(({ row }) => row[BAD.two]).length, ops = data.lanes.reduce((sum, lane) => sum + lane.ops.length, 0);
   const word = data.valid === true ? "PASS" : data.valid === false ? "FAIL" : "UNKNOWN";
   Object.assign($("verdict"), { textContent: word, className: "verdict " + word.toLowerCase() });
-  $("count").textContent = `${data.lanes.length} sessions, ${ops} ops, ${seconds(data.end, 1)}` + (two ? ", " : "");
+  $("count").textContent = `${data.lanes.length} sessions, ${ops} ops, ${seconds(lasts, 1)}` + (two ? ", " : "");
   if (two) $("count").append(make("b", { textContent: `two owners: ${two} objection${two > 1 ? "s" : ""}` }));
   for (const note of data.notes) $("notes-list").append(make("li", { textContent: note }));
   $("notes").hidden = data.notes.length === 0;
@@ -168,6 +168,10 @@ function problem(by) {
   const { lane, row } = found[problemPlace];
   const step = lane.steps.findIndex((each) => each.row === row);
   show(lane, (row[0] + row[1]) / 2, Math.max((row[1] - row[0]) * 3, 2e6), step);
+}
+
+function showLaneOf({ lane, row }) {
+  show(lane, data.end / 2, data.end, lane.steps.findIndex((each) => each.row === row));
 }
 
 function goToAddress() {
@@ -321,4 +325,5 @@ matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => { re
 addEventListener("hashchange", goToAddress);
 drawHead();
 drawLanes();
+if (data.problems[0]?.row[BAD.two]) showLaneOf(data.problems[0]);
 goToAddress();

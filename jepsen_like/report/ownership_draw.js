@@ -56,7 +56,7 @@ function drawHead() {
     pen.fillStyle = colour;
     pen.fillRect(left, y + 2, right - left, HEAD.row - 3);
     pen.globalAlpha = 1;
-    const label = [data.kinds[fault[0]] + " " + fault[FAULT.nodes], data.kinds[fault[0]]].find((each) => right - left > pen.measureText(each).width + 8);
+    const label = [data.kinds[fault[0]] + " " + fault[FAULT.nodes], fault[FAULT.nodes], data.kinds[fault[0]]].find((each) => right - left > pen.measureText(each).width + 8);
     if (label && wanted.kinds[fault[0]]) { pen.fillStyle = "#000"; pen.fillText(label, left + 4, y + HEAD.row / 2 + 1); }
   }
   for (const row of data.leaders) {
@@ -105,6 +105,7 @@ function drawObjection(pen, bad, y, x, labelled) {
 
 function drawTwo(pen, bad, y, x, width, labelled) {
   if (bad[BAD.to] < view.from || bad[BAD.from] > view.to) return labelled;
+  if (bad[BAD.owners].length) return drawOwners(pen, bad, y, x, width, labelled);
   let left = Math.max(x(bad[BAD.from]), -2), right = Math.min(x(bad[BAD.to]), width + 2);
   if (right - left < 26) { // never too narrow to be seen, and never cut by the edge
     const middle = Math.min(Math.max((left + right) / 2, 13), width - 13);
@@ -129,6 +130,21 @@ function drawTwo(pen, bad, y, x, width, labelled) {
   }
   pen.font = "11px system-ui, 'DejaVu Sans', sans-serif";
   return labelled;
+}
+
+// The instant at which a simulation has stopped: a frame with a bar for each of the two owners.
+function drawOwners(pen, bad, y, x, width, labelled) {
+  const wide = 200, label = 96, left = Math.min(x(bad[BAD.from]), width - wide);
+  if (left < labelled) return labelled;
+  pen.fillStyle = colours.bad;
+  pen.fillRect(left, y, wide, LANE - 1);
+  bad[BAD.owners].forEach((node, place) =>
+    nodeBar(pen, node, left + 3, y + 3 + 17 * place, wide - label - 3, 16, 1, [text(data.nodes, node)]));
+  pen.font = "bold 11px system-ui, 'DejaVu Sans', sans-serif";
+  pen.fillStyle = colours["bad-ink"];
+  pen.fillText("TWO OWNERS", left + wide - label + 5, y + LANE / 2);
+  pen.font = "11px system-ui, 'DejaVu Sans', sans-serif";
+  return left + wide;
 }
 
 function drawFocus(pen, lane, y, x, width) {

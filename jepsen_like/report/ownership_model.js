@@ -1,9 +1,10 @@
 // The data of the page, and every question about it that needs no screen. Rows are arrays; the names of their places:
 const OP = { at: 0, lasted: 1, f: 2, outcome: 3, node: 4, reason: 5, version: 6, owner: 7, epoch: 8, event: 9 };
 const BAR = { from: 0, to: 1, node: 2, epoch: 3, count: 4, exact: 5 };
-const BAD = { from: 0, to: 1, checker: 2, text: 3, two: 4 };
+const BAD = { from: 0, to: 1, checker: 2, text: 3, two: 4, owners: 5 };
 const LEADER = { from: 0, to: 1, node: 2, term: 3 };
 const OUTCOMES = ["ok", "refused", "unknown"];
+const ROOM_AT_THE_END = 0.2; // the share of the axis behind the end of a simulation that has found something
 const SPAN_MIN = 200; // microseconds on the whole width, at most zoom
 const READS = ["get", "get-local"];
 
@@ -27,6 +28,10 @@ for (const lane of data.lanes) {
 data.problems = data.lanes
   .flatMap((lane) => lane.bad.map((row) => ({ lane, row })))
   .sort((one, other) => other.row[BAD.two] - one.row[BAD.two] || one.row[0] - other.row[0]);
+
+// A simulation stops at the instant of its finding. The axis goes on, so that there is room to draw that.
+const lasts = data.end;
+if (data.problems.some(({ row }) => row[BAD.owners].length || row[BAD.from] >= lasts)) data.end = Math.ceil(lasts / (1 - ROOM_AT_THE_END));
 
 // A bar that overlaps one of another node lies in a second row, so that neither hides the other.
 function stacked(bars) {

@@ -6,12 +6,14 @@ Checkers write sentences for people. Each sentence names the events that it rest
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
 from jepsen_like.history import Event
+from jepsen_like.told import with_seconds
 
 _RESTS_ON = re.compile(r"\bevents? (\d+)(?: to (\d+))?")
+_TWO_OWNERS = ("dual_owner", "two_gateways")  # among the kinds of violation in a simulation
 _WORD = re.compile(r"[^\s:,;()'\"]+")
 
 
@@ -30,6 +32,7 @@ class Places:
         self._by_index: dict[int, Event] = {}
         self._keys: set[str] = set()
         self._seen_at: dict[str, int] = {}  # when a simulation found an error while it ran, by the sentence about it
+        self._of_two: set[str] = set()  # those of these sentences that tell of two owners
         for event in events:
             self._by_index[int(event["index"])] = event
             if event.get("key") is not None:
@@ -37,6 +40,22 @@ class Places:
             value = event.get("value")
             if event["f"] == "violation" and isinstance(value, Mapping):
                 self._seen_at.setdefault(str(value.get("detail")), int(event["time"]))
+                if value.get("kind") in _TWO_OWNERS:
+                    self._of_two.add(str(value.get("detail")))
+
+    @property
+    def ends_with_two_owners(self) -> bool:
+        """Whether this is a simulation that has stopped because it had two owners."""
+        return bool(self._of_two)
+
+    def worded(self, error: str) -> str:
+        """Return an error as a page shows it."""
+        return with_seconds(error) if error in self._seen_at else error
+
+    def owners_in(self, error: str, nodes: Collection[str]) -> list[str]:
+        """Return the nodes that a simulation has found to act at once, or none for any other error."""
+        names = (word.partition("/")[0] for word in _WORD.findall(error)) if error in self._of_two else ()
+        return [name for name in names if name in nodes][:2]
 
     def find(self, error: str) -> Place | None:
         """Return the place of an error, from the events that it names, or None if these are of no session."""
@@ -52,11 +71,13 @@ class Places:
     def _of_violation(self, error: str) -> Place | None:
         """Return the place of an error that a simulation found while it ran.
 
-        That is the moment at which it was found, and the first session that the sentence names.
+        That is the moment at which it was found, and the first session that the sentence names. If two gateways serve
+        one address, that takes the place of the session.
         """
         if error not in self._seen_at:
             return None
-        key = next((word for word in _WORD.findall(error) if word in self._keys), None)
+        words = _WORD.findall(error)
+        key = next((word for word in words if word in self._keys), words[0] if error in self._of_two else None)
         return None if key is None else Place(key, self._seen_at[error], self._seen_at[error])
 
 

@@ -209,7 +209,7 @@ class Timeline:
                 self.kinds.number(fault.kind),
                 us(fault.begin),
                 us(self.material.end_ns if fault.end is None else fault.end),
-                " ".join(fault.nodes),
+                fault.sides or " ".join(fault.nodes),
                 _text(details.get((fault.kind, fault.begin))),
                 int(fault.end is None),
             ]
@@ -235,7 +235,7 @@ class Timeline:
         return found[-FAULTS_MAX:]
 
     def _bad(self) -> dict[str, list[list[Any]]]:
-        """By session: [begin, end, checker, text, 1 if it says that two owned]"""
+        """By session: [begin, end, checker, text, 1 if it says that two owned, the two if a simulation names them]"""
         lanes: dict[str, list[list[Any]]] = {}
         count = 0
         for checker, error in _objections(self.material):
@@ -244,8 +244,10 @@ class Timeline:
                 continue
             count += 1
             if count <= BAD_MAX:
-                two = int(checker == dual_owner.NAME)
-                row = [us(place.begin), us(place.end), self.checkers.number(checker), _text(error), two]
+                owners = [self.nodes.number(node) for node in self.places.owners_in(error, self.nodes.texts)]
+                two = int(checker == dual_owner.NAME or bool(owners))
+                text = _text(self.places.worded(error))
+                row = [us(place.begin), us(place.end), self.checkers.number(checker), text, two, owners]
                 lanes.setdefault(place.key, []).append(row)
         if count > BAD_MAX:
             self.notes.append(f"{count - BAD_MAX} of {count} errors are not marked")

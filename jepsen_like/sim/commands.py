@@ -19,6 +19,8 @@ from jepsen_like.sim.mutants import MUTANTS
 from jepsen_like.sim.plan import describe, shrink
 from jepsen_like.sim.run import Options, Result, plan_of, run_plan, run_seed, run_seeds
 from jepsen_like.sim.schedules import SCHEDULES, run_schedule
+from jepsen_like.told import with_seconds
+from raftstore import __version__
 from raftstore.config.tables import MODES, SHARED
 from raftstore.system.time_options import Duration
 
@@ -78,7 +80,7 @@ time_limit_option = click.option(
     type=click.Path(file_okay=False),
     help="Keep the history and the verdict of every failing seed in this directory.",
 )
-@click.option("--commit", help="The commit at which the seed failed. You are warned if this code is from another one.")
+@click.option("--commit", help="The commit or version at which the seed failed. You are warned if this is another.")
 def sim(
     seed: int | None,
     seeds: range | None,
@@ -105,7 +107,7 @@ def sim(
         raise click.UsageError("--mode needs --workload gateway")
     chosen = seeds if seeds is not None else range(seed or 0, (seed or 0) + 1)
     if commit is not None and commit != (here := commit_id()):
-        click.echo(f"This is commit {here}, but the seed failed at commit {commit}. The run may differ.", err=True)
+        click.echo(f"This code is {here}, but the seed failed at {commit}. The run may differ.", err=True)
     options = Options(time_limit, policy, workload, mutant, beyond_drift, mode, gateway_timing)
     sys.exit(_run(chosen, options, jobs, shrinks, store))
 
@@ -134,7 +136,7 @@ def _run(seeds: range, options: Options, jobs: int, shrinks: bool, store: str | 
 
 def _tell(result: Result, options: Options, shrinks: bool, store: str | None) -> None:
     """Print what failed, and the command that repeats it."""
-    click.echo(f"\n{result.line()}\n  {replay_line(result.seed, options)}")
+    click.echo(f"\n{with_seconds(result.line())}\n  {replay_line(result.seed, options)}")
     plan = plan_of(result.seed, options)
     if store is not None:
         directory = Path(store) / f"sim-{result.seed}"
@@ -169,12 +171,16 @@ def replay_line(seed: int, options: Options) -> str:
 
 
 def commit_id() -> str:
-    """The short id of the commit that this code is from, or "unknown". A "+" follows if files have changed since."""
+    """The short id of the commit that this code is from. A "+" follows if files have changed since.
+
+    An installed package has no commit, even if it lies inside somebody's repository. Its version stands for that.
+    """
     try:
+        _git("ls-files", "--error-unmatch", Path(__file__).name)
         commit = _git("rev-parse", "--short", "HEAD")
         changed = _git("status", "--porcelain", "--untracked-files=no", "--", "..", "../../raftstore")
     except (OSError, subprocess.SubprocessError):
-        return "unknown"
+        return f"v{__version__}"
     return commit + "+" if changed else commit
 
 
@@ -260,7 +266,8 @@ def _hunt(name: str, commit: str, seeds: range, jobs: int, time_limit: int) -> H
 def _passes(sound: Result) -> bool:
     """Whether the same run passes without the mutant. Otherwise the mutant was not what the check found."""
     if sound.valid is not True:
-        click.echo(f"\nThis does not count, because the run fails without the mutant, too: {sound.line()}", err=True)
+        failure = with_seconds(sound.line())
+        click.echo(f"\nThis does not count, because the run fails without the mutant, too: {failure}", err=True)
     return sound.valid is True
 
 

@@ -132,3 +132,14 @@ def write_run(directory: Path, events: list[dict[str, Any]], results: dict[str, 
         (directory / "final" / f"{node}.json").write_text(json.dumps({"sessions": [], "events": [], "index": 0}))
         (directory / f"{node}.log").write_text(f"{node} speaks\n")
     return directory
+
+
+def stopped_simulation(directory: Path, detail: str, kind: str = "dual_owner") -> Path:
+    """Write a run that ends with this violation, as the simulator leaves it."""
+    maker = Maker(1)
+    for process in range(12):
+        maker.op(process, f"s{process % 3}")
+    maker.tell("info", "violation", "world", value={"kind": kind, "detail": detail})
+    results = failed("run", [detail])
+    results["checkers"]["dual_owner"] = Verdict(True, "dual_owner").as_dict()
+    return write_run(directory, maker.events, results)

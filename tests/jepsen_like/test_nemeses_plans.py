@@ -8,6 +8,7 @@ import random
 
 import pytest
 
+from jepsen_like.checkers.availability import sides_of
 from jepsen_like.nemeses.machines import RATE_PPM_MAX, Clock
 from jepsen_like.nemeses.network import FORMS, pairs_of
 from jepsen_like.nemeses.schedule import CALM_AT_END_S, NEMESES, parse_names, plan
@@ -44,6 +45,32 @@ def test_faults_end_before_the_run_does(seed: int) -> None:
         assert lane
         assert all(fault.until_s <= 30 - CALM_AT_END_S for fault in lane)
         assert all(a.until_s < b.at_s for a, b in itertools.pairwise(lane))
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_each_family_comes_before_any_comes_again(seed: int) -> None:
+    """So a short run tries all that were asked for."""
+    names = ["partition", "kill", "pause"]
+    lanes = plan(names, NODES, seed, 25)
+    assert {fault.name for lane in lanes for fault in lane} == set(names)
+    first = [fault.name for fault in lanes[0][:3]]
+    assert len(set(first)) == len(first)
+
+
+@pytest.mark.parametrize(
+    ("form", "sides"),
+    [
+        ("isolate", "n1 | n2 n3 n4 n5"),
+        ("deaf", "n2 n3 n4 n5 cannot reach n1"),
+        ("mute", "n1 cannot reach n2 n3 n4 n5"),
+        ("one-way", "n1 cannot reach n2"),
+        ("halves", "n1 n2 | n3 n4 n5"),
+        ("bridge", "n2 n3 | n4 n5"),
+        ("ring", "n1 | n3 n4; n2 | n4 n5; n3 | n5"),
+    ],
+)
+def test_a_partition_is_told_by_its_sides(form: str, sides: str) -> None:
+    assert sides_of({"pairs": pairs_of(form, NODES)}) == sides
 
 
 def test_one_family_makes_one_lane() -> None:

@@ -6,12 +6,16 @@ import asyncio
 import random
 from collections.abc import Sequence
 from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
 
 from jepsen_like.nemeses import schedule
 from jepsen_like.nemeses.fault import Detail, Done, NotNow
+from jepsen_like.nemeses.machines import Kill, Pause
+from jepsen_like.nemeses.network import Packet
 from jepsen_like.nemeses.schedule import Nemeses, Planned
+from jepsen_like.runner import Plan, Run
 
 
 class Fake:
@@ -90,6 +94,28 @@ def test_a_fault_that_cannot_be_is_left_out_and_told(monkeypatch: pytest.MonkeyP
     assert [f for f, _ in told] == ["fault", "skipped"]
     assert told[1][1]["detail"] == {"why": "too much is lost already"}
     assert fake.calls == ["start"]
+
+
+@pytest.mark.parametrize(
+    ("name", "detail", "why"),
+    [
+        (Kill.name, {"form": "one", "targets": ["n1"]}, "its nodes were down"),
+        (Pause.name, {"form": "one", "targets": ["n1"]}, "its nodes were down"),
+        (Packet.name, {"delay_ms": 0, "jitter_ms": 0, "loss": 0.2}, "on loopback packets can only be delayed"),
+    ],
+)
+def test_a_run_names_each_fault_that_never_happened(name: str, detail: Detail, why: str) -> None:
+    """One has struck nothing, one was not planned, and one is impossible on this machine."""
+    cluster = MagicMock(**{"is_running.return_value": False, "hosts.kind": "loopback"})
+    told: list[str] = []
+    run = Run(Plan(nemeses=[name, "partition", "power"]), print, impossible={"power": "it needs root rights"})
+    run.nemeses = Nemeses(cluster, [[Planned(0.0, 0.01, name, detail)]], lambda: 1.0, lambda f, _: told.append(f))
+    asyncio.run(run.nemeses.run())
+    assert (told, run.nemeses.done) == (["fault", "skipped"], {})
+    remark = run._own_verdict().remark
+    assert f"`{name}` never happened: {why}" in remark
+    assert "`partition` never happened: the run was too short" in remark
+    assert "`power` never happened: it needs root rights" in remark
 
 
 def test_a_fault_that_cannot_be_undone_yet_is_undone_later(monkeypatch: pytest.MonkeyPatch) -> None:

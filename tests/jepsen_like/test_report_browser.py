@@ -10,7 +10,7 @@ import pytest
 
 from jepsen_like.checkers import dual_owner
 from jepsen_like.report import plots, write_report
-from tests.jepsen_like.runs_on_disk import history, two_owners, write_run
+from tests.jepsen_like.runs_on_disk import history, stopped_simulation, two_owners, write_run
 from tests.support import browser as browsers
 from tests.support.browser import Browser
 
@@ -229,6 +229,32 @@ def test_two_owners_glare(page: Browser, failed: Path) -> None:
         "count++; return count; })()"
     )
     assert red > 300
+    assert page.problems == []
+
+
+@pytest.mark.usefixtures("no_pictures")
+@pytest.mark.parametrize(
+    ("kind", "said", "lane"),
+    [
+        ("dual_owner", "s1 is owned by n3 (epoch 4) and n2 (epoch 5) at 4550275178", "s1"),
+        ("two_gateways", "s1 is carried by n3/1 (epoch 4) and n2/2 (5) at 4550275178", "s1"),
+        ("two_gateways", "10.0.0.7 is served by n3 and n2 at 4550275178", "10.0.0.7"),
+    ],
+)
+def test_both_owners_of_a_simulation_are_drawn(page: Browser, tmp_path: Path, kind: str, said: str, lane: str) -> None:
+    """The run ends at that instant, so they stand behind its end, each in the colour of its node."""
+    write_report(run := stopped_simulation(tmp_path / "run", said, kind))
+    opened(page, run)
+    assert detail(page).startswith(f"session {lane}, ")
+    assert "TWO OWNERS" in detail(page) and "at 4.550275 s" in detail(page)
+    pixels = page.ask(
+        "(() => { const left = Math.ceil(lanes_.width * lasts / data.end), top = visible.indexOf(view.lane) * LANE; "
+        "const box = lanes_.getContext('2d').getImageData(left, top, lanes_.width - left, LANE).data, count = {}; "
+        "for (let i = 0; i < box.length; i += 4) { "
+        "const colour = '#' + box.slice(i, i + 3).reduce((all, one) => all + one.toString(16).padStart(2, '0'), ''); "
+        "count[colour] = (count[colour] || 0) + 1; } return FILLS.slice(0, 3).map((fill) => count[fill] || 0); })()"
+    )
+    assert pixels[0] == 0 and min(pixels[1:]) > 500
     assert page.problems == []
 
 

@@ -10,11 +10,12 @@ from typing import Any
 
 import pytest
 
+from jepsen_like.checkers import availability
 from jepsen_like.checkers.verdict import Verdict
 from jepsen_like.report import plots, write_report
 from jepsen_like.report.material import natural, pair_leniently, read
 from jepsen_like.report.places import Places
-from tests.jepsen_like.runs_on_disk import failed, history, two_owners, write_run
+from tests.jepsen_like.runs_on_disk import Maker, failed, history, stopped_simulation, two_owners, write_run
 
 
 @pytest.fixture
@@ -253,3 +254,32 @@ def test_what_a_simulation_saw_has_its_place_too() -> None:
 def test_sessions_are_counted_as_people_do() -> None:
     """The session s9 comes before s10."""
     assert sorted(["s10", "s9", "a", "s9b"], key=natural) == ["a", "s9", "s9b", "s10"]
+
+
+@pytest.mark.usefixtures("no_pictures")
+def test_the_figures_of_a_checker_are_told_in_words(tmp_path: Path) -> None:
+    """A figure that is zero is left out, and one of a new checker is told by its name."""
+    stats = {"answers_without_quorum": 1_200, "deaf": 0, "refusal_max_ms": 2.5, "new_thing": 3, "seconds": 0.1}
+    results = {"valid": True, "checkers": {"quorumless": Verdict(True, "quorumless", stats=stats).as_dict()}}
+    write_report(run := write_run(tmp_path / "run", history(1, ops=5, sessions=1), results))
+    said = "Refusals by a node without a majority: 1,200. Slowest refusal: 2.5 ms. New thing: 3."
+    assert f'<div class="stats">{said}</div>' in (run / "index.html").read_text()
+
+
+@pytest.mark.usefixtures("no_pictures")
+def test_both_pages_name_the_sides_of_a_partition(tmp_path: Path) -> None:
+    maker = Maker(1)
+    pairs = [["n1", "n2"], ["n2", "n1"], ["n2", "n3"], ["n3", "n2"]]
+    value = {"kind": "partition", "nodes": ["n1", "n2", "n3"], "detail": {"pairs": pairs}}
+    maker.tell("info", "fault", "nemesis", value=value)
+    results = {"valid": True, "checkers": {"availability": availability.check(maker.events, {}).as_dict()}}
+    write_report(run := write_run(tmp_path / "run", maker.events, results))
+    assert all("n2 | n1 n3" in (run / name).read_text() for name in ("index.html", "ownership.html"))
+
+
+@pytest.mark.usefixtures("no_pictures")
+def test_a_simulation_with_two_owners_shows_seconds_and_no_pass_of_that_checker(tmp_path: Path) -> None:
+    write_report(run := stopped_simulation(tmp_path / "run", "s1 is owned by n3 and n2 at 4550275178"))
+    text = (run / "index.html").read_text()
+    assert "n3 and n2 at 4.550275 s" in text
+    assert "has found two owners itself" in text and "PASS" not in text

@@ -63,12 +63,13 @@ def test_a_run_with_kills_pauses_and_partitions_passes(short_tmp: Path, tmp_path
     before = descendants()
     said: list[str] = []
     faults = ["kill", "pause", "partition"]
-    plan = Plan("ownership", faults, 3, 7, 6, 50, seed=1912, store=tmp_path)
+    plan = Plan("ownership", faults, 3, 7, 6, 50, seed=9559, store=tmp_path)
     results = finish(run := Run(plan, said.append))
     failed = {name: found for name, found in results["checkers"].items() if found["valid"] in (False, "unknown")}
     assert results["valid"] is True, failed
     found = history.load(run.directory / "history.jsonl").events
     assert {e["value"]["kind"] for e in found if e["f"] == "fault" and e["value"]["effective"]} == set(faults)
+    assert results["checkers"]["run"]["remark"] == ""
     assert sum(event["type"] == "ok" and isinstance(event["process"], int) for event in found) > 50
     assert (run.directory / "history.edn").read_text().count("\n") == len(found)
     assert sorted(path.stem for path in (run.directory / "final").iterdir()) == plan.node_ids

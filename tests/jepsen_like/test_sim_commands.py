@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,6 +15,7 @@ from jepsen_like.cli import main
 from jepsen_like.sim import commands, defects, mutants
 from jepsen_like.sim.commands import Hunt
 from jepsen_like.sim.run import Options, run_seed
+from raftstore import __version__
 from raftstore.node.dispatch import Dispatcher
 
 
@@ -46,6 +49,22 @@ def test_a_mode_that_was_given_is_repeated() -> None:
     done = CliRunner().invoke(main, ["sim", "--seeds", "0:2", "--time-limit", "8", *options.split()])
     assert done.exit_code == 1, done.output
     assert options in done.output
+    assert re.search(r" at \d+\.\d{6} s", done.output)
+    assert not re.search(r" at \d{7}", done.output)
+
+
+@pytest.mark.parametrize("is_in_a_repository", [False, True])
+def test_an_installed_package_names_its_version(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_in_a_repository: bool
+) -> None:
+    """The repository in which a virtual environment lies is somebody else's."""
+    for words in ("init", "commit --allow-empty -m first") if is_in_a_repository else ():
+        git = ["git", "-c", "user.name=a", "-c", "user.email=a@example.org", *words.split()]
+        subprocess.run(git, cwd=tmp_path, check=True, capture_output=True)
+    installed = tmp_path / "jepsen_like" / "sim"
+    installed.mkdir(parents=True)
+    monkeypatch.setattr(commands, "__file__", str(installed / "commands.py"))
+    assert commands.replay_line(1, Options()).endswith(f"--seed 1 --commit v{__version__}")
 
 
 @pytest.mark.parametrize(
