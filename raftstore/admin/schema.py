@@ -35,7 +35,7 @@ def read_path(request: web.Request, path: str, fields: Arguments) -> dict[str, o
 
 
 async def _read_body(request: web.Request) -> object:
-    """The JSON value in a body. An empty body counts as an empty object.
+    """The JSON value in a body. An empty body counts as an empty object, and so does `null`.
 
     A body that is too long is answered with 413, unread if the caller announced its length. A slow one is answered with
     408.
@@ -47,7 +47,8 @@ async def _read_body(request: web.Request) -> object:
             raw = await request.read()
     except TimeoutError:
         raise web.HTTPRequestTimeout from None
-    return _parse(raw) if raw.strip() else {}
+    value = _parse(raw) if raw.strip() else None  # Generated clients send null for a body that the caller left out.
+    return {} if value is None else value
 
 
 def read_object(data: object, fields: Arguments, place: str = "") -> dict[str, object]:

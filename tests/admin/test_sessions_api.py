@@ -183,7 +183,7 @@ BAD_BODIES: list[tuple[str, Any, str, str]] = [
     ("terminate", V | {"operator": 1}, "operator", "true or false"),
     ("create", [], "body", "must be a JSON object"),
     ("create", 7, "body", "must be a JSON object"),
-    ("create", None, "body", "must be a JSON object"),
+    ("create", False, "body", "must be a JSON object"),
 ]
 
 
@@ -193,11 +193,23 @@ def test_bad_arguments_are_refused_by_name_and_reach_no_node(tmp_path: Path) -> 
     async def main() -> None:
         async with serving(tmp_path) as served:
             for op, body, field, problem in BAD_BODIES:
-                raw = b"null" if body is None else None
-                status, answer = await served.call("POST", f"/v1/sessions/s/{op}", body, raw=raw)
+                status, answer = await served.call("POST", f"/v1/sessions/s/{op}", body)
                 assert (status, answer["outcome"], answer["field"]) == (400, "invalid", field), (op, body, answer)
                 assert problem in answer["problem"]
             assert served.node.calls == []
+
+    asyncio.run(main())
+
+
+def test_a_body_of_null_counts_as_an_empty_object(tmp_path: Path) -> None:
+    """The generated clients for Go and Rust send it when the caller gives no body."""
+
+    async def main() -> None:
+        async with serving(tmp_path) as served:
+            status, answer = await served.call("POST", "/v1/sessions/s/create", raw=b"null\n")
+            assert (status, answer["session"]["session_id"]) == (200, "s")
+            status, answer = await served.call("POST", "/v1/sessions/s/renew", raw=b"null")
+            assert (status, answer["field"], answer["problem"]) == (400, "expected_version", "is missing")
 
     asyncio.run(main())
 
