@@ -7,6 +7,7 @@ can answer for the cluster. If only the owner may do something, any other node r
 from __future__ import annotations
 
 import asyncio
+import errno
 import functools
 import os
 from collections.abc import AsyncIterator
@@ -16,12 +17,12 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, Self
 
-from raftstore.client import CertificateEnded, Forbidden
+from raftstore.client import CertificateEnded, Forbidden, Unreachable
 from raftstore.compat.config import PLAIN_TCP
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.errors import RaftstoreError
 from raftstore.manage.errors import RENEW, NoNodeAnswersError, ProcedureError
-from raftstore.manage.views import NOT_IN_FILE, Unanswered, View, lease_of, member_ids
+from raftstore.manage.views import EMBEDDED, NOT_IN_FILE, Unanswered, View, lease_of, member_ids
 from raftstore.status import Status
 from raftstore.system.text_files import expanded
 
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from raftstore.client import Client
     from raftstore.members import ClusterMap
 
+NOBODY_LISTENS = (os.strerror(errno.ENOENT), os.strerror(errno.ECONNREFUSED))
 TIMEOUT_DEFAULT_S = 5.0
 PROBE_TIMEOUT_S = 2.0  # a node that takes longer to tell its status counts as one that does not answer
 OPERATOR = "operator"  # the name of the client certificate that `raftstore init` writes
@@ -124,6 +126,8 @@ class Cluster:
             raise  # The node runs, and our own certificate is revoked.
         except RaftstoreError as problem:
             reason = getattr(problem, "detail", "") or str(problem)
+            if node.api.path is not None and isinstance(problem, Unreachable):
+                return Unanswered(f"{reason} at the socket {node.api.path}", lacks_socket=reason in NOBODY_LISTENS)
             return Unanswered(reason, certificate_expired=isinstance(problem, CertificateEnded))
 
     async def ask_all(self) -> dict[str, Status | Unanswered]:
@@ -181,7 +185,9 @@ class Cluster:
         reasons = [f"{name} ({unanswered.reason})" for name, unanswered in silent.items()]
         if any(unanswered.certificate_expired for unanswered in silent.values()):
             raise NoNodeAnswersError(reasons, RENEW)
-        raise NoNodeAnswersError(reasons, f"Start one with `raftstore run -c {self.config_path} --node ID`")
+        advice = f"Start one with `raftstore run -c {self.config_path} --node ID`"
+        lacks_socket = any(unanswered.lacks_socket for unanswered in silent.values())
+        raise NoNodeAnswersError(reasons, f"{advice}. {EMBEDDED}" if lacks_socket else advice)
 
     @property
     def identity(self) -> tuple[Path, Path]:

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from raftstore.status import LeaseStatus, PeerStatus, Status
 
 NOT_IN_FILE = "cluster.conf has no [[node]] table for it"  # why a member cannot be asked
+EMBEDDED = "A node that a program embeds answers only if it was made with api=True"
 
 # The states of a row that decide about the verdict.
 SERVES = "serves"
@@ -25,6 +26,8 @@ class Unanswered(NamedTuple):
     """Why, for people."""
     certificate_expired: bool = False
     """Whether the cause is that the node's certificate has expired."""
+    lacks_socket: bool = False
+    """Whether nobody listens at the node's Unix socket."""
 
 
 View = Status | Unanswered
@@ -87,7 +90,7 @@ def lease_of(status: Status | None, node_id: str) -> LeaseStatus | None:
 def why_not_serving(name: str, view: View) -> str:
     """Why a node does not serve, or an empty text. A witness is never ready, because it only votes."""
     if isinstance(view, Unanswered):
-        return f"{name} does not answer: {view.reason}"
+        return f"{name} does not answer: {view.reason}" + (f". {EMBEDDED}." if view.lacks_socket else "")
     if view.get("stopped"):
         return f"{name} has stopped serving: {view['stopped']}"
     if view.get("not_ready") and not view.get("is_witness"):

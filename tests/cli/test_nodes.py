@@ -14,7 +14,7 @@ from unittest.mock import Mock
 import pytest
 
 from raftstore.client import Client, Forbidden
-from raftstore.config import Address, ApiEndpoint
+from raftstore.config import Address, ApiEndpoint, ClusterConfig
 from raftstore.system.times import format_timestamp
 from raftstore.transport.certs import issue_node
 from raftstore.transport.tls import server_context
@@ -50,7 +50,9 @@ def test_status_says_what_to_type_for_the_sessions_of_a_dead_node(cluster: FakeC
     result = cluster.run("status")
     assert result.exit_code == 6
     assert ["vpn-3", "-", "gone", "3", "0", "ms", "-"] in [line.split() for line in result.stdout.splitlines()]
-    assert "vpn-3 does not answer: No such file" in result.stdout
+    socket = ClusterConfig.load(cluster.path).node("vpn-3").api.path
+    assert f"vpn-3 does not answer: No such file or directory at the socket {socket}. " in result.stdout
+    assert "A node that a program embeds answers only if it was made with api=True." in result.stdout
     assert result.stdout.endswith("\nvpn-3 is gone; 3 sessions wait: raftstore failover --from vpn-3\n")
     rows = [row | {"sessions": 0} for row in cluster.nodes["vpn-1"].status()["nodes"]]
     cluster.nodes["vpn-1"].extra_status = {"nodes": rows}
@@ -180,7 +182,8 @@ def test_when_nobody_answers_all_are_named(cluster: FakeCluster) -> None:
     cluster.stop()
     result = cluster.run("session", "list")
     assert result.exit_code == 1
-    assert result.stderr.startswith("raftstore: no node answers: vpn-1 (No such file or directory), vpn-2 (")
+    assert result.stderr.startswith("raftstore: no node answers: vpn-1 (No such file or directory at the socket /")
+    assert ".sock), vpn-2 (" in result.stderr and result.stderr.endswith("made with api=True.\n")
     assert result.stderr.count("\n") == 1
 
 
