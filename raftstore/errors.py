@@ -58,7 +58,8 @@ class Rejected(RaftstoreError):  # noqa: N818 - an outcome, not a failure
 
     `reason` says why, and `detail` may add a sentence for people. `session` is the session as it is now, if this node
     knows it. `owner` is the node that owns the session. After an OWNERSHIP_CONFLICT it is the node to ask instead.
-    `retry_after_ms` is set only by `attach`. It says after how many milliseconds another attempt makes sense.
+    `retry_after_ms` is set only by `attach`. It says after how many milliseconds another attempt makes sense. The text
+    of the error also names the session, its owner and its version.
 
     `preferred_owner` is set only when a client of the HTTP API raises this error. It is the node where the session had
     better begin.
@@ -73,10 +74,12 @@ class Rejected(RaftstoreError):  # noqa: N818 - an outcome, not a failure
         detail: str = "",
         preferred_owner: str | None = None,
         retry_after_ms: int | None = None,
+        session_id: str | None = None,
     ) -> None:
-        super().__init__(f"{reason}: {detail}" if detail else str(reason))
+        super().__init__(_in_words(f"{reason}: {detail}" if detail else str(reason), session, session_id, owner))
         self.reason = reason
         self.session = session
+        self.session_id = session_id if session is None else session.session_id
         self.owner = owner if session is None else session.owner
         self.detail = detail
         self.preferred_owner = preferred_owner
@@ -85,14 +88,15 @@ class Rejected(RaftstoreError):  # noqa: N818 - an outcome, not a failure
     def as_dict(self) -> dict[str, object]:
         """The refusal in plain JSON types, as the HTTP API sends it.
 
-        `preferred_owner` is a field of the session. If there is no session, it is a field of the refusal itself.
+        `session_id` and `preferred_owner` are fields of the session. If there is no session, they are fields of the
+        refusal itself.
         """
-        hint = {"preferred_owner": self.preferred_owner}
         body: dict[str, object] = {"outcome": "rejected", "reason": str(self.reason), "session": None}
-        if self.session is not None:
-            body["session"] = {**self.session.as_dict(), **hint}
-            hint = {}
-        given = {"owner": self.owner, "detail": self.detail, "retry_after_ms": self.retry_after_ms, **hint}
+        given = {"owner": self.owner, "detail": self.detail, "retry_after_ms": self.retry_after_ms}
+        if self.session is None:
+            given |= {"session_id": self.session_id, "preferred_owner": self.preferred_owner}
+        else:
+            body["session"] = {**self.session.as_dict(), "preferred_owner": self.preferred_owner}
         return body | {name: value for name, value in given.items() if value}
 
 
@@ -114,14 +118,24 @@ class Unavailable(RaftstoreError):  # noqa: N818 - an outcome, not a failure
 
 
 class OutcomeUnknown(RaftstoreError):  # noqa: N818 - an outcome, not a failure
-    """No answer came before the deadline, so the operation may have happened. `Node.outcome(op_id)` tells later.
+    """No decision came, so the operation may have happened. `Node.outcome(op_id)` tells later.
+
+    `reason` is DEADLINE_PASSED if the time has run out. Any other one says what has stopped the node, or an operation
+    of several steps.
 
     `session_id` is the session that the operation was about. After a `create` without an id this is the only place
     where the caller learns the id of the session that may exist.
     """
 
-    def __init__(self, op_id: OpId, reason: Reason = Reason.DEADLINE_PASSED, session_id: str | None = None) -> None:
-        super().__init__(f"{reason}: {op_id}")
+    def __init__(
+        self,
+        op_id: OpId,
+        reason: Reason = Reason.DEADLINE_PASSED,
+        session_id: str | None = None,
+        *,
+        session: Session | None = None,  # as the node has seen it last, for the text
+    ) -> None:
+        super().__init__(_in_words(f"{reason}: {op_id}", session, session_id))
         self.op_id = op_id
         self.reason = reason
         self.session_id = session_id
@@ -137,3 +151,13 @@ class ChangeUnknown(RaftstoreError):  # noqa: N818 - an outcome, not a failure
 
     `Node.cluster_map` tells. You may ask for the same change again, because it names the version that it changes.
     """
+
+
+def _in_words(what: str, session: Session | None, session_id: str | None, owner: str | None = None) -> str:
+    """Return the text of an error, followed by as much as is known about its session."""
+    if session is not None:
+        numbers = f"epoch {session.epoch}, version {session.state_version}"
+        return f"{what} (session {session.session_id} is {session.state.name} at {session.owner}, {numbers})"
+    if session_id is None:
+        return what
+    return f"{what} (session {session_id})" if owner is None else f"{what} (session {session_id}, owner {owner})"

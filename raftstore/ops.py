@@ -296,6 +296,7 @@ _BINDING: Final = Transport("binding")
 _MAYBE_BINDING: Final = Transport("binding", optional=True)
 _TTL_MS: Final = Number("ttl_ms", 1)
 _REASON: Final = Word("reason")
+_POLICY: Final = Choice("policy", POLICIES, optional=True)
 
 # Never use a number again, even if its operation is gone, because that would change the meaning of existing logs.
 
@@ -308,7 +309,7 @@ sweep: Final = Operation(20, "sweep", Candidates("candidates"))  # end or releas
 
 # What callers ask for. `SessionOps` has a method for each, with the same name and arguments, and explains it. Only
 # `revive` has none, because callers ask for it with the `expected_version` of `create`.
-create: Final = Operation(10, "create", SESSION_ID, _MAYBE_BINDING, _TTL_MS, Choice("policy", POLICIES, optional=True))
+create: Final = Operation(10, "create", SESSION_ID, _MAYBE_BINDING, _TTL_MS, _POLICY)
 revive: Final = Operation(21, "revive", *create.fields, _VERSION)
 reattach: Final = Operation(11, "reattach", SESSION_ID, _VERSION, _BINDING, Nonce())
 detach: Final = Operation(12, "detach", SESSION_ID, _VERSION, _REASON, gives_up=True)
@@ -318,7 +319,17 @@ failover: Final = Operation(18, "failover", SESSION_ID, _VERSION, _MAYBE_BINDING
 terminate: Final = Operation(19, "terminate", SESSION_ID, _VERSION, _REASON, Flag("operator"), gives_up=True)
 # The log does not hold these two, but the operations of which they consist.
 migrate: Final = Operation(0, "migrate", SESSION_ID, _VERSION, Word("to"))
-attach: Final = Operation(0, "attach", SESSION_ID, _BINDING, Nonce())
+attach: Final = Operation(
+    0,
+    "attach",
+    SESSION_ID,
+    _BINDING,
+    Nonce(),
+    Flag("create", optional=True),
+    Number("expected_epoch", 1, optional=True),
+    Number("ttl_ms", 1, optional=True),
+    _POLICY,
+)
 
 # `Node.change_table` takes the first of these that has room for the changes.
 FEW_CHANGES: Final = TableChanges("changes", TABLE_CHANGES_MAX, TABLE_CHANGE_BYTES_MAX)

@@ -16,6 +16,7 @@ from raftstore.types import Binding, Session
 PROMISE_MS = 250  # for how long `promise` keeps a session, unless the caller asks for another time
 PROMISE_MAX_MS = 1_000  # A move waits so long at most, which is half of the usual timeout of an operation.
 PROMISED_FOR = ops.Number("for_ms", 0, PROMISE_MAX_MS)
+_CREATE = ops.Flag("create")
 
 
 class SessionOps(ABC):
@@ -72,22 +73,44 @@ class SessionOps(ABC):
         return await self._do(ops.revive, (*fields, expected_version), timeout_ms)
 
     async def attach(
-        self, session_id: str, *, binding: Binding, nonce: int | None = None, timeout_ms: int | None = None
+        self,
+        session_id: str,
+        *,
+        binding: Binding,
+        nonce: int | None = None,
+        timeout_ms: int | None = None,
+        create: bool = True,
+        expected_epoch: int | None = None,
+        ttl_ms: int | None = None,
+        policy: str | None = None,
     ) -> Session:
         """Make the session ours, because its client is here. Whatever is right for that happens.
 
-        The node creates the session, binds it anew, asks its owner to hand it over, or takes it over when the owner's
-        lease has ended. A session that has ended begins again. So ask only for clients that may come.
+        The node binds the session anew, asks its owner to hand it over, or takes it over when the owner's lease has
+        ended. If there is no session, or it had ended before the call, the node creates it with `ttl_ms` and `policy`.
 
-        A `nonce` must be greater than every one before it. Without one, a session that has come to its owner less than
-        five seconds ago stays there. Otherwise a client whom two nodes hear would go back and forth.
+        For a client that only continues a session, pass `create=False`. Then the answer is SESSION_NOT_FOUND or
+        SESSION_TERMINATED instead. A session that ends during the call is always refused with SESSION_TERMINATED.
+
+        With `expected_epoch` the session must have this epoch when the call begins, or the answer is EPOCH_MISMATCH.
+        Such a call creates nothing either.
+
+        A `nonce` must be greater than every one before it, or the answer is REPLAY_DETECTED. Only the last request may
+        be repeated, at the same node and with the same binding. Among calls that race, the highest nonce wins, and one
+        that is overtaken gets OWNERSHIP_CONFLICT. Without a nonce, a session that has come to its owner less than five
+        seconds ago stays there. Otherwise a client whom two nodes hear would go back and forth.
 
         If the session stays elsewhere, this raises `Rejected`. Its `owner` names that node, and its `retry_after_ms`
         says when it makes sense to try again. If the session may still come here, for example because its owner has
         not answered, this raises `OutcomeUnknown`. Then call it again, or `get` the session. `outcome` knows only an
         `attach` that was one operation. Choose a timeout that is longer than the owner's `on_release` takes.
         """
-        return await self._do(ops.attach, (session_id, binding, nonce), timeout_ms)
+        _CREATE.validate(create)
+        may_create = (
+            None if create else False
+        )  # A node of an earlier release refuses an argument that it does not know.
+        fields = (session_id, binding, nonce, may_create, expected_epoch, ttl_ms, policy)
+        return await self._do(ops.attach, fields, timeout_ms)
 
     async def reattach(
         self,
@@ -101,8 +124,8 @@ class SessionOps(ABC):
         """Bind the session to another transport, which replaces the old one. Only the owner may do this.
 
         A `nonce` protects against replayed requests. It must be greater than every nonce that the session has seen
-        before. If the client signs its request, the signature must cover the session's epoch too, because an id that
-        the cluster has forgotten begins with nonce 0 again. A nonce is below 2**53, so a clock fits in microseconds.
+        before, and a session begins with 0. An id that the cluster has forgotten begins so again, so let the client's
+        signature cover the session's epoch too. A nonce is below 2**53, so a clock fits in microseconds.
         """
         return await self._do(ops.reattach, (session_id, expected_version, binding, nonce), timeout_ms)
 

@@ -52,7 +52,9 @@ class Reason(StrEnum):
     OVERLOADED = "OVERLOADED"
     CHANGE_REFUSED = "CHANGE_REFUSED"
     NOT_RELEASED = "NOT_RELEASED"
-    # This is the reason of an `OutcomeUnknown`: no answer came in time.
+    # Only `attach` rejects with this. It makes the comparison by itself.
+    EPOCH_MISMATCH = "EPOCH_MISMATCH"
+    # This is the reason of an `OutcomeUnknown` whose time has run out.
     DEADLINE_PASSED = "DEADLINE_PASSED"
     # Nothing is refused with this any more. It is here for programs that name it.
     MAPPING_UNSETTLED = "MAPPING_UNSETTLED"

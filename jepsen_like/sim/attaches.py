@@ -42,7 +42,9 @@ class Attaches:
         self._unfinished[call.node_id, call.session_id].remove(call)
 
     def refused(self, call: Call, refusal: Exception) -> None:
-        """The call has raised an error which says that nothing has happened."""
+        """The call has raised an error which says that nothing has happened, or that the session has ended."""
+        if getattr(refusal, "reason", None) == "SESSION_TERMINATED":
+            call.effects.clear()  # Its steps came before the end. It must have no later effect all the same.
         call.refusal = f"{call.name} at {call.node_id} raised {type(refusal).__name__} ({refusal})"
         for effect, suspects in call.effects:
             self._judge(effect, suspects)

@@ -266,7 +266,7 @@ def _noted_as_released(original: Any) -> Any:
     return release
 
 
-async def _skips_the_owner(self: Any, session: Any, left_ms: int) -> Any:
+async def _skips_the_owner(self: Any, session: Any) -> Any:
     """A node where a client has arrived serves the client without asking the owner of its session."""
     return session._replace(state=SessionState.ATTACHED)
 
@@ -274,7 +274,7 @@ async def _skips_the_owner(self: Any, session: Any, left_ms: int) -> Any:
 NODE_MUTANTS: dict[str, Mutant] = {
     "released-after-the-freeze": attribute(Releases, "give_up", lambda _: _releases_last),
     "loss-told-only-to-releasers": attribute(Releases, "_release", _noted_as_released),
-    "attached-without-the-owner": attribute(Attachment, "_fetch", lambda _: _skips_the_owner),
+    "attached-without-the-owner": attribute(Attachment, "_take", lambda _: _skips_the_owner),
     "promise-not-awaited": attribute(Promises, "_earliest_ns", lambda _: lambda self, request: 0),
     "promise-outlasts-the-lease": attribute(lease.Owned, "ends_ns", lambda _: lambda self, session_id: 1 << 62),
     "lease-from-the-answer": attribute(lease.LeaseKeeper, "_answered", _from_the_answer),

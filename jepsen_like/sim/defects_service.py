@@ -11,7 +11,7 @@ from raftstore.gateway.deadline import GateDeadline
 from raftstore.gateway.node_view import NodeView
 from raftstore.gateway.sessions import Sessions
 from raftstore.hook import Hook
-from raftstore.node import attach, node
+from raftstore.node import fetch, node
 from raftstore.node.attach import Attachment
 from raftstore.node.dispatch import Releases
 from raftstore.node.drain import Drain
@@ -37,9 +37,9 @@ def _forgets_ended(original: Any) -> Any:
     return lambda machine, record: record.state != TERMINATED and original(machine, record)
 
 
-async def _silence_is_a_refusal(self: Any) -> bool:
+async def _silence_is_a_refusal(self: Any, refusal: Any) -> bool:
     """`attach` refuses its caller although the owner may still hand the session over."""
-    return True
+    return not self._has_begun
 
 
 def _skips_frozen(original: Any) -> Any:
@@ -85,8 +85,8 @@ SERVICE_MUTANTS: dict[str, Mutant] = {
     "taken-without-an-order": attribute(ungated, "is_held", lambda _: lambda machine, record: False),
     "revived-without-a-release": attribute(ungated, "is_held", _forgets_ended),
     "silence-is-a-refusal": several(
-        attribute(Attachment, "_is_untouched", lambda _: _silence_is_a_refusal),
-        attribute(attach, "HAND_OVER_DEADLINE_LEVEL", lambda level: level + 100),
+        attribute(Attachment, "_may_refuse", lambda _: _silence_is_a_refusal),
+        attribute(fetch, "HAND_OVER_DEADLINE_LEVEL", lambda level: level + 100),
     ),
     "outage-releases-all": attribute(Hook, "_may_keep", lambda _: lambda self, reason: False),
     "releases-time-out-in-the-queue": attribute(Releases, "limit", lambda _: lambda self, at_once: None),

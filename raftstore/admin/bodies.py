@@ -165,6 +165,7 @@ class RejectedAnswer(TypedDict):
     owner: NotRequired[str]  #: The node that owns the session, if this one knows. Ask it after an OWNERSHIP_CONFLICT.
     detail: NotRequired[str]  #: A sentence for people.
     retry_after_ms: NotRequired[int]  #: When another attempt makes sense. Only `attach` tells it.
+    session_id: NotRequired[str]  #: The session that the request was about. Only without a session.
     preferred_owner: NotRequired[str]  #: The node where the session had better begin. Only without a session.
 
 

@@ -61,6 +61,8 @@ _MEANINGS = {
     "ttl_ms": "The session ends after so long unless it is renewed. Without it, `sessions.ttl_default_ms` applies.",
     "policy": "What happens to the session when its owner is lost. Without it, `partition_policy` applies.",
     "nonce": "Protects against replayed requests. It must be greater than every nonce that the session has seen.",
+    "create": "Whether to create a session that does not exist, or to begin one again that had ended before.",
+    "expected_epoch": "The epoch that the session must have when the call begins. Such a call creates nothing.",
     "reason": "A word for the audit trail.",
     "to": "The id of the node that shall get the session.",
     "automatic": "Whether the audit trail says that no person has asked for this.",

@@ -48,6 +48,7 @@ _ADVICE = {
     Reason.NODE_NOT_LIVE: "A node that this needs is down or has no lease. `raftstore status` shows which",
     Reason.NODE_FENCED: "A newer process runs under this node's id. Find both and stop one of them",
     Reason.REPLAY_DETECTED: "The nonce must be greater than every one before it",
+    Reason.EPOCH_MISMATCH: "The session has had another owner since, or has begun anew",
     Reason.REQUEST_EXPIRED: "The operation reached the cluster too late. Try again",
     Reason.NO_QUORUM: "`raftstore status` shows which nodes are missing",
     Reason.LEASE_LOST: "After a start this passes by itself. If it does not, look at `raftstore status`",
@@ -151,7 +152,8 @@ def _rejected(problem: Rejected) -> Failure:
         now += f", epoch {session.epoch}, version {session.state_version}"
     conflicts = problem.reason is Reason.OWNERSHIP_CONFLICT
     advice = f"Ask that node with --node {problem.owner}" if conflicts else _ADVICE.get(problem.reason)
-    return Failure(_sentences(f"rejected: {problem}", now, advice), REJECTED, problem.as_dict())
+    why = f"{problem.reason}: {problem.detail}" if problem.detail else problem.reason
+    return Failure(_sentences(f"rejected: {why}", now, advice), REJECTED, problem.as_dict())
 
 
 def _sentences(*parts: str | None) -> str:

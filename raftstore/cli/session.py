@@ -70,6 +70,11 @@ _ttl = click.option(
     type=Duration("ms", 0, NUMBER_MAX, whole=True, needs_unit=True),  # Only the cluster knows its bounds.
     help="How long it lives unless renewed: 90s, 15m, 1h30m, 7d. [default: sessions.ttl_default_ms of cluster.conf]",
 )
+_policy = click.option(
+    "--policy",
+    type=click.Choice(POLICIES),
+    help="If its owner is lost, let the session wait (deny) or end (terminate). [default: partition_policy]",
+)
 
 
 def _reason_option(default: str) -> Option:
@@ -191,11 +196,7 @@ def get(target: Target, session_id: str, local: bool) -> None:
     _maybe_id,
     _binding_option(),
     _ttl,
-    click.option(
-        "--policy",
-        type=click.Choice(POLICIES),
-        help="If its owner is lost, let the session wait (deny) or end (terminate). [default: partition_policy]",
-    ),
+    _policy,
     _version_option(False, "Begin a session again that has ended at this version. `session get` shows it."),
 )
 def create() -> None:
@@ -205,11 +206,29 @@ def create() -> None:
     """
 
 
-@_operation(_id, _binding_option(required=True), _nonce)
+@_operation(
+    _id,
+    _binding_option(required=True),
+    _nonce,
+    click.option(
+        "--create/--no-create",
+        default=True,
+        callback=lambda ctx, param, value: None if value else False,  # Nodes of earlier releases know only the default.
+        help="Whether to create a session that does not exist, or to begin one again that has ended.",
+    ),
+    click.option(
+        "--expected-epoch",
+        type=click.IntRange(1, NUMBER_MAX),
+        help="The epoch that the session must have now. Then nothing is created.",
+    ),
+    _ttl,
+    _policy,
+)
 def attach() -> None:
     """Bring the session to the asked node, because its client is there.
 
-    The node creates the session, or gets it from its owner, and binds the transport.
+    The node creates the session, or gets it from its owner, and binds the transport. --ttl and --policy are for a
+    session that it creates. For a client that only continues its session, add --no-create.
     """
 
 
@@ -288,7 +307,7 @@ def explain(target: Target, session_id: str) -> None:
 
     found = ask_owner(target, session_id, look) if target.config.is_sticky else target.ask(look)
     if found["session"] is None:  # The cluster has forgotten it between the two questions.
-        raise Rejected(Reason.SESSION_NOT_FOUND)
+        raise Rejected(Reason.SESSION_NOT_FOUND, session_id=session_id)
     show(target.output, found, _explanation(found, found["session"]))
 
 

@@ -187,6 +187,7 @@ def _rejected(body: Mapping[str, Any]) -> Rejected:
         detail=_text(body.get("detail", "")),
         preferred_owner=node_from(body.get("preferred_owner")) if placed is None else placed.preferred_owner,
         retry_after_ms=_number(body["retry_after_ms"]) if "retry_after_ms" in body else None,
+        session_id=_text(body["session_id"]) if "session_id" in body else None,
     )
 
 

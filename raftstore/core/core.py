@@ -516,8 +516,7 @@ class Core:
         self._timer.cancel()
         self.reads.fail_all()
         for ticket in self.proposals.abandon():
-            reason = Reason.DEADLINE_PASSED if ticket.proposed else Reason.NODE_STOPPING
-            ticket.answered(Answer(not ticket.proposed, reason, detail=why))
+            ticket.answered(Answer(not ticket.proposed, Reason.NODE_STOPPING, detail=why))
 
 
 def addresses_of(peer_id: str, *texts: str) -> tuple[Address, ...]:

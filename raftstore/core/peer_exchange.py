@@ -10,7 +10,7 @@ changes nothing, so giving up on it is always safe.
 
 **Requests for a session.** A node where a client has arrived asks the owner of the client's session to hand it over.
 The owner decides that and does it. So the message makes no second owner if it is late or comes twice. From protocol
-level 2 on it has a deadline, after which it has no effect at all.
+level 2 on it has a deadline, after which it has no effect at all. From level 3 on it is for one epoch of the session.
 
 **Sums.** All nodes tell each other sums over their states, to find a replica that is wrong (agreement.py).
 """
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftstore.node")
 
 HAND_OVER_DEADLINE_LEVEL = 2
+HAND_OVER_EPOCH_LEVEL = 3
 
 _SCHEMAS: Schemas = {  # To change a message, add its new form, as raftstore/codec.py explains.
     "forward": (32, "group"),  # a packed group of operations for the leader
@@ -51,6 +52,8 @@ _SCHEMAS: Schemas = {  # To change a message, add its new form, as raftstore/cod
     "hand_over": (40, "number session_id nonce"),
     # The deadline is in cluster time, and 0 if there is none. `is_certain` is 1 or 0.
     ("hand_over", HAND_OVER_DEADLINE_LEVEL): (43, "number session_id nonce deadline_ms is_certain"),
+    # The epoch is 0 if any one will do.
+    ("hand_over", HAND_OVER_EPOCH_LEVEL): (44, "number session_id nonce deadline_ms is_certain epoch"),
     # An empty reason means that the session was handed over.
     "hand_over_response": (41, "number reason detail retry_after_ms"),
 }
@@ -161,6 +164,7 @@ class HandOverRequest(NamedTuple):
     nonce: int | None
     deadline_ms: int | None = None  # the cluster time after which the move must not begin
     is_certain: bool = False  # whether the client's packets are known to arrive only at the node that asks
+    epoch: int | None = None  # the one under which the node that asks has seen the session
 
 
 class HandOverAnswer(NamedTuple):
@@ -349,9 +353,16 @@ class PeerExchange:
             self._hand_over_number += 1
             number = self._hand_over_number
             self._hand_overs[number] = owner, deliver
-            nonce = 0 if request.nonce is None else request.nonce + 1
-            asked = {"session_id": request.session_id.encode(), "nonce": nonce, "deadline_ms": request.deadline_ms or 0}
-            self.send(owner, {"type": "hand_over", "number": number, "is_certain": int(request.is_certain), **asked})
+            message = {
+                "type": "hand_over",
+                "number": number,
+                "session_id": request.session_id.encode(),
+                "nonce": 0 if request.nonce is None else request.nonce + 1,
+                "deadline_ms": request.deadline_ms or 0,
+                "is_certain": int(request.is_certain),
+                "epoch": request.epoch or 0,
+            }
+            self.send(owner, message)
 
     def _on_hand_over(self, peer_id: str, message: Mapping[str, Any]) -> None:
         link = self._peers.get(peer_id)
@@ -363,11 +374,12 @@ class PeerExchange:
                 told = {"reason": reason, "detail": detail, "retry_after_ms": refusal.retry_after_ms}
                 self.send(peer_id, {"type": "hand_over_response", "number": message["number"], **told})
 
-        session_id = bytes(message["session_id"]).decode("ascii", "replace")
-        nonce = message["nonce"]
-        deadline_ms = message.get("deadline_ms") or None
         request = HandOverRequest(
-            session_id, nonce - 1 if nonce else None, deadline_ms, bool(message.get("is_certain"))
+            session_id=bytes(message["session_id"]).decode("ascii", "replace"),
+            nonce=message["nonce"] - 1 if message["nonce"] else None,
+            deadline_ms=message.get("deadline_ms") or None,
+            is_certain=bool(message.get("is_certain")),
+            epoch=message.get("epoch") or None,
         )
         self.on_hand_over(peer_id, request, answer)
 

@@ -184,7 +184,7 @@ class Requests:
             raise InvalidArgument("expected_version", problem)
         if self._config.is_sticky and op in _TABLE_CHANGES:
             raise InvalidArgument("strategy", "is sticky, and there each node decides alone, so they share no table")
-        if op.ttl_at:
+        if op.ttl_at and (op is not ops.attach or fields[op.ttl_at] is not None):  # `attach` may create nothing.
             fields = self._with_ttl(fields, op.ttl_at)
         if op.target_at:
             self.check_node(fields[op.target_at])
@@ -490,7 +490,8 @@ def error_of(answer: Answer, request: Request, op_id: OpId) -> OutcomeUnknown | 
         return Unavailable(reason, answer.detail)
     session = None if answer.record is None else to_session(answer.record)
     meaning = _MEANING_FOR_TABLE if request.op in _TABLE_CHANGES else _MEANING
-    return Rejected(reason, session, owner=answer.owner, detail=answer.detail or meaning.get(reason, ""))
+    detail = answer.detail or meaning.get(reason, "")
+    return Rejected(reason, session, owner=answer.owner, detail=detail, session_id=request.session_id)
 
 
 def why_refused(core: Core) -> Unavailable | None:

@@ -136,7 +136,8 @@ class Admission:
             owner = None if rejected is None else rejected.owner
             ticket.answered(Answer(True, refusal.reason, detail=refusal.detail, owner=owner))
             return
-        self.core.submit(ticket)
+        if not self.core.submit(ticket):
+            self.count_refusal(Reason.CHANGE_REFUSED)  # The cluster's protocol level lacks the operation.
 
     def _why_rejected(self, request: Request) -> Rejected | None:
         """Return why a sticky node refuses an operation without asking its log, or None."""
@@ -156,9 +157,9 @@ class Admission:
             return None
         if named is None:
             detail = "the id names no node of cluster.conf, so no node has such a session"
-            return Rejected(Reason.SESSION_NOT_FOUND, detail=detail)
+            return Rejected(Reason.SESSION_NOT_FOUND, detail=detail, session_id=session_id)
         detail = f"the id says that {named} has the session, so ask there"
-        return Rejected(Reason.OWNERSHIP_CONFLICT, owner=named, detail=detail)
+        return Rejected(Reason.OWNERSHIP_CONFLICT, owner=named, detail=detail, session_id=session_id)
 
     async def execute(self, request: Request, *, begun: bool = False) -> Answer:
         """Carry out one operation of the node itself, for example a step of a migration, and return its answer.

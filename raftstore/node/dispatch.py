@@ -254,6 +254,7 @@ class Releases:
         assert session_id is not None
         async with self._turn(request), self._lock(session_id):  # A second proposal must wait for the release, too.
             if refusal := why_not_taken(node.core, request):
+                node.count_refusal(refusal.reason)
                 raise refusal
             if node.core.replica.will_refuse(request):
                 return await node.execute(request)  # The session stays, so the application need not notice.
@@ -287,6 +288,7 @@ class Releases:
             self._problems[session_id] = why
             if len(self._problems) > UNRELEASED_SHOWN_MAX:
                 del self._problems[next(iter(self._problems))]
+            self._node.count_refusal(Reason.NOT_RELEASED)
             detail = f"{self._node.node_id} keeps the session, because your program has not released it: {why}"
             raise Unavailable(Reason.NOT_RELEASED, detail) from None
         owned.end_release(session_id)

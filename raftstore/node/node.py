@@ -26,7 +26,7 @@ from raftstore.core.proposals import Answer, Request, Requests, Ticket, error_of
 from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.members import ClusterMap, plain_settings
 from raftstore.node import cluster_changes, status
-from raftstore.node.attach import Attachment
+from raftstore.node.attach import Attachment, Terms
 from raftstore.node.bridge import INBOX_MAX, Bridge
 from raftstore.node.callbacks import checked
 from raftstore.node.dispatch import (
@@ -60,7 +60,7 @@ T = TypeVar("T")
 START_TIMEOUT_MS = 30_000
 CONSISTENCY = ops.Choice("consistency", ("linearizable", "local"))
 ASKED_BY = ops.Word("asked_by")
-STOPPED_BEFORE_ANSWER = Answer(False, Reason.DEADLINE_PASSED)  # what a caller gets if the node's loop ends first
+STOPPED_BEFORE_ANSWER = Answer(False, Reason.NODE_STOPPING)  # what a caller gets if the node's loop ends first
 
 
 class Node(SessionOps):
@@ -102,7 +102,7 @@ class Node(SessionOps):
         self.config = config
         self.node_id = node_id
         self._own_thread = own_thread
-        self._api = api
+        self._server_class = _import_server() if api else None
         self._wait_for_address = wait_for_address
         self._server: AdminServer | None = None
         self._runtime = Runtime(config, node_id, insecure, clock or SystemClock(), environment)
@@ -138,8 +138,8 @@ class Node(SessionOps):
         runtime.dispatcher.loop = caller_loop
         try:
             await self._bridge.run(runtime.open())
-            if self._api:
-                await self._bridge.run(self._serve_api())
+            if self._server_class is not None:
+                await self._bridge.run(self._serve_api(self._server_class))
             if wait_ms is not None:
                 await self.wait_ready(wait_ms)
         except BaseException:
@@ -159,11 +159,8 @@ class Node(SessionOps):
             await self._bridge.run(self._server.stop())
         await self._bridge.close()
 
-    async def _serve_api(self) -> None:
-        # The only import of an upper layer. It stands here because the API imports `Node`, and few programs need it.
-        from raftstore.admin.server import AdminServer
-
-        self._server = AdminServer(self, wait_for_address=self._wait_for_address)
+    async def _serve_api(self, server_class: type[AdminServer]) -> None:
+        self._server = server_class(self, wait_for_address=self._wait_for_address)
         await self._server.start()
 
     def asked_by(self, name: str) -> Self:
@@ -242,9 +239,9 @@ class Node(SessionOps):
             steps = migrate(runtime, self._requests, session_id, version, to, "MIGRATION", timeout_ms)
             return self._bridge.run(steps)
         if op is ops.attach:
-            session_id, binding, nonce = fields[:3]
+            session_id, binding, nonce, *terms = request.fields
             timeout = self.config.timing.op_timeout_ms if timeout_ms is None else timeout_ms
-            return Attachment(self, session_id, Binding(*binding), nonce).run(timeout)
+            return Attachment(self, session_id, Binding(*binding), nonce, Terms(*terms)).run(timeout)
         if request.gives_up and (runtime.dispatcher.on_release or request.asked_by):  # The program must hear of it.
             return self._give_up(runtime, request)
         if request.gives_up and runtime.promises.would_break(request):
@@ -587,6 +584,16 @@ class Node(SessionOps):
     # --- deprecated --------------------------------------------------------------------------------------------------
     mapping = compat.mapping
     change_mapping = compat.change_mapping
+
+
+def _import_server() -> type[AdminServer]:
+    """Import the HTTP API. That can take seconds, so it must happen before the node's event loop is watched.
+
+    This is the only import of an upper layer. It stands here because the API imports `Node`, and few programs need it.
+    """
+    from raftstore.admin.server import AdminServer
+
+    return AdminServer
 
 
 def _from_file(cluster_map: ClusterMap) -> tuple[object, ...]:

@@ -36,6 +36,7 @@ from raftstore.node.admission import Admission
 from raftstore.node.dispatch import Dispatcher, Releases
 from raftstore.node.drain import Drain, StickyDrain
 from raftstore.node.environment import Environment
+from raftstore.node.fetch import Freezes
 from raftstore.node.first_start import begin_if_marked
 from raftstore.node.hand_over import hand_over
 from raftstore.node.holds import TAKES, why_held
@@ -92,6 +93,7 @@ class Runtime(Admission):
         self.releases = Releases(self)
         self.give_up = self.releases.give_up
         self.turns = SessionTurns()
+        self.freezes = Freezes(node_id)
         self.takeovers = Takeovers(self)
         self.drain = StickyDrain(self) if config.is_sticky else Drain(self)
         self._opening = asyncio.Lock()
@@ -448,6 +450,7 @@ class Runtime(Admission):
         self.answers_ready()  # This comes first, because the callers' threads take a while to wake up.
         self.audit.append(index, first_number, events, head)
         self.events_stream.wake()
+        self.freezes.note(events)
         self.takeovers.note_lease()
         self.dispatcher.lease_seen(self.owned.lease_until_ns)
         if self.core.replica.is_joined:  # Before that, this node goes through old entries and shows old tables.

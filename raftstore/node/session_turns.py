@@ -1,8 +1,11 @@
 """Keeps a node from racing with itself for a session.
 
-`attach`, the resume of a session that was moved here, and a takeover may all want the same session at this node. The
-machine would let one of them win, so no promise depends on this file. But it would refuse the others, and the audit
-trail would show refusals that nobody has caused. So they take turns, and each looks at the session when it has its own.
+`attach`, a hand-over, the resume of a session that was moved here, and a takeover may all want the same session at this
+node. The machine would let one of them win, so "never two owners" does not depend on this file. But it would refuse the
+others, and the audit trail would show refusals that nobody has caused. So they take turns, and each looks at the
+session when it has its own.
+
+Among those who wait with a nonce, the highest one goes first, because it knows best where the client is now.
 """
 
 from __future__ import annotations
@@ -11,7 +14,20 @@ import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
 from functools import partial
+
+
+@dataclass
+class _Queue:
+    """Those who have or want the turn for one session."""
+
+    is_taken: bool = False
+    waiting: list[int | None] = field(default_factory=list)  # the nonce of each one who waits
+    to_wake: list[Callable[[], object]] = field(default_factory=list)  # called when somebody leaves
+
+    def has_higher(self, nonce: int | None) -> bool:
+        return nonce is not None and any(other is not None and other > nonce for other in self.waiting)
 
 
 class SessionTurns:
@@ -19,34 +35,62 @@ class SessionTurns:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._waiting: dict[str, list[Callable[[], object]]] = {}  # for each turn that is taken, who waits for its end
+        self._queues: dict[str, _Queue] = {}
 
     @asynccontextmanager
-    async def take(self, session_id: str, timeout_s: float | None = None) -> AsyncIterator[None]:
+    async def take(
+        self, session_id: str, timeout_s: float | None = None, nonce: int | None = None
+    ) -> AsyncIterator[None]:
         """Have the turn for this session while the block runs. Raises TimeoutError if it does not come in time."""
-        loop = asyncio.get_running_loop()
-        async with asyncio.timeout(timeout_s):
-            while True:
-                has_ended = asyncio.Event()
-                with self._lock:
-                    if session_id not in self._waiting:
-                        self._waiting[session_id] = []
-                        break
-                    self._waiting[session_id].append(partial(loop.call_soon_threadsafe, has_ended.set))
-                await has_ended.wait()
+        with self._lock:
+            queue = self._queues.setdefault(session_id, _Queue())
+            queue.waiting.append(nonce)
+        has_turn = False
         try:
+            async with asyncio.timeout(timeout_s):
+                while somebody_left := self._try_to_take(queue, nonce):
+                    await somebody_left.wait()
+                has_turn = True
             yield
         finally:
-            with self._lock:
-                waiting = self._waiting.pop(session_id)
-            for wake in waiting:
-                with suppress(RuntimeError):  # Its loop is closed.
-                    wake()
+            self._leave(session_id, queue, nonce, has_turn)
+
+    def _try_to_take(self, queue: _Queue, nonce: int | None) -> asyncio.Event | None:
+        """Take the turn and return None, or return what to wait for before the next attempt."""
+        with self._lock:
+            if not queue.is_taken and not queue.has_higher(nonce):
+                queue.is_taken = True
+                queue.waiting.remove(nonce)
+                return None
+            somebody_left = asyncio.Event()
+            queue.to_wake.append(partial(asyncio.get_running_loop().call_soon_threadsafe, somebody_left.set))
+            return somebody_left
+
+    def _leave(self, session_id: str, queue: _Queue, nonce: int | None, has_turn: bool) -> None:
+        with self._lock:
+            if has_turn:
+                queue.is_taken = False
+            else:
+                queue.waiting.remove(nonce)
+            if queue.is_taken:
+                return
+            to_wake, queue.to_wake = queue.to_wake, []
+            if not queue.waiting:
+                del self._queues[session_id]
+        for wake in to_wake:
+            with suppress(RuntimeError):  # Its loop is closed.
+                wake()
+
+    def is_overtaken(self, session_id: str, nonce: int | None) -> bool:
+        """Return whether somebody with a higher nonce waits for the turn."""
+        with self._lock:
+            queue = self._queues.get(session_id)
+            return queue is not None and queue.has_higher(nonce)
 
     def defer(self, session_id: str, callback: Callable[[], object]) -> bool:
-        """Call `callback`, on any thread, when the present turn has ended. Returns False if nobody has the turn."""
+        """Call `callback`, on any thread, when the next turn has ended. Returns False if nobody has or wants one."""
         with self._lock:
-            waiting = self._waiting.get(session_id)
-            if waiting is not None:
-                waiting.append(callback)
-        return waiting is not None
+            queue = self._queues.get(session_id)
+            if queue is not None:
+                queue.to_wake.append(callback)
+        return queue is not None

@@ -46,7 +46,7 @@ def get_session(runtime: Runtime, session_id: str) -> Session:
     if not runtime.core.replica.is_joined:
         detail = f"{runtime.node_id} has not caught up since its start, so it cannot tell whether the session exists"
         raise Unavailable(Reason.NO_QUORUM, detail)
-    raise Rejected(Reason.SESSION_NOT_FOUND)
+    raise Rejected(Reason.SESSION_NOT_FOUND, session_id=session_id)
 
 
 def role(runtime: Runtime) -> Role:
