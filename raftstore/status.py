@@ -137,6 +137,7 @@ class Status(GatewayStatus):
     lease_remaining_ms: int  #: The time until its lease expires, or 0.
     cluster_time_ms: int  #: The cluster time, which begins at the bootstrap and is not the time of day.
     sessions_owned: int  #: For how many sessions this node may act.
+    sessions_unserved: NotRequired[int]  #: How many are bound here while nobody acts for them. Not in older releases.
     sessions_total: int  #: How many sessions the cluster has, including tombstones.
     sessions_ended: int  #: How many of them are tombstones: sessions that have ended and are still remembered.
     sessions_max: int  #: The limit for `sessions_total`.
@@ -198,6 +199,7 @@ class Explanation(TypedDict):
     owner: str | None  #: The node that owns it.
     owned_since_index: int | None  #: The log index since which that node owns it.
     owned_here: bool  #: Whether this node may act for it now.
+    unserved: NotRequired[str | None]  #: Why nobody acts for it although it is bound. Only its owner knows all causes.
     reattach_here: str  #: Whether a reattach at this node would be accepted, in words.
     reason: str | None  #: The reason code with which it would be refused, or None.
     detail: str  #: A sentence for people about that reason.

@@ -32,6 +32,7 @@ _GAUGES: tuple[tuple[str, str, str, float], ...] = (
     ("lease_remaining_ms", "raftstore_lease_remaining_seconds", "Time until this node's lease ends", 0.001),
     ("cluster_time_ms", "raftstore_cluster_time_seconds", "Time since the bootstrap, not the time of day", 0.001),
     ("sessions_owned", "raftstore_sessions_owned", "Sessions for which this node may act", 1),
+    ("sessions_unserved", "raftstore_sessions_unserved", "Sessions that are bound here while nobody acts for them", 1),
     ("sessions_total", "raftstore_sessions", "Sessions of the cluster, including those that have ended", 1),
     ("sessions_ended", "raftstore_tombstones", "Ended sessions that the cluster remembers", 1),
     ("sessions_max", "raftstore_sessions_max", "How many sessions there can be, including those that have ended", 1),

@@ -6,6 +6,7 @@ import functools
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -24,7 +25,7 @@ from raftstore.cli.output import (
 from raftstore.cli.owner import ask_owner
 from raftstore.cli.target import Option, Target, api_command
 from raftstore.client import Placed
-from raftstore.errors import InvalidArgument, Rejected
+from raftstore.errors import InvalidArgument, RaftstoreError, Rejected
 from raftstore.ops import NUMBER_MAX, is_id
 from raftstore.status import Explanation, SessionJson
 from raftstore.system.durations import format_exact_duration
@@ -296,7 +297,7 @@ def terminate() -> None:
 @_id
 @api_command
 def explain(target: Target, session_id: str) -> None:
-    """Show who owns the session, and why the asked node would refuse a reattach."""
+    """Show who owns the session, whether that node acts for it, and why the asked node would refuse a reattach."""
 
     async def look(client: Client) -> Explanation:
         found = await client.explain(session_id)
@@ -308,7 +309,20 @@ def explain(target: Target, session_id: str) -> None:
     found = ask_owner(target, session_id, look) if target.config.is_sticky else target.ask(look)
     if found["session"] is None:  # The cluster has forgotten it between the two questions.
         raise Rejected(Reason.SESSION_NOT_FOUND, session_id=session_id)
+    if found["session"]["state"] == "ATTACHED" and found["owner"] != found["node"] and not found.get("unserved"):
+        found["unserved"] = _ask_why_unserved(target, session_id, found["session"]["owner"])
     show(target.output, found, _explanation(found, found["session"]))
+
+
+def _ask_why_unserved(target: Target, session_id: str, owner: str) -> str | None:
+    """Ask the owner, because no other node knows whether it acts for a session while it has its lease."""
+    try:
+        return replace(target, node_id=owner).ask(lambda client: client.explain(session_id)).get("unserved")
+    except RaftstoreError as problem:
+        print_progress(
+            f"Only the owner {owner} knows whether it acts for the session, and it cannot be asked: {problem}"
+        )
+        return None
 
 
 def _explanation(found: Explanation, state: SessionJson) -> Table:
@@ -322,6 +336,7 @@ def _explanation(found: Explanation, state: SessionJson) -> Table:
             ("session", state["session_id"]),
             ("state", f"{state['state']}{why}, version {state['state_version']}"),
             ("owner", f"{state['owner']}, epoch {state['epoch']}"),
+            *([("served by", f"nobody, because {found['unserved']}")] if found.get("unserved") else []),
             ("owner since", f"log index {found.get('owned_since_index')}"),
             ("preferred owner", state.get("preferred_owner")),
             ("reattach here", f"{verdict} ({detail})" if detail else verdict),

@@ -4,7 +4,8 @@ Before each packet the application asks `Owned.owns`, which answers from memory.
 are true. The session is on this node's list, and this node's lease still runs by this node's own clock. A session gets
 onto the list only when this process has asked for the binding, its own replica has applied the binding, and the caller
 is told in that moment. If the caller had given up by then, the application must confirm the binding first (see
-replica.py). Every doubt removes the session from the list.
+replica.py). Every doubt removes the session from the list. It comes back only while the state shows that very binding,
+and the application is told again (`Replica.end_giving_up`, and raftstore/node/comeback.py).
 
 While the answer is yes, nobody else can own the session. Somebody else could get it in three ways:
 
@@ -132,6 +133,7 @@ class Owned:
         # again if the session stays, or 0 if it may not. The epoch is negative when the application has released it.
         self._released: dict[str, int] = {}
         self.has_given_up_all = False  # whether this process leaves
+        self.fences = 0  # how often `fence` was called, so that a gap in the lease can be told afterwards
         self.lease_until_ns = 0  # the end of this node's lease, by its own monotonic clock
         self._own_until_ns = 0  # `owns` is false from then on. It is never later than the end of the lease.
 
@@ -196,6 +198,10 @@ class Owned:
     def is_giving_up(self, session_id: str) -> bool:
         """Return whether the session is being released, or such a proposal is not decided yet."""
         return session_id in self._giving_up
+
+    def giving_up(self) -> list[str]:
+        """Return all sessions of which that is true."""
+        return list(self._giving_up)
 
     def begin_release(self, session_id: str) -> int:
         """Take the session off the list while the application releases it, before anything is proposed.
@@ -295,6 +301,7 @@ class Owned:
         self._released.update(dict.fromkeys(self._released.copy(), 0))
         for session_id, _ in lost:
             self._held.pop(session_id, None)
+        self.fences += 1
         return lost
 
     def forget_after_fork(self) -> None:

@@ -263,7 +263,7 @@ class Replica:
         return now_ns + (record.expires_at_ms - self._clock.at_ms(now_ns)) * 1_000_000
 
     def confirm(self, record: SessionRecord) -> bool:
-        """Act for a session that was bound too late, because the application says that it still wants it.
+        """Act for a session that this process has bound, because the application accepts it late or is told again.
 
         Returns False if anything has happened to the session since, or if this node is giving it up.
         """
@@ -305,10 +305,10 @@ class Replica:
             self._owned.strike(session_id)
             self._lose(session_id, epoch)
         # A later operation of the same entry may have changed the session again. Only its last state is told.
-        if mine and self._waits_here(record) and self.machine.sessions.get(session_id) == record:
+        if mine and self.waits_here(record) and self.machine.sessions.get(session_id) == record:
             assigned.append(record)
 
-    def _waits_here(self, record: SessionRecord) -> bool:
+    def waits_here(self, record: SessionRecord) -> bool:
         """Return whether somebody must take up this session of this node, because its client has not left."""
         if record.state == FROZEN:
             return self.is_joined and record.transferred

@@ -19,6 +19,7 @@ class NodeView:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._runtime = node._runtime
+        self._runtime.comeback.is_wanted = False  # After an outage a gateway itself binds those whom it still serves.
 
     @property
     def incarnation(self) -> str:

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 
-from raftstore.manage.verdict import at_removed_nodes, verdict
+from raftstore.manage.verdict import about_unserved, at_removed_nodes, verdict
 from raftstore.manage.views import (
     NOT_IN_FILE,
     Unanswered,
@@ -72,6 +72,8 @@ def _about_node(name: str, status: Status) -> Iterator[str]:
         yield f"{name} reports security events: {', '.join(kinds)}. Its log says more."
     for warning in (*status.get("warnings", []), *status.get("revoked_problems", [])):
         yield f"{name} warns: {warning}"
+    if unserved := about_unserved(name, status):
+        yield f"{unserved}."
     for kept in status.get("unreleased", [])[:UNRELEASED_SHOWN]:
         yield f"{name} keeps session {kept['session_id']}, because its gateway did not release it: {kept['problem']}"
     refused = [(client, known["problem"]) for client, known in status.get("clients", {}).items() if "problem" in known]

@@ -26,6 +26,7 @@ from raftstore.manage.views import (
 )
 from raftstore.manage.wording import sessions_wait
 from raftstore.status import Status
+from raftstore.system.plurals import counted
 
 
 class Condition(IntEnum):
@@ -38,7 +39,7 @@ class Condition(IntEnum):
     NO_QUORUM = 3
     """No node has a majority, so the cluster refuses all changes."""
     DEGRADED = 6
-    """The cluster serves, but a node does not, a gateway warns, or sessions wait for a new owner."""
+    """The cluster serves, but a node does not, a gateway warns, or sessions wait for a new owner or binding."""
 
 
 class Verdict(NamedTuple):
@@ -91,7 +92,20 @@ def verdict(views: Views) -> Verdict:
     for name, status in answered.items():
         if status.get("warnings"):
             return Verdict(Condition.DEGRADED, f"The nodes serve, but packets may not pass. Mend what {name} warns of")
+    for name, status in answered.items():
+        has_gateway = "clients" in status  # It binds its clients again by itself, or has thrown them out on purpose.
+        if not has_gateway and (unserved := about_unserved(name, status)):
+            return Verdict(Condition.DEGRADED, unserved)
     return Verdict(Condition.OK, "The cluster serves")
+
+
+def about_unserved(name: str, status: Status) -> str:
+    """Say that sessions are bound at this node while nobody acts for them, or return an empty text."""
+    count = status.get("sessions_unserved", 0)
+    if not count:
+        return ""
+    what = f"{name} does not act for {counted(count, 'session')} that {'is' if count == 1 else 'are'} bound there"
+    return f"{what}. Its program or the clients have to attach again, as after an outage"
 
 
 def at_removed_nodes(views: Views) -> list[Verdict]:

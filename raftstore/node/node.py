@@ -543,6 +543,9 @@ class Node(SessionOps):
         If its owner is gone and this node has taken it over, it is ATTACHED with the binding that it had, and this node
         acts for it. If it had none, it is RECOVERING and waits for its client.
 
+        When a lease comes back, you hear of all sessions that are still here. One that `on_fenced` has taken away is
+        ATTACHED, and this node acts for it again, under the same epoch.
+
         With `on_release` there are two more cases. If it is ATTACHED, it stays here although your program has released
         it, and the node acts for it again. If it is RECOVERING, it has lost its binding, but not by its client. So
         reattach it.

@@ -33,6 +33,7 @@ from raftstore.core.replica import GIVEN_UP, LATE_COMMIT
 from raftstore.errors import RaftstoreError, StorageError, Unavailable
 from raftstore.node import cluster_changes, waiting
 from raftstore.node.admission import Admission
+from raftstore.node.comeback import Comeback
 from raftstore.node.dispatch import Dispatcher, Releases
 from raftstore.node.drain import Drain, StickyDrain
 from raftstore.node.environment import Environment
@@ -95,6 +96,7 @@ class Runtime(Admission):
         self.turns = SessionTurns()
         self.freezes = Freezes(node_id)
         self.takeovers = Takeovers(self)
+        self.comeback = Comeback(self)
         self.drain = StickyDrain(self) if config.is_sticky else Drain(self)
         self._opening = asyncio.Lock()
         self._stop_task: asyncio.Task[None] | None = None
@@ -187,13 +189,14 @@ class Runtime(Admission):
         return self.links
 
     async def _keep_house(self) -> None:
-        """Twice a second, look after the audit writer, the disk, the snapshots, and sessions that wait for an owner."""
+        """Twice a second, look after the audit writer, the disk, the snapshots, and sessions that wait."""
         while self.core.stopped is None:
             await asyncio.sleep(1 / LOOKS_PER_S)
             try:
                 self.audit.write_soon()
                 self.persistence.tick()
                 self.takeovers.tick()
+                self.comeback.tick()
             except Exception as problem:  # This is a bug. Without snapshots, the node would run out of memory one day.
                 log.exception("%s cannot look after its files", self.node_id)
                 self.core.fail("INTERNAL_ERROR", repr(problem))
@@ -240,6 +243,7 @@ class Runtime(Admission):
             await cluster_changes.give_up_leadership(core, STOP_STEP_MS)
             await waiting.regains_quorum(core, STOP_STEP_MS)
             core.stop_taking()
+            self.comeback.cancel()
             self.takeovers.cancel()
             has_released = await self.releases.release_all() and may_say_goodbye
             # From here on this node owns nothing. Only after that may it say goodbye, because the next owner may act as
@@ -409,6 +413,7 @@ class Runtime(Admission):
         """Ask the application what to do with a session that was bound after its caller had given up."""
         op_id = self.op_id(seq)
         self.report("LATE_COMMIT", f"{op_id}: {record.session_id} was bound after its caller gave up")
+        self.comeback.note_late(record)
 
         def decide(confirmed: bool) -> None:
             self.post(lambda: self._decide_late(record, confirmed))
@@ -439,6 +444,7 @@ class Runtime(Admission):
         core = self.core
         if confirmed:
             if core.stopped is None and core.replica.confirm(record):
+                self.comeback.note_accepted(record)
                 return
             if record.session_id not in core.owned:  # Otherwise a newer binding owns it under the same epoch.
                 self.fenced([(record.session_id, record.epoch)], LATE_COMMIT)
@@ -452,6 +458,7 @@ class Runtime(Admission):
         self.events_stream.wake()
         self.freezes.note(events)
         self.takeovers.note_lease()
+        self.comeback.tick()
         self.dispatcher.lease_seen(self.owned.lease_until_ns)
         if self.core.replica.is_joined:  # Before that, this node goes through old entries and shows old tables.
             self.dispatcher.table_changed(self.machine.table)

@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING
 from raftstore.compat.mapping import sticky_mapping
 from raftstore.core.proposals import BEFORE_PROPOSAL
 from raftstore.errors import Rejected, Unavailable
+from raftstore.node.session_lists import living
 from raftstore.ops import SESSION_ID
-from raftstore.ownership import to_session
-from raftstore.ownership.records import acts_until_ms
+from raftstore.ownership import ATTACHED, SessionRecord, to_session
+from raftstore.ownership.records import acts_until_ms, is_lost
 from raftstore.raft.seams import CANDIDATE, LEADER
 from raftstore.status import Explanation, LeaseStatus, Outcome, OutcomeKind, PeerStatus, Role, Status
 from raftstore.system.plurals import counted
@@ -96,6 +97,7 @@ def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
         "lease_remaining_ms": core.lease.remaining_ms(),
         "cluster_time_ms": core.cluster_clock.now_ms(),
         "sessions_owned": len(core.owned),
+        "sessions_unserved": _count_unserved(runtime),
         "sessions_total": len(machine.sessions),
         "sessions_ended": machine.tally.ended,
         "sessions_max": int(machine.params["sessions_max"]),
@@ -124,6 +126,13 @@ def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
         "strategy": runtime.config.strategy,
         "mapping": sticky_mapping(runtime.config),
     }
+
+
+def _count_unserved(runtime: Runtime) -> int:
+    """Return how many sessions are bound here, although this node neither acts for them nor is giving them up."""
+    leaving = (living(runtime, session_id, runtime.node_id) for session_id in runtime.owned.giving_up())
+    bound_but_leaving = sum(record is not None and record.state == ATTACHED for record in leaving)
+    return runtime.machine.tally.attached.get(runtime.node_id, 0) - len(runtime.owned) - bound_but_leaving
 
 
 def _peers(runtime: Runtime) -> list[PeerStatus]:
@@ -205,12 +214,30 @@ def explain(runtime: Runtime, session_id: str) -> Explanation:
         "owner": owner,
         "owned_since_index": None if record is None else record.owned_since,
         "owned_here": core.owned.owns(session_id),
+        "unserved": None if record is None else _why_unserved(runtime, record),
         "reattach_here": "would be accepted with the current version" if reason is None else "would be refused",
         "reason": reason,
         "detail": detail,
         "replica_index": machine.index,
         "node": runtime.node_id,
     }
+
+
+def _why_unserved(runtime: Runtime, record: SessionRecord) -> str | None:
+    """Return why nobody acts for a session that is bound. Of another owner this node knows only the lease."""
+    owner = record.owner
+    if record.state != ATTACHED:
+        return None
+    if owner != runtime.node_id:
+        is_gone = is_lost(runtime.machine.nodes.get(owner), runtime.machine.clock_ms)
+        return f"its owner {owner} has no lease" if is_gone else None
+    if runtime.owned.owns(record.session_id) or runtime.owned.is_giving_up(record.session_id):
+        return None
+    if not runtime.core.lease.is_held:
+        return f"its owner {owner} has no lease"
+    if record.owner_inc != runtime.incarnation:
+        return f"a former process of {owner} has bound it; its client has to attach again"
+    return f"{owner} has stopped acting for it, for example in an outage; its program or its client has to attach again"
 
 
 def outcome(runtime: Runtime, op_id: OpId) -> Outcome | None:

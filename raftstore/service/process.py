@@ -88,6 +88,7 @@ async def _start(node: Node, gateway: Callable[[Node], Gateway | Hook] | None) -
     """Start the node, and its gateway if it has one. Returns the one that serves. After an error nothing runs."""
     if gateway is None:
         node.on_assigned(Resumer(node))
+        node._runtime.comeback.is_wanted = False  # A caller of the API hears nothing, so it has to attach again.
         await node.start(wait_ms=None)  # do not wait, so that the API can tell operators that the node is catching up
         return node
     serving = gateway(node)
