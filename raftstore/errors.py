@@ -58,6 +58,7 @@ class Rejected(RaftstoreError):  # noqa: N818 - an outcome, not a failure
 
     `reason` says why, and `detail` may add a sentence for people. `session` is the session as it is now, if this node
     knows it. `owner` is the node that owns the session. After an OWNERSHIP_CONFLICT it is the node to ask instead.
+    `owner_address` is that node's public address, if the cluster map has one, so that you can send the client there.
     `retry_after_ms` is set only by `attach`. It says after how many milliseconds another attempt makes sense. The text
     of the error also names the session, its owner and its version.
 
@@ -75,12 +76,14 @@ class Rejected(RaftstoreError):  # noqa: N818 - an outcome, not a failure
         preferred_owner: str | None = None,
         retry_after_ms: int | None = None,
         session_id: str | None = None,
+        owner_address: str | None = None,
     ) -> None:
         super().__init__(_in_words(f"{reason}: {detail}" if detail else str(reason), session, session_id, owner))
         self.reason = reason
         self.session = session
         self.session_id = session_id if session is None else session.session_id
         self.owner = owner if session is None else session.owner
+        self.owner_address = owner_address
         self.detail = detail
         self.preferred_owner = preferred_owner
         self.retry_after_ms = retry_after_ms
@@ -92,7 +95,12 @@ class Rejected(RaftstoreError):  # noqa: N818 - an outcome, not a failure
         refusal itself.
         """
         body: dict[str, object] = {"outcome": "rejected", "reason": str(self.reason), "session": None}
-        given = {"owner": self.owner, "detail": self.detail, "retry_after_ms": self.retry_after_ms}
+        given = {
+            "owner": self.owner,
+            "owner_address": self.owner_address,
+            "detail": self.detail,
+            "retry_after_ms": self.retry_after_ms,
+        }
         if self.session is None:
             given |= {"session_id": self.session_id, "preferred_owner": self.preferred_owner}
         else:

@@ -4,7 +4,8 @@ Everything that is stored or sent has a version, and its reader checks it. Somet
 damage. The advice for damage is to move the data away, and here that would lose data that another release reads well.
 
 The *data format* is the version of a whole data directory. It stands in the file `identity` and in the content of each
-snapshot. docs/architecture.md lists the other versions.
+snapshot. Data format 4 differs from 3 in that sessions can have values, so only snapshots of protocol level 3 and above
+have that number. docs/architecture.md lists the other versions.
 """
 
 from __future__ import annotations
@@ -12,6 +13,8 @@ from __future__ import annotations
 from raftstore.errors import FormatError
 
 DATA_FORMAT = 3
+DATA_FORMAT_WITH_VALUES = 4
+SNAPSHOT_FORMATS = (DATA_FORMAT, DATA_FORMAT_WITH_VALUES)
 FIRST_DATA_FORMAT = 1  # `raftstore upgrade` converts it. No release wrote format 2.
 
 UPGRADE = "stop all nodes and type `raftstore upgrade`"
@@ -23,10 +26,10 @@ def other_format(path: str, what: str, version: int, known: int) -> FormatError:
     return FormatError(path, version, f"{found}; {_use_its_release(version, known)}")
 
 
-def other_data_format(path: str, what: str, version: int) -> FormatError:
+def other_data_format(path: str, what: str, version: int, newest: int = DATA_FORMAT) -> FormatError:
     """Return the error for `what` in the file `path`, which belongs to the data format `version`."""
-    found = f"{what} has data format {version}, but this raftstore reads data format {DATA_FORMAT}"
-    advice = UPGRADE if version == FIRST_DATA_FORMAT else _use_its_release(version, DATA_FORMAT)
+    found = f"{what} has data format {version}, but this raftstore reads data format {newest}"
+    advice = UPGRADE if version == FIRST_DATA_FORMAT else _use_its_release(version, newest)
     return FormatError(path, version, f"{found}; {advice}")
 
 

@@ -33,6 +33,8 @@ NUMBER_MAX: Final = 2**53 - 1  # the largest version or time, because every JSON
 SEQ_MAX: Final = 2**63 - 1
 ID_CHARS_MAX: Final = 64  # the longest id of a session or a node, and the longest reason
 BINDING_TEXT_CHARS_MAX: Final = 128
+SESSION_VALUE_BYTES_MAX: Final = 512
+VALUES_LEVEL: Final = 3  # From this protocol level on, a session can carry a value.
 SWEEP_MAX: Final = 512  # how many sessions one `sweep` may name
 TABLE_CHANGES_MAX: Final = 32  # how many entries of the table one operation may change
 TABLE_VALUE_BYTES_MAX: Final = 1_024
@@ -194,6 +196,22 @@ class Transport(Field):
         return _is_text(value[0]) and _is_text(value[1]) and _is_text(value[2])
 
 
+class Value(Field):
+    """The bytes that a session carries. No message shows them, because they may be a key."""
+
+    def __init__(self, optional: bool = False) -> None:
+        super().__init__("value", f"must be at most {SESSION_VALUE_BYTES_MAX} bytes", optional)
+
+    def _is_valid(self, value: object) -> bool:
+        return type(value) is bytes and len(value) <= SESSION_VALUE_BYTES_MAX
+
+    def _problem_with(self, value: object) -> str:
+        if type(value) is bytes:
+            return f"{self.problem}, but has {len(value)}"
+        advice = "use its encode()" if isinstance(value, str) else "convert it to bytes"
+        return f"{self.problem}, but has the type {type(value).__name__}; {advice}"
+
+
 class Candidates(Field):
     """The sessions that a `sweep` names, each as a pair of its id and its version."""
 
@@ -308,9 +326,14 @@ leave: Final = Operation(5, "leave")  # the process has stopped acting for all s
 sweep: Final = Operation(20, "sweep", Candidates("candidates"))  # end or release what is overdue
 
 # What callers ask for. `SessionOps` has a method for each, with the same name and arguments, and explains it. Only
-# `revive` has none, because callers ask for it with the `expected_version` of `create`.
+# the other forms of `create` have none, because callers ask for them with its `expected_version` and its `value`.
 create: Final = Operation(10, "create", SESSION_ID, _MAYBE_BINDING, _TTL_MS, _POLICY)
 revive: Final = Operation(21, "revive", *create.fields, _VERSION)
+create_with_value: Final = Operation(24, "create_with_value", *create.fields, Value(), level=VALUES_LEVEL)
+revive_with_value: Final = Operation(25, "revive_with_value", *revive.fields, Value(), level=VALUES_LEVEL)
+CREATES: Final = (create, create_with_value)
+REVIVES: Final = (revive, revive_with_value)
+set_value: Final = Operation(26, "set_value", SESSION_ID, _VERSION, Value(optional=True), level=VALUES_LEVEL)
 reattach: Final = Operation(11, "reattach", SESSION_ID, _VERSION, _BINDING, Nonce())
 detach: Final = Operation(12, "detach", SESSION_ID, _VERSION, _REASON, gives_up=True)
 renew: Final = Operation(13, "renew", SESSION_ID, _VERSION, _TTL_MS)
@@ -329,6 +352,7 @@ attach: Final = Operation(
     Number("expected_epoch", 1, optional=True),
     Number("ttl_ms", 1, optional=True),
     _POLICY,
+    Value(optional=True),
 )
 
 # `Node.change_table` takes the first of these that has room for the changes.

@@ -49,6 +49,7 @@ class SessionOps(ABC):
         policy: str | None = None,
         expected_version: int | None = None,
         timeout_ms: int | None = None,
+        value: bytes | None = None,
     ) -> Session:
         """Create a session. The node that is asked becomes its owner.
 
@@ -63,11 +64,17 @@ class SessionOps(ABC):
         comes back or another node takes it over. With "terminate" it ends. Without `policy` the cluster's
         `partition_policy` applies.
 
+        `value` is what a later owner needs to go on, such as a key and an inner address. `set_value` says more.
+
         The cluster remembers the id of an ended session for `sessions.tombstone_keep_ms` of cluster.conf. In that time
         it answers SESSION_TERMINATED, unless you name the version at which the session ended as `expected_version`.
         Then the session begins again. It keeps its last nonce, and its version and epoch go on from where they were.
         """
         fields = (session_id, binding, ttl_ms, policy)
+        if value is not None:
+            if expected_version is None:
+                return await self._do(ops.create_with_value, (*fields, value), timeout_ms)
+            return await self._do(ops.revive_with_value, (*fields, expected_version, value), timeout_ms)
         if expected_version is None:
             return await self._do(ops.create, fields, timeout_ms)
         return await self._do(ops.revive, (*fields, expected_version), timeout_ms)
@@ -83,11 +90,13 @@ class SessionOps(ABC):
         expected_epoch: int | None = None,
         ttl_ms: int | None = None,
         policy: str | None = None,
+        value: bytes | None = None,
     ) -> Session:
         """Make the session ours, because its client is here. Whatever is right for that happens.
 
         The node binds the session anew, asks its owner to hand it over, or takes it over when the owner's lease has
-        ended. If there is no session, or it had ended before the call, the node creates it with `ttl_ms` and `policy`.
+        ended. If there is no session, or it had ended before the call, the node creates it. Only then `ttl_ms`,
+        `policy` and `value` count.
 
         For a client that only continues a session, pass `create=False`. Then the answer is SESSION_NOT_FOUND or
         SESSION_TERMINATED instead. A session that ends during the call is always refused with SESSION_TERMINATED.
@@ -109,7 +118,7 @@ class SessionOps(ABC):
         may_create = (
             None if create else False
         )  # A node of an earlier release refuses an argument that it does not know.
-        fields = (session_id, binding, nonce, may_create, expected_epoch, ttl_ms, policy)
+        fields = (session_id, binding, nonce, may_create, expected_epoch, ttl_ms, policy, value)
         return await self._do(ops.attach, fields, timeout_ms)
 
     async def reattach(
@@ -147,6 +156,17 @@ class SessionOps(ABC):
         Without `ttl_ms` that is `sessions.ttl_default_ms` of cluster.conf.
         """
         return await self._do(ops.renew, (session_id, expected_version, ttl_ms), timeout_ms)
+
+    async def set_value(
+        self, session_id: str, *, expected_version: int, value: bytes | None = None, timeout_ms: int | None = None
+    ) -> Session:
+        """Replace the value that the session carries, or remove it with None. Only the owner may do this.
+
+        A value has at most 512 bytes, and needs protocol level 3. Every later owner finds it in `Session.value`, and it
+        is gone when the session ends. The audit trail, logs, the page and the role `read` never show it. But the files
+        of all nodes and backups hold it as you have given it, so encrypt a secret with `Seal`.
+        """
+        return await self._do(ops.set_value, (session_id, expected_version, value), timeout_ms)
 
     async def migrate(
         self, session_id: str, *, expected_version: int, to: str, timeout_ms: int | None = None

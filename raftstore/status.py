@@ -190,6 +190,8 @@ class SessionJson(TypedDict):
     policy: str  #: "deny" or "terminate": what happens to it when its owner is lost.
     last_binding: BindingJson | None  #: `binding`, or the last one before it was lost.
     preferred_owner: NotRequired[str | None]  #: The node where it had better be. Only the HTTP API adds it.
+    owner_address: NotRequired[str]  #: The public address of its owner, if it has one. Only the HTTP API adds it.
+    value: NotRequired[str]  #: Its value in Base64, if any. Only the HTTP API adds it, and not for the role `read`.
 
 
 class Explanation(TypedDict):
@@ -197,6 +199,7 @@ class Explanation(TypedDict):
 
     session: SessionJson | None  #: The session, or None if this node does not know it.
     owner: str | None  #: The node that owns it.
+    owner_address: NotRequired[str]  #: The public address of that node, if the cluster map has one.
     owned_since_index: int | None  #: The log index since which that node owns it.
     owned_here: bool  #: Whether this node may act for it now.
     unserved: NotRequired[str | None]  #: Why nobody acts for it although it is bound. Only its owner knows all causes.

@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from enum import IntEnum, StrEnum
 from types import MappingProxyType
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftstore.status import BindingJson, SessionJson
 
@@ -88,6 +88,11 @@ class Session(NamedTuple):
         None  #: `binding`, or the last one before it was lost. Its client may still be there.
     )
 
+    @property
+    def value(self) -> bytes | None:
+        """What the session carries for its next owner, or None. It is no field, so `repr` and `as_dict` lack it."""
+        return None
+
     def as_dict(self) -> SessionJson:
         """The session in plain JSON types, as the HTTP API shows it. The state is given by its name."""
         return {
@@ -106,6 +111,31 @@ class Session(NamedTuple):
             "policy": self.policy,
             "last_binding": _binding_as_dict(self.last_binding),
         }
+
+
+class _SessionWithValue(Session):
+    """A session that carries a value. As a tuple it is like any other, because programs unpack and compare it."""
+
+    _value: bytes
+
+    @property
+    def value(self) -> bytes:
+        return self._value
+
+    def _replace(self, /, **changes: Any) -> Session:  # type: ignore[override]
+        return with_value(Session(*self)._replace(**changes), self._value)
+
+    def __repr__(self) -> str:
+        return repr(Session(*self))
+
+
+def with_value(session: Session, value: bytes | None) -> Session:
+    """Return a session that has no value yet with this one."""
+    if value is None:
+        return session
+    carrier = _SessionWithValue(*session)
+    carrier._value = value
+    return carrier
 
 
 def _binding_as_dict(binding: Binding | None) -> BindingJson | None:

@@ -54,6 +54,12 @@ def invalid(field: str, problem: str, status: int = 400) -> web.Response:
     return answer(InvalidAnswer(outcome="invalid", field=field, problem=problem), status)
 
 
+def rejected(outcome: Rejected, session: SessionJson | None = None) -> web.Response:
+    """The answer to a request that the cluster has rejected. `session` may show more than the error itself does."""
+    body = outcome.as_dict() if session is None else {**outcome.as_dict(), "session": session}
+    return answer(body, 404 if outcome.reason is Reason.SESSION_NOT_FOUND else 409)
+
+
 @web.middleware
 async def outcomes(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Turn everything with which a handler can end into an answer."""
@@ -62,7 +68,7 @@ async def outcomes(request: web.Request, handler: Handler) -> web.StreamResponse
     except InvalidArgument as problem:
         return invalid(problem.field, problem.problem)
     except Rejected as outcome:
-        return answer(outcome.as_dict(), 404 if outcome.reason is Reason.SESSION_NOT_FOUND else 409)
+        return rejected(outcome)
     except Unavailable as outcome:
         response = answer(outcome.as_dict(), 503)
         if outcome.reason is Reason.OVERLOADED:

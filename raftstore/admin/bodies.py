@@ -51,6 +51,7 @@ Count = Annotated[int, ("minimum", 0), ("maximum", NUMBER_MAX)]
 Positive = Annotated[Count, ("minimum", 1)]
 Text = Annotated[str, ("maxLength", TEXT_MAX)]
 Settings = Annotated[dict[str, Count | Text], ("maxProperties", SETTINGS_MAX)]
+PublicAddresses = Annotated[dict[str, Text], ("maxProperties", MEMBERS_MAX)]
 Revoked = Annotated[dict[str, Positive], ("maxProperties", REVOKED_NAMES_MAX)]
 
 
@@ -76,6 +77,7 @@ class ClusterMapJson(TypedDict):
     members: Members  #: All nodes, sorted by their ids.
     settings: Settings  #: The shared settings by their names, such as "timing.lease_ttl_ms".
     revoked: NotRequired[Revoked]  #: By name, the Unix time in seconds before which its certificates are refused.
+    public_addresses: NotRequired[PublicAddresses]  #: By node, where the clients of the VPN reach it.
 
 
 class MapAnswer(TypedDict):
@@ -163,6 +165,7 @@ class RejectedAnswer(TypedDict):
     reason: Reason  #: Why, as a code on which programs may rely.
     session: SessionJson | None  #: The session as it is now, if this node knows it.
     owner: NotRequired[str]  #: The node that owns the session, if this one knows. Ask it after an OWNERSHIP_CONFLICT.
+    owner_address: NotRequired[str]  #: Where clients reach the owner, if the cluster map has its public address.
     detail: NotRequired[str]  #: A sentence for people.
     retry_after_ms: NotRequired[int]  #: When another attempt makes sense. Only `attach` tells it.
     session_id: NotRequired[str]  #: The session that the request was about. Only without a session.

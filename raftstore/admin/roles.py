@@ -61,6 +61,12 @@ def asked(node: Node, request: web.Request) -> Node:
     return node.asked_by(caller_of(request).user.name)
 
 
+def may_see_values(request: web.Request, node_id: str) -> bool:
+    """Return whether the caller may steer the sessions of this node. Nobody else is shown their values."""
+    user = caller_of(request).user
+    return user.role == OPERATOR or (user.role == GATEWAY and user.node_id == node_id)
+
+
 def check_role(request: web.Request, node_id: str, needed: str) -> None:
     """Raise Forbidden unless the caller has the needed role at this node.
 

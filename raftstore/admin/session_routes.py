@@ -55,7 +55,9 @@ def _binding(name: str, value: object) -> Binding:
 
 
 _BINDING = Kind(_binding, Parts("BindingArgument", _BINDING_PARTS))
+_KINDS = {"binding": _BINDING, "value": values.SESSION_VALUE}  # of the fields that JSON cannot hold as they are
 _MEANINGS = {
+    "value": "What the session carries for its next owner: at most 512 bytes. It needs protocol level 3.",
     "expected_version": "The `state_version` that the session must have.",
     "binding": "The connection over which the client can be reached now.",
     "ttl_ms": "The session ends after so long unless it is renewed. Without it, `sessions.ttl_default_ms` applies.",
@@ -81,6 +83,7 @@ _SUMMARIES = {
     "reattach": "Bind a session to another transport",
     "detach": "Release the transport of a session",
     "renew": "Let a session live longer",
+    "set_value": "Replace or remove the value of a session",
     "migrate": "Hand a session over to another node",
     "resume": "Take up a session that was handed over",
     "failover": "Take a session over from a node that is lost",
@@ -95,12 +98,12 @@ def _body_of(op: ops.Operation) -> Arguments:
     """
     parameters = signature(getattr(SessionOps, op.name)).parameters
     arguments = {}
-    fields = ops.revive.fields if op is ops.create else op.fields  # `create` asks for both
+    fields = ops.revive_with_value.fields if op is ops.create else op.fields  # `create` asks for all its forms
     for field in (*fields[1:], ops.Number("timeout_ms", 1, TIMEOUT_MS_MAX)):
         default = parameters[field.name].default
         is_required = default is Parameter.empty
         arguments[field.name] = Argument(
-            _BINDING if type(field) is ops.Transport else checked(field),
+            _KINDS.get(field.name) or checked(field),
             _MEANINGS[field.name],
             required=is_required,
             nullable=default is None,
@@ -116,7 +119,7 @@ def _body_of(op: ops.Operation) -> Arguments:
 # The node that is asked decides whether the session is its own. A gateway may ask its own node only.
 OPS: Mapping[str, Route] = {
     name: Route(
-        f"{name}Session",
+        "setSessionValue" if op is ops.set_value else f"{name}Session",
         "POST",
         f"{_ONE}/{name}",
         GATEWAY,

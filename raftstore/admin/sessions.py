@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from base64 import b64encode
 from collections import Counter
 from collections.abc import Awaitable
 from functools import partial
@@ -11,13 +12,14 @@ import orjson
 from aiohttp import web
 
 from raftstore.admin import session_routes
-from raftstore.admin.answers import answer, with_preference
+from raftstore.admin.answers import answer, rejected, with_preference
 from raftstore.admin.bodies import UnknownOperation
-from raftstore.admin.roles import asked, caller_of, check_role
+from raftstore.admin.roles import asked, caller_of, check_role, may_see_values
 from raftstore.admin.routes import Served
 from raftstore.errors import Rejected, Unavailable
 from raftstore.node.listing import Turns
 from raftstore.node.node import Node
+from raftstore.status import SessionJson
 from raftstore.transport.certs import OPERATOR
 from raftstore.types import OpId, Reason, Session, SessionState
 
@@ -63,16 +65,27 @@ class SessionHandlers:
         if arguments.get("operator"):  # Then it may end sessions of other nodes too.
             check_role(request, self._node.node_id, OPERATOR)
         work = getattr(asked(self._node, request), name)
-        return await self._told(session_id, work(session_id, **arguments))
+        return await self._told(request, session_id, work(session_id, **arguments))
 
-    async def _told(self, session_id: str | None, work: Awaitable[Session]) -> web.Response:
-        """Wait for the result, and add the node where the session had better be."""
+    async def _told(self, request: web.Request, session_id: str | None, work: Awaitable[Session]) -> web.Response:
+        """Wait for the result, and show it as this caller may see it."""
+        shows_value = may_see_values(request, self._node.node_id)
         try:
             session = await work
         except Rejected as outcome:
             outcome.preferred_owner = session_id and self._node.preferred_owner(session_id)
-            raise
-        return answer(with_preference({"session": session.as_dict()}, self._node.preferred_owner(session.session_id)))
+            return rejected(outcome, outcome.session and self._shown(outcome.session, shows_value))
+        return answer({"session": self._shown(session, shows_value)})
+
+    def _shown(self, session: Session, shows_value: bool) -> SessionJson:
+        """The session with the node where it had better be, and with the address of its owner if there is one."""
+        shown = session.as_dict()
+        shown["preferred_owner"] = self._node.preferred_owner(session.session_id)
+        if address := self._node.public_address(session.owner):
+            shown["owner_address"] = address
+        if shows_value and session.value is not None:
+            shown["value"] = b64encode(session.value).decode()
+        return shown
 
     async def outcome(self, request: web.Request, op_id: OpId) -> web.Response:
         """What became of an operation whose outcome was unknown."""
@@ -92,26 +105,25 @@ class SessionHandlers:
             raise Unavailable(Reason.OVERLOADED, problem)
         self._listings[client] += 1
         try:
-            return await self._page(limit, **options)
+            return await self._page(limit, may_see_values(request, self._node.node_id), **options)
         finally:
             self._listings -= Counter([client])
 
-    async def _page(self, limit: int, **options: Unpack[_Selection]) -> web.Response:
+    async def _page(self, limit: int, shows_values: bool, **options: Unpack[_Selection]) -> web.Response:
         """Write the page in slices, because writing all of it at once would hold up the node's loop."""
         found = await self._node.list_sessions(limit=limit, **options)
         written: list[bytes] = []
         for begin in range(0, len(found), WRITTEN_AT_ONCE):
             await self._turns.next()
             for session in found[begin : begin + WRITTEN_AT_ONCE]:
-                hint = {"preferred_owner": self._node.preferred_owner(session.session_id)}
-                written.append(orjson.dumps({**session.as_dict(), **hint}))
+                written.append(orjson.dumps(self._shown(session, shows_values)))
         following = orjson.dumps(found[-1].session_id if len(found) >= limit else None)
         body = b'{"sessions":[%b],"next":%b}\n' % (b",".join(written), following)
         return web.Response(body=body, content_type="application/json", charset="utf-8")
 
     async def get(self, request: web.Request, session_id: str, **options: Unpack[_ReadOptions]) -> web.Response:
         """One session. The read is linearizable unless the query asks for this node's own copy."""
-        return await self._told(session_id, self._node.get(session_id, **options))
+        return await self._told(request, session_id, self._node.get(session_id, **options))
 
     async def owns(self, request: web.Request, session_id: str, for_ms: int, epoch: int | None = None) -> web.Response:
         """Whether this node may act for the session, under which epoch, and for how long no other node does.

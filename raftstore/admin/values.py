@@ -7,7 +7,7 @@ argument. The schemas are in the dialect of OpenAPI 3.0.
 from __future__ import annotations
 
 import re
-from base64 import b64decode
+from base64 import b64decode, b64encode
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 from urllib.parse import unquote
@@ -114,6 +114,18 @@ def _table_changes(name: str, value: Any) -> dict[str, bytes | None]:
         raise InvalidArgument(name, "must be an object with a Base64 text, or null, for each name") from None
 
 
+def _session_value(name: str, value: Any) -> bytes:
+    """The node checks the length."""
+    try:
+        return b64decode(value, validate=True)
+    except (TypeError, ValueError):
+        raise InvalidArgument(name, "must be a Base64 text") from None
+
+
+SESSION_VALUE = Kind(
+    _session_value,
+    {"type": "string", "format": "byte", "maxLength": len(b64encode(bytes(ops.SESSION_VALUE_BYTES_MAX)))},
+)
 NODE_ID = Kind(_node_id, _matching(NODE_ID_FORM))
 NODE_IDS = Kind(_node_ids, {"type": "array", "items": NODE_ID.shape, "maxItems": ISOLATED_PEERS_MAX})
 CLUSTER_MAP = Kind(_cluster_map, ClusterMapJson)

@@ -150,10 +150,11 @@ def _rejected(problem: Rejected) -> Failure:
     if session is not None:
         now = f"{session.session_id} is {session.state.name} at {session.owner}"
         now += f", epoch {session.epoch}, version {session.state_version}"
+    where = problem.owner_address and f"Clients reach {problem.owner} at {problem.owner_address}"
     conflicts = problem.reason is Reason.OWNERSHIP_CONFLICT
     advice = f"Ask that node with --node {problem.owner}" if conflicts else _ADVICE.get(problem.reason)
     why = f"{problem.reason}: {problem.detail}" if problem.detail else problem.reason
-    return Failure(_sentences(f"rejected: {why}", now, advice), REJECTED, problem.as_dict())
+    return Failure(_sentences(f"rejected: {why}", now, where, advice), REJECTED, problem.as_dict())
 
 
 def _sentences(*parts: str | None) -> str:

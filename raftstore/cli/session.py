@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import IO, TYPE_CHECKING, Any
 
 import click
 from rich.table import Table
@@ -26,7 +26,7 @@ from raftstore.cli.owner import ask_owner
 from raftstore.cli.target import Option, Target, api_command
 from raftstore.client import Placed
 from raftstore.errors import InvalidArgument, RaftstoreError, Rejected
-from raftstore.ops import NUMBER_MAX, is_id
+from raftstore.ops import NUMBER_MAX, SESSION_VALUE_BYTES_MAX, is_id
 from raftstore.status import Explanation, SessionJson
 from raftstore.system.durations import format_exact_duration
 from raftstore.system.time_options import Duration
@@ -76,6 +76,25 @@ _policy = click.option(
     type=click.Choice(POLICIES),
     help="If its owner is lost, let the session wait (deny) or end (terminate). [default: partition_policy]",
 )
+
+
+def _read_value(ctx: click.Context, param: click.Parameter, file: IO[bytes] | None) -> bytes | None:
+    """A value comes from a file, because everybody on the machine can read the arguments of a command."""
+    value = None if file is None else file.read(SESSION_VALUE_BYTES_MAX + 1)
+    if value is not None and len(value) > SESSION_VALUE_BYTES_MAX:
+        raise click.BadParameter(f"a value has at most {SESSION_VALUE_BYTES_MAX} bytes, and this file has more")
+    return value
+
+
+def _value_option(required: bool = False) -> Option:
+    return click.option(
+        "--value-file",
+        "value",
+        type=click.File("rb"),
+        required=required,
+        callback=_read_value,
+        help=f"The file with the session's value, of at most {SESSION_VALUE_BYTES_MAX} bytes, or - for standard input.",
+    )
 
 
 def _reason_option(default: str) -> Option:
@@ -128,7 +147,7 @@ def _operation(*options: Option, at_owner: bool = False) -> Callable[[Callable[[
         function = api_command(run)
         for option in reversed(options):
             function = option(function)
-        return session.command()(function)
+        return session.command(described.__name__.replace("_", "-"))(function)
 
     return command
 
@@ -198,6 +217,7 @@ def get(target: Target, session_id: str, local: bool) -> None:
     _binding_option(),
     _ttl,
     _policy,
+    _value_option(),
     _version_option(False, "Begin a session again that has ended at this version. `session get` shows it."),
 )
 def create() -> None:
@@ -224,12 +244,13 @@ def create() -> None:
     ),
     _ttl,
     _policy,
+    _value_option(),
 )
 def attach() -> None:
     """Bring the session to the asked node, because its client is there.
 
-    The node creates the session, or gets it from its owner, and binds the transport. --ttl and --policy are for a
-    session that it creates. For a client that only continues its session, add --no-create.
+    The node creates the session, or gets it from its owner, and binds the transport. --ttl, --policy and --value-file
+    are for a session that it creates. For a client that only continues its session, add --no-create.
     """
 
 
@@ -249,6 +270,14 @@ def detach() -> None:
 @_operation(_id, _version, _ttl, at_owner=True)
 def renew() -> None:
     """Give the session a new time to live, which begins now."""
+
+
+@_operation(_id, _version, _value_option(required=True), at_owner=True)
+def set_value() -> None:
+    """Replace the value that the session carries for its next owner. Only the owner can do this.
+
+    No command shows a value. Programs read it through the library or the HTTP API.
+    """
 
 
 @_operation(
@@ -337,6 +366,7 @@ def _explanation(found: Explanation, state: SessionJson) -> Table:
             ("state", f"{state['state']}{why}, version {state['state_version']}"),
             ("owner", f"{state['owner']}, epoch {state['epoch']}"),
             *([("served by", f"nobody, because {found['unserved']}")] if found.get("unserved") else []),
+            *([("owner's address", found["owner_address"])] if "owner_address" in found else []),
             ("owner since", f"log index {found.get('owned_since_index')}"),
             ("preferred owner", state.get("preferred_owner")),
             ("reattach here", f"{verdict} ({detail})" if detail else verdict),

@@ -39,7 +39,7 @@ from raftstore.compat import client as compat
 from raftstore.compat.loopback import accepts_plain
 from raftstore.errors import InvalidArgument
 from raftstore.members import ClusterMap, map_as_dict, map_from_dict
-from raftstore.ops import Operation, not_bytes, revive
+from raftstore.ops import CREATES, REVIVES, Operation, Value, not_bytes
 from raftstore.session_ops import PROMISE_MS, SessionOps
 from raftstore.status import (
     DrainAnswer,
@@ -56,7 +56,7 @@ from raftstore.types import Binding, OpId, Session, SessionState, Table
 TIMEOUT_S = 10.0
 CONNECT_TIMEOUT_S = 3.0
 CALLS_AT_ONCE_MAX = 256  # each has a connection of its own; further calls wait for their turn
-ANSWER_BYTES_MAX = 4 << 20  # the rest is not read; the longest page of sessions is about 0.5 MiB
+ANSWER_BYTES_MAX = 4 << 20  # the rest is not read; the longest page of sessions is about 2 MiB
 AFTER_MOST_NAMES = "~"  # A page of the table that begins here is short.
 TABLE_PAGES_MAX = 1_000  # of which 64 are enough if nobody changes the table in the meantime
 LINE_BYTES_MAX = 1 << 20  # the longest audit event
@@ -121,7 +121,7 @@ class Client(SessionOps):
 
     async def _do(self, op: Operation, fields: tuple[Any, ...], timeout_ms: int | None) -> Session:
         arguments = {field.name: value for field, value in zip(op.fields, fields, strict=True)}
-        name = "create" if op is revive else op.name
+        name = "create" if op in (*CREATES, *REVIVES) else op.name
         return (await self.op(name, **arguments, timeout_ms=timeout_ms)).session
 
     async def op(self, name: str, session_id: str | None, **arguments: object) -> Placed:
@@ -130,6 +130,9 @@ class Client(SessionOps):
         Returns the session, and the node where it had better be.
         """
         body = {k: v._asdict() if isinstance(v, Binding) else v for k, v in arguments.items() if v is not None}
+        if "value" in body:
+            Value().validate(body["value"])
+            body["value"] = b64encode(cast(bytes, body["value"])).decode()
         path = "/v1/sessions" if session_id is None else _of(session_id, f"/{name}")  # only `create` may have no id
         return self._placed(await self._json("POST", path, body))
 
@@ -185,6 +188,11 @@ class Client(SessionOps):
         """The node that the id names. For any other id it is the node where the session had better begin."""
         found = await self.explain(session_id)
         return (found["session"] or found)["preferred_owner"]
+
+    async def public_address(self, node_id: str) -> str | None:
+        """Where the clients of the VPN reach that node, or None if the cluster map does not say."""
+        cluster_map = await self.cluster_map()
+        return None if cluster_map is None else cluster_map.public_address(node_id)
 
     async def list_sessions(
         self,

@@ -6,13 +6,14 @@ the node. The other errors of this file say what went wrong on the way to the no
 
 from __future__ import annotations
 
+from base64 import b64decode
 from collections.abc import Mapping
 from types import UnionType
 from typing import Any, NamedTuple, NoReturn
 
 from raftstore.errors import ChangeUnknown, InvalidArgument, OutcomeUnknown, RaftstoreError, Rejected, Unavailable
 from raftstore.status import SessionJson
-from raftstore.types import Binding, OpId, Reason, Session, SessionState
+from raftstore.types import Binding, OpId, Reason, Session, SessionState, with_value
 
 # The types of those fields with which the client and the command line compute. A field has the same type in every
 # answer that has it.
@@ -105,7 +106,7 @@ def session_from(data: Mapping[str, Any]) -> Session:
 
     Raises KeyError, TypeError or ValueError if the data are no session.
     """
-    return Session(
+    session = Session(
         session_id=_text(data["session_id"]),
         state=SessionState[data["state"]],
         owner=_text(data["owner"]),
@@ -121,6 +122,7 @@ def session_from(data: Mapping[str, Any]) -> Session:
         policy=_text(data.get("policy", "deny")),
         last_binding=_binding(data.get("last_binding")),
     )
+    return with_value(session, b64decode(data["value"], validate=True) if "value" in data else None)
 
 
 def _binding(shown: Mapping[str, object] | None) -> Binding | None:
@@ -187,6 +189,7 @@ def _rejected(body: Mapping[str, Any]) -> Rejected:
         detail=_text(body.get("detail", "")),
         preferred_owner=node_from(body.get("preferred_owner")) if placed is None else placed.preferred_owner,
         retry_after_ms=_number(body["retry_after_ms"]) if "retry_after_ms" in body else None,
+        owner_address=_text(body["owner_address"]) if "owner_address" in body else None,
         session_id=_text(body["session_id"]) if "session_id" in body else None,
     )
 

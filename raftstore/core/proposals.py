@@ -179,7 +179,7 @@ class Requests:
         """
         if self._config.is_sticky and op in _MOVES:
             raise InvalidArgument("strategy", "is sticky, and there a session stays at the node that its id names")
-        if self._config.is_sticky and op is ops.revive:
+        if self._config.is_sticky and op in ops.REVIVES:
             problem = "must be left out in the sticky strategy, because there every session gets a new id"
             raise InvalidArgument("expected_version", problem)
         if self._config.is_sticky and op in _TABLE_CHANGES:

@@ -111,6 +111,22 @@ class Admission:
         """Return the id by which a caller can ask later what became of its operation."""
         return OpId(self.node_id, self.incarnation, seq)
 
+    def public_address(self, node_id: str | None) -> str | None:
+        """Return where clients reach that node, by the cluster map. Any thread may call this."""
+        cluster_map = self.present_map()
+        return None if cluster_map is None or node_id is None else cluster_map.public_address(node_id)
+
+    def add_owner_address(self, error: RaftstoreError) -> None:
+        """Let a refusal that names an owner tell where to send the client. Any thread may call this."""
+        if isinstance(error, Rejected):
+            error.owner_address = self.public_address(error.owner)
+
+    def error_of(self, ticket: Ticket, answer: Answer) -> RaftstoreError:
+        """Return the error that tells a caller why its operation was not committed. Any thread may call this."""
+        error = error_of(answer, ticket.request, self.op_id(ticket.seq))
+        self.add_owner_address(error)
+        return error
+
     def end_of_inputs(self) -> None:
         """Take note that all operations of callers that came together have been submitted."""
         if self.is_open:
@@ -159,7 +175,9 @@ class Admission:
             detail = "the id names no node of cluster.conf, so no node has such a session"
             return Rejected(Reason.SESSION_NOT_FOUND, detail=detail, session_id=session_id)
         detail = f"the id says that {named} has the session, so ask there"
-        return Rejected(Reason.OWNERSHIP_CONFLICT, owner=named, detail=detail, session_id=session_id)
+        conflict = Rejected(Reason.OWNERSHIP_CONFLICT, owner=named, detail=detail, session_id=session_id)
+        self.add_owner_address(conflict)
+        return conflict
 
     async def execute(self, request: Request, *, begun: bool = False) -> Answer:
         """Carry out one operation of the node itself, for example a step of a migration, and return its answer.
@@ -179,7 +197,7 @@ class Admission:
             return answer
         if begun and answer.reason in BEFORE_PROPOSAL:
             answer = answer._replace(decided=False)
-        raise error_of(answer, request, self.op_id(ticket.seq))
+        raise self.error_of(ticket, answer)
 
     def read(self, timeout_ms: int | None, deliver: Callable[[RaftstoreError | None], object]) -> None:
         """Deliver None as soon as a read of this replica is linearizable, or the error that says why that cannot be."""

@@ -48,6 +48,7 @@ class Terms(NamedTuple):
     expected_epoch: int | None = None
     ttl_ms: int | None = None
     policy: str | None = None
+    value: bytes | None = None
 
 
 class Attachment:
@@ -100,6 +101,7 @@ class Attachment:
             if await self._may_refuse(refusal):
                 if refusal is not self._on_record:
                     self._runtime.count_refusal(refusal.reason)
+                self._runtime.add_owner_address(refusal)
                 raise
             reason = Reason.DEADLINE_PASSED if refusal is self._obstacle and self._is_late() else refusal.reason
         record = self._record()
@@ -149,11 +151,13 @@ class Attachment:
         try:
             session = await self._next_step(record)
         except Rejected as refusal:
-            if refusal.reason not in PASSING:
+            has_changed = self._record() != record
+            was_slower = has_changed and refusal is self._on_record and refusal.reason is Reason.OWNERSHIP_CONFLICT
+            if refusal.reason not in PASSING and not was_slower:
                 raise
             refusal.retry_after_ms = self._retry_after_ms(record)
             self._obstacle = refusal
-            if self._record() != record:
+            if has_changed:
                 return None
         else:
             self._has_begun = True
@@ -305,6 +309,7 @@ class Attachment:
             binding=self._early_binding,
             ttl_ms=self._terms.ttl_ms,
             policy=self._terms.policy,
+            value=self._terms.value,
             expected_version=None if ended is None else ended.state_version,
             timeout_ms=self._left_ms(),
         )

@@ -17,7 +17,7 @@ from raftstore.types import Reason
 if TYPE_CHECKING:
     from raftstore.node.runtime import Runtime
 
-TAKES = (ops.create, ops.revive, ops.failover)  # With these a node gets a session without asking its last owner.
+TAKES = (*ops.CREATES, *ops.REVIVES, ops.failover)  # With these a node gets a session without asking its last owner.
 
 
 def why_held(node: Runtime, request: Request) -> Answer | None:
@@ -31,7 +31,7 @@ def why_held(node: Runtime, request: Request) -> Answer | None:
         return None
     assert request.session_id is not None
     record = machine.sessions.get(request.session_id)
-    if request.op is ops.create:
+    if request.op in ops.CREATES:
         if record is not None:
             return None  # The machine refuses it.
     else:
@@ -39,7 +39,7 @@ def why_held(node: Runtime, request: Request) -> Answer | None:
         if record is None or record.state_version < version:
             reason = Reason.SESSION_NOT_FOUND if record is None else Reason.VERSION_MISMATCH
             return Answer(True, reason, record, detail=f"{node.node_id} has not seen version {version} of the session")
-        if record.state_version > version or (record.state == TERMINATED) != (request.op is ops.revive):
+        if record.state_version > version or (record.state == TERMINATED) != (request.op in ops.REVIVES):
             return None  # The machine refuses it.
     hold = hold_of(machine, node.node_id, record, node.core.cluster_clock.now_ms())
     return None if hold is None else Answer(True, hold.reason, record, detail=advice(hold), owner=hold.node_id)

@@ -44,5 +44,7 @@ async def move(node: Runtime, requests: Requests, freeze: Request) -> Session:
         moved = await node.execute(requests.make(ops.transfer, step, timeout_ms), begun=True)
     except Rejected as refusal:
         thawed = await node.execute(requests.make(ops.thaw, step, timeout_ms), begun=True)
-        raise Rejected(refusal.reason, to_session(thawed.record), detail=refusal.detail) from None
+        stays = Rejected(refusal.reason, to_session(thawed.record), detail=refusal.detail)
+        node.add_owner_address(stays)
+        raise stays from None
     return to_session(moved.record)

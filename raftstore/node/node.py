@@ -22,7 +22,7 @@ from raftstore.audit.lines import Line
 from raftstore.compat import node as compat
 from raftstore.config import ClusterConfig
 from raftstore.converted import is_converted
-from raftstore.core.proposals import Answer, Request, Requests, Ticket, error_of
+from raftstore.core.proposals import Answer, Request, Requests, Ticket
 from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.members import ClusterMap, plain_settings
 from raftstore.node import cluster_changes, status
@@ -229,7 +229,7 @@ class Node(SessionOps):
 
     # --- operations: SessionOps has their methods ----------------------------------------------------------------
     def _do(self, op: ops.Operation, fields: tuple[Any, ...], timeout_ms: int | None) -> Awaitable[Session]:
-        if op is ops.create:
+        if op in ops.CREATES:
             chosen_id, *others = fields
             fields = (self._runtime.id_of_new_session(chosen_id, self._runtime.environment.entropy), *others)
         request = self._requests.make(op, fields, timeout_ms)
@@ -268,7 +268,7 @@ class Node(SessionOps):
             raise
         if answer.decided and answer.reason is None:
             return None if answer.record is None else to_session(answer.record)
-        raise error_of(answer, request, runtime.op_id(ticket.seq))
+        raise runtime.error_of(ticket, answer)
 
     # --- reading ---------------------------------------------------------------------------------------------------
     def owns(self, session_id: str, epoch: int | None = None) -> bool:
@@ -322,6 +322,10 @@ class Node(SessionOps):
         now = None if self.config.is_sticky else self._runtime.present_map()
         weights = self.config.weights if now is None else now.weights
         return placement_of(tuple(weights.items())).preferred_node(session_id)
+
+    def public_address(self, node_id: str) -> str | None:
+        """Where the clients of the VPN reach that node, or None if the cluster map does not say. Any thread may ask."""
+        return self._runtime.public_address(node_id)
 
     async def get(
         self, session_id: str, *, consistency: str = "linearizable", timeout_ms: int | None = None

@@ -209,7 +209,7 @@ def explain(runtime: Runtime, session_id: str) -> Explanation:
         detail = "" if reason is None else EXPLANATIONS.get(reason, "")
         if reason is Reason.OWNERSHIP_CONFLICT and owner is not None and runtime.takeovers.is_gone(owner):
             detail = f"its owner {owner} is gone and has no lease; start it, or type: raftstore failover --from {owner}"
-    return {
+    explanation: Explanation = {
         "session": None if record is None else to_session(record).as_dict(),
         "owner": owner,
         "owned_since_index": None if record is None else record.owned_since,
@@ -221,6 +221,9 @@ def explain(runtime: Runtime, session_id: str) -> Explanation:
         "replica_index": machine.index,
         "node": runtime.node_id,
     }
+    if address := runtime.public_address(owner):
+        explanation["owner_address"] = address
+    return explanation
 
 
 def _why_unserved(runtime: Runtime, record: SessionRecord) -> str | None:

@@ -24,7 +24,16 @@ if TYPE_CHECKING:
     from raftstore.core.core import Core
     from raftstore.core.proposals import Request
 
-DESPITE_THE_DISK = (ops.renew, ops.reattach, ops.detach, ops.terminate, ops.freeze, ops.resume, ops.drain)
+DESPITE_THE_DISK = (
+    ops.renew,
+    ops.set_value,
+    ops.reattach,
+    ops.detach,
+    ops.terminate,
+    ops.freeze,
+    ops.resume,
+    ops.drain,
+)
 
 
 def why_not_taken(core: Core, request: Request | None = None) -> Unavailable | None:

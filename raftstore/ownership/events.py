@@ -50,6 +50,7 @@ Kind = Literal[
     "TombstonesForgotten",
     "Revived",
     "TableChanged",
+    "ValueChanged",
 ]
 EVENT_NAMES: Final[tuple[str, ...]] = ("", *get_args(Kind))
 EVENT_CODES: Final = {name: code for code, name in enumerate(get_args(Kind), 1)}

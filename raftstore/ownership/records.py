@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from raftstore.members import ADDRESS_CHOICES, ClusterMap
 from raftstore.ops import Choice, Field, Number
-from raftstore.types import POLICIES, Binding, Reason, Session, SessionState
+from raftstore.types import POLICIES, Binding, Reason, Session, SessionState, with_value
 
 Params = dict[str, int | str]
 
@@ -91,6 +91,7 @@ class SessionRecord(NamedTuple):
     # While TERMINATED: until then its last owner may still act, because it may not know of the end. Cluster time counts
     # without resume batches here (`Machine.jumped_ms`), because no lease runs out by what a new leader believes.
     fence_until_ms: int = 0
+    value: bytes | None = None  # what it carries for its next owner. A packed record without one ends before this.
 
 
 # A record seen as a plain tuple, for speed. Compiled code that reads a number from a SessionRecord and writes it into
@@ -102,6 +103,12 @@ CREATED_AT: Final = 6
 EXPIRES_AT: Final = 7
 NONCE_AT: Final = 13
 OWNED_SINCE_AT: Final = 16
+VALUE_AT: Final = 18
+
+
+def stored_fields(record: Row, begin: int = 0) -> Row:
+    """Return a record's fields from `begin` on, as they are packed. Without a value all releases pack the same."""
+    return record[begin:VALUE_AT] if record[-1] is None else record[begin:]
 
 
 def attached(old: SessionRecord, owner: str, epoch: Any, owner_inc: Any, binding: str, nonce: Any) -> SessionRecord:
@@ -111,7 +118,7 @@ def attached(old: SessionRecord, owner: str, epoch: Any, owner_inc: Any, binding
         SessionRecord,
         (
             old.session_id, ATTACHED, owner, epoch, old.state_version + 1, binding, row[CREATED_AT], row[EXPIRES_AT],
-            None, None, None, None, owner_inc, nonce, False, old.policy, row[OWNED_SINCE_AT], 0,
+            None, None, None, None, owner_inc, nonce, False, old.policy, row[OWNED_SINCE_AT], 0, row[VALUE_AT],
         ),
     )  # fmt: skip
 
@@ -126,7 +133,7 @@ def recovering(
         (
             old.session_id, RECOVERING, owner, epoch, old.state_version + 1, old.binding, row[CREATED_AT],
             row[EXPIRES_AT], reattach_by_ms, None, None, reason, owner_inc, row[NONCE_AT], False, old.policy,
-            row[OWNED_SINCE_AT], 0,
+            row[OWNED_SINCE_AT], 0, row[VALUE_AT],
         ),
     )  # fmt: skip
 
@@ -163,16 +170,17 @@ def to_session(record: SessionRecord) -> Session:
     row: Row = record
     (
         session_id, state, owner, epoch, state_version, binding, created_at_ms, expires_at_ms, reattach_by_ms,
-        freeze_by_ms, target, reason, _, _, _, policy, _, _,
+        freeze_by_ms, target, reason, _, _, _, policy, _, _, value,
     ) = row  # fmt: skip
     last_binding = to_binding(binding)
-    return _new(
+    session: Session = _new(
         Session,
         (
             session_id, _STATES[state], owner, epoch, state_version, last_binding if state == ATTACHED else None,
             created_at_ms, expires_at_ms, reattach_by_ms, freeze_by_ms, target, reason, policy, last_binding,
         ),
     )  # fmt: skip
+    return session if value is None else with_value(session, value)
 
 
 def acts_until_ms(node: NodeRecord | None) -> int:

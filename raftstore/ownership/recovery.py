@@ -80,6 +80,7 @@ def _without_owner(record: SessionRecord, number: int, reattach_by_ms: int | Non
         epoch=number,
         state_version=number,
         binding=None if reattach_by_ms is None else record.binding,
+        value=None if reattach_by_ms is None else record.value,
         reattach_by_ms=reattach_by_ms,
         freeze_by_ms=None,
         target=None,

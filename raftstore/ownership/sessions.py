@@ -27,7 +27,7 @@ from zlib import crc32
 
 import msgpack
 
-from raftstore.ownership.records import Row, SessionRecord
+from raftstore.ownership.records import VALUE_AT, Row, SessionRecord, stored_fields
 
 # Unpacked records, and packed ones that are not merged yet. REMOVED stands for a session that is gone.
 Newer = dict[str, SessionRecord | bytes]
@@ -40,6 +40,7 @@ MERGE_PER_PACKED = 4  # For each record that was packed after this entry, so man
 
 # A packed session is the array of all fields but the id: header, state (one byte), owner ...
 _ARRAY_18: Final = b"\xdc\x00\x12"
+_ARRAY_19: Final = b"\xdc\x00\x13"  # with the id and a value
 _STATE_AT: Final = 3  # after the header
 _OWNER_AT: Final = 4
 
@@ -57,7 +58,8 @@ class ReplicaDiverged(Exception):  # noqa: N818 - names what happened
 
 def _record(session_id: str, packed: bytes) -> SessionRecord:
     fields = msgpack.unpackb(packed, use_list=False, unicode_errors="surrogateescape")
-    return _new(SessionRecord, (session_id, *fields))
+    has_value = len(fields) == VALUE_AT
+    return _new(SessionRecord, (session_id, *fields) if has_value else (session_id, *fields, None))
 
 
 def _term(session_id: str, body: bytes) -> int:
@@ -168,7 +170,7 @@ class Sessions:
         for row in rows:
             if row[0] in packed or row[0] in self._unpacked:
                 return False
-            packed[row[0]] = body = pack(row[1:])
+            packed[row[0]] = body = pack(stored_fields(row, 1))
             self._packed_sum += _term(row[0], body)
         return True
 
@@ -216,7 +218,7 @@ class Sessions:
         # If an older record of the same session still waits to be merged, it must not replace this one later.
         is_later = bool(self._readers or unmerged)
         for session_id in list(islice(unpacked, excess)):
-            body = _pack(unpacked[session_id][1:])
+            body = _pack(stored_fields(unpacked[session_id], 1))
             self._packed_sum += _term(session_id, body)
             if is_later:
                 unmerged[session_id] = body
@@ -274,6 +276,11 @@ class FrozenSessions:
     def __iter__(self) -> Iterator[str]:
         return (session_id for session_id, _ in _all(self._packed, self._newer))
 
+    def get(self, session_id: str) -> SessionRecord | None:
+        """Return the session's record as it was, or None if there was no such session."""
+        found = self._newer.get(session_id, self._packed.get(session_id))
+        return _opened(session_id, found) if found else None
+
     def packed_rows(self) -> Iterator[bytes]:
         """Yield each session as the msgpack array of all its fields, with the id.
 
@@ -300,7 +307,8 @@ class FrozenSessions:
 
 def _sum(packed_sum: int, newer: Mapping[str, SessionRecord | bytes]) -> int:
     """Return the sum over all sessions, of which only those that are unpacked in `newer` are not in `packed_sum`."""
-    return packed_sum + sum(_term(s, _pack(found[1:])) for s, found in newer.items() if not isinstance(found, bytes))
+    unpacked = (found for found in newer.values() if not isinstance(found, bytes))
+    return packed_sum + sum(_term(record.session_id, _pack(stored_fields(record, 1))) for record in unpacked)
 
 
 def _all(packed: dict[str, bytes], newer: Newer) -> Iterator[tuple[str, SessionRecord | bytes]]:
@@ -319,7 +327,10 @@ def _opened(session_id: str, found: SessionRecord | bytes) -> SessionRecord:
 
 
 def _row(session_id: str, found: SessionRecord | bytes) -> bytes:
-    return _ARRAY_18 + _pack(session_id) + found[_STATE_AT:] if isinstance(found, bytes) else _pack(found)
+    if not isinstance(found, bytes):
+        return _pack(stored_fields(found))
+    has_value = found.startswith(_ARRAY_18)
+    return (_ARRAY_19 if has_value else _ARRAY_18) + _pack(session_id) + found[_STATE_AT:]
 
 
 class IdOrder:

@@ -17,17 +17,16 @@ from zlib import crc32
 
 import msgpack
 
-from raftstore.formats import DATA_FORMAT
+from raftstore.formats import DATA_FORMAT, DATA_FORMAT_WITH_VALUES, SNAPSHOT_FORMATS
 from raftstore.members import read_map
-from raftstore.ops import NUMBER_MAX, SEQ_MAX, change_table, is_id, is_number
+from raftstore.ops import NUMBER_MAX, SEQ_MAX, VALUES_LEVEL, Value, change_table, is_id, is_number
 from raftstore.ownership import records as r
 from raftstore.ownership.batches import INCARNATION_MAX, unpack
 from raftstore.ownership.machine import Machine
-from raftstore.ownership.records import NodeRecord, Remembered, Row, SessionRecord, params_of
+from raftstore.ownership.records import VALUE_AT, NodeRecord, Remembered, Row, SessionRecord, params_of, stored_fields
 from raftstore.types import POLICIES, Reason, Table
 
 FORMAT_NAME = "raftstore-ownership"
-FORMAT_VERSION = DATA_FORMAT
 # So many records are packed in one step of about a millisecond, and then other threads get their turn. On a busy node
 # that turn is several times as long. So smaller slices would make a snapshot slower, and the changes that wait to be
 # merged until its end would take more memory.
@@ -53,6 +52,7 @@ class FrozenState:
     """
 
     def __init__(self, machine: Machine) -> None:
+        self.data_format = DATA_FORMAT_WITH_VALUES if machine.level >= VALUES_LEVEL else DATA_FORMAT
         self.index = machine.index
         self.clock_ms = machine.clock_ms
         self.last_wall_ms = machine.last_wall_ms
@@ -76,7 +76,7 @@ class FrozenState:
         packer = msgpack.Packer()
         pack = packer.pack
         pack_array_header = packer.pack_array_header
-        yield pack((HEADER, FORMAT_NAME, FORMAT_VERSION, *_header(self)))
+        yield pack((HEADER, FORMAT_NAME, self.data_format, *_header(self)))
         rows = self.sessions.packed_rows()
         while piece := list(islice(rows, SLICE_RECORDS)):
             yield b"".join((pack_array_header(2), pack(SESSIONS), pack_array_header(len(piece)), *piece))
@@ -84,12 +84,20 @@ class FrozenState:
         for node_id, memory in self.remembered.items():
             results += len(memory.results)
             items = iter(memory.results.items())
-            while part := [(seq, (CODES[reason], record)) for seq, (reason, record) in islice(items, SLICE_RECORDS)]:
+            while part := [(seq, self._answer(*result)) for seq, result in islice(items, SLICE_RECORDS)]:
                 yield pack((RESULTS, node_id, part))
         entries = iter(self.table.entries.items())
         while some := list(islice(entries, SLICE_RECORDS)):
             yield pack((TABLE, some))
         yield pack((TRAILER, len(self.sessions), results, state_sum(self), self.origin))
+
+    def _answer(self, reason: Reason | None, record: SessionRecord | None) -> tuple[int, Row | None]:
+        """Return a remembered answer as it is stored. A dead node's answers stay, but a value ends with its session."""
+        if record is not None and record.value is not None:
+            now = self.sessions.get(record.session_id)
+            if now is None or now.state == r.TERMINATED or now.created_at_ms != record.created_at_ms:
+                record = record._replace(value=None)
+        return CODES[reason], None if record is None else stored_fields(record)
 
 
 def _header(state: Machine | FrozenState) -> tuple[object, ...]:
@@ -137,12 +145,13 @@ _FLAG = frozenset({bool})
 _NONE = frozenset({type(None)})
 _NUMBER = frozenset({int})
 _TEXT = frozenset({str})
-FIELD_TYPES = dict.fromkeys(SessionRecord._fields, _NUMBER) | {  # in the order of a record
+FIELD_TYPES = dict.fromkeys(SessionRecord._fields[:VALUE_AT], _NUMBER) | {  # in the order of a record
     **dict.fromkeys(("session_id", "owner", "policy"), _TEXT),
     **dict.fromkeys(("binding", "target", "reason"), _TEXT | _NONE),
     **dict.fromkeys(("reattach_by_ms", "freeze_by_ms"), _NUMBER | _NONE),
     "transferred": _FLAG,
 }
+_VALUE = Value()
 
 
 class _Reader:
@@ -152,6 +161,7 @@ class _Reader:
         self._machine = machine
         self._begun = False
         self._results = 0
+        self._field_counts = {VALUE_AT}  # that a session may have
         self._table: dict[str, bytes] = {}
         self.complete = False
 
@@ -161,8 +171,9 @@ class _Reader:
             raise ValueError("the snapshot holds a piece that does not belong to one")
         kind = value[0]
         if not self._begun:
-            if (version := data_format(chunk)) not in (None, FORMAT_VERSION):
-                raise ValueError(f"the snapshot has data format {version}, but this raftstore reads {FORMAT_VERSION}")
+            if (version := data_format(chunk)) not in (None, *SNAPSHOT_FORMATS):
+                newest = max(SNAPSHOT_FORMATS)
+                raise ValueError(f"the snapshot has data format {version}, but this raftstore reads {newest}")
             _check(kind == HEADER and len(value) == 7, "header")
             self._header(value)
         elif kind == SESSIONS and len(value) == 2 and type(value[1]) is list:
@@ -183,7 +194,9 @@ class _Reader:
 
     def _header(self, value: list[Any]) -> None:
         _, name, version, counters, head, cluster_map, nodes = value
-        _check(name == FORMAT_NAME and version == FORMAT_VERSION, "format name or version")
+        _check(name == FORMAT_NAME and version in SNAPSHOT_FORMATS, "format name or version")
+        if version == DATA_FORMAT_WITH_VALUES:
+            self._field_counts.add(VALUE_AT + 1)
         _check(type(counters) is list and len(counters) == 7, "number of counters")
         _check(all(is_number(n, 0, NUMBER_MAX) for n in counters), "counter")
         _check(type(head) is bytes and len(head) == 32, "chain head")
@@ -227,9 +240,11 @@ class _Reader:
         """
         if not items:
             return []
-        if set(map(type, items)) != {list} or set(map(len, items)) != {len(FIELD_TYPES)}:
+        if set(map(type, items)) != {list} or not self._field_counts.issuperset(map(len, items)):
             raise ValueError("the snapshot holds a session with the wrong number of fields")
-        columns: dict[str, Sequence[Any]] = dict(zip(FIELD_TYPES, zip(*items, strict=True), strict=True))
+        if not all(_VALUE.allows(item[VALUE_AT]) for item in items if len(item) > VALUE_AT):
+            raise ValueError("the snapshot holds a session whose value has the wrong type or length")
+        columns: dict[str, Sequence[Any]] = dict(zip(FIELD_TYPES, zip(*items, strict=False), strict=False))
         for name, types in FIELD_TYPES.items():
             if not types.issuperset(map(type, columns[name])):
                 raise ValueError(f"the snapshot holds a session whose {name} has the wrong type")

@@ -172,6 +172,7 @@ def terminated(step: Step, old: SessionRecord, reason: str, owner_has_stopped: b
         reason=reason,
         transferred=False,
         fence_until_ms=max(0, fence_ms),
+        value=None,
     )
 
 

@@ -94,6 +94,7 @@ if TYPE_CHECKING:
     from raftstore.ownership.machine import Step
 
 _new: Final = tuple.__new__
+_WITH_VALUE: Final = (ops.create_with_value.number, ops.revive_with_value.number)
 
 
 # -- checks 9 to 11: has the session ended, and who may ask ---------------------------------------------------------
@@ -214,6 +215,13 @@ def _renew(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Resu
         return step.refuse(op, Reason.LIMIT_EXCEEDED, record)
     new = record._replace(state_version=record.state_version + 1, expires_at_ms=step.now_ms + ttl_ms)
     return step.commit(op, record, new, "Renewed", None, None)
+
+
+def _set_value(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
+    """Replace the value. Like a renewal, this leaves `owner_inc` alone. The audit event tells nothing of the value."""
+    _, _, _, _session_id, _version, value = op
+    new = record._replace(state_version=record.state_version + 1, value=value)
+    return step.commit(op, record, new, "ValueChanged", None, None)
 
 
 def _freeze(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
@@ -337,6 +345,7 @@ TABLE: Final[dict[int, Transition]] = {
     ops.reattach.number:  _row(_owner,      _LIVE,       (ATTACHED,),     _reattach,    Reason.SESSION_FROZEN),
     ops.detach.number:    _row(_owner,      (ATTACHED,), (RECOVERING,),   _detach,      Reason.SESSION_FROZEN),
     ops.renew.number:     _row(_owner,      _LIVE,       _SAME,           _renew,       Reason.SESSION_FROZEN),
+    ops.set_value.number: _row(_owner,      _LIVE,       _SAME,           _set_value,   Reason.SESSION_FROZEN),
     ops.freeze.number:    _row(_owner,      _LIVE,       (FROZEN,),       _freeze),
     ops.transfer.number:  _row(_owner,      (FROZEN,),   (FROZEN,),       _transfer),   # once; to a new owner
     ops.resume.number:    _row(_owner,      (FROZEN,),   _LIVE,           _resume),     # only after the transfer
@@ -383,7 +392,7 @@ def create(step: Step, actor: NodeRecord, op: Op) -> Result:
 
 def revive(step: Step, actor: NodeRecord, op: Op) -> Result:
     """Begin an ended session again, if it stands at the expected version and its last owner has certainly stopped."""
-    _, _, _, sid, _binding, _ttl_ms, _policy, expected_version = op
+    _, _, _, sid, _binding, _ttl_ms, _policy, expected_version = op[:8]
     record = step.sessions.get(sid)
     if record is None:
         return step.refuse(op, Reason.SESSION_NOT_FOUND, None, sid)
@@ -404,6 +413,7 @@ def revive(step: Step, actor: NodeRecord, op: Op) -> Result:
 def _new_session(step: Step, actor: NodeRecord, op: Op, old: SessionRecord | None, epoch: Any, version: Any) -> Result:
     """Make the actor the owner of a session that begins. It is ATTACHED with a binding, and RECOVERING without one."""
     _, _, _, sid, binding, ttl_ms, policy = op[:7]  # `revive` has its expected version behind these.
+    value = op[-1] if op[NUMBER_AT] in _WITH_VALUE else None
     if actor.draining:
         return step.refuse(op, Reason.NODE_DRAINING, old, sid)
     params = step.machine.params
@@ -418,7 +428,7 @@ def _new_session(step: Step, actor: NodeRecord, op: Op, old: SessionRecord | Non
         SessionRecord,
         (
             sid, state, actor.node_id, epoch, version, stored, now_ms, now_ms + ttl_ms, by_ms, None, None, None,
-            actor.incarnation, 0 if old is None else old.nonce, False, policy, step.index, 0,
+            actor.incarnation, 0 if old is None else old.nonce, False, policy, step.index, 0, value,
         ),
     )  # fmt: skip
     event: Kind = "SessionCreated" if old is None else "Revived"

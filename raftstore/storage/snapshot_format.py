@@ -20,7 +20,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from zlib import crc32
 
-from raftstore.formats import DATA_FORMAT, other_data_format, other_format
+from raftstore.formats import SNAPSHOT_FORMATS, other_data_format, other_format
 from raftstore.ownership.snapshot import data_format
 from raftstore.storage.values import Limits
 from raftstore.storage.wal_reading import corrupt
@@ -125,8 +125,8 @@ def check_format(file: File, path: str) -> None:
     read_header(file, path)
     _, first_chunk = next(read_chunks(file, path, Limits().snapshot_chunk_bytes_max), (0, b""))
     version = data_format(first_chunk)
-    if version is not None and version != DATA_FORMAT:
-        raise other_data_format(path, "the snapshot", version)
+    if version is not None and version not in SNAPSHOT_FORMATS:
+        raise other_data_format(path, "the snapshot", version, max(SNAPSHOT_FORMATS))
 
 
 def read_chunks(file: File, path: str, chunk_bytes_max: int) -> Iterator[tuple[int, bytes]]:

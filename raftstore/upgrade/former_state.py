@@ -75,7 +75,7 @@ def _header(path: str, machine: Machine, fields: list[Any]) -> None:
 
 
 def _sessions(machine: Machine, rows: list[list[Any]]) -> None:
-    records = [SessionRecord(*row) for row in rows]  # Today's records have one more field, with a default.
+    records = [SessionRecord(*row) for row in rows]  # Today's records have more fields, with defaults.
     machine.sessions.add(records)
     for record in records:
         machine.tally.add(record, 1)
