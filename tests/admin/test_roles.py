@@ -14,7 +14,7 @@ import pytest
 from raftstore.admin import audit_stream, server
 from raftstore.client import Client, Forbidden, NoAnswer
 from raftstore.config import Address, ApiEndpoint
-from raftstore.errors import Unavailable
+from raftstore.errors import Rejected, Unavailable
 from raftstore.ops import Operation
 from raftstore.session_ops import SESSION_OPS
 from raftstore.transport.certs import issue_node
@@ -85,6 +85,34 @@ def test_no_operation_is_for_readers(tmp_path: Path) -> None:
         return "POST", f"/v1/sessions/s/{op.name}", {}
 
     assert len(forbidden("reader", tmp_path, *map(request, SESSION_OPS.values()))) == len(SESSION_OPS)
+
+
+@pytest.mark.parametrize(
+    ("name", "value"), [("operator", b"\xffkey"), ("gateway", b"\xffkey"), ("neighbour", None), ("reader", None)]
+)
+def test_only_who_may_steer_a_session_sees_its_value(tmp_path: Path, name: str, value: bytes | None) -> None:
+    """Everybody may learn where clients reach its owner."""
+
+    async def main() -> None:
+        node, pki = FakeNode(), Pki(tmp_path)
+        node.public_addresses = {"vpn-1": "one.example:4500"}
+        await node.create("s", value=b"\xffkey")
+        async with (
+            Api(node, ApiEndpoint("tcp", None, Address("127.0.0.1", 0)), pki.server()) as server,
+            Client(f"https://127.0.0.1:{server.port}", client_context(pki.files(name))) as client,
+        ):
+            assert [one.value for one in (await client.get("s"), *await client.list_sessions())] == [value] * 2
+            assert (await client._json("GET", "/v1/sessions/s"))["session"]["owner_address"] == "one.example:4500"
+            assert "value" not in (await client.explain("s"))["session"]
+            if value is not None:
+                with pytest.raises(Rejected) as stale:
+                    await client.set_value("s", expected_version=9, value=b"next")
+                assert stale.value.session.value == value
+                assert (await client.set_value("s", expected_version=1, value=bytes(512))).value == bytes(512)
+                assert (await client.set_value("s", expected_version=2, value=None)).value is None
+                assert (await client.create("t", value=b"")).value == b""
+
+    asyncio.run(main())
 
 
 def test_the_client_raises_forbidden(tmp_path: Path) -> None:

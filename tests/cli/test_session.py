@@ -48,6 +48,39 @@ def test_a_session_is_moved_through_its_states(cluster: FakeCluster) -> None:
     assert (calls[8][0], calls[8][2]["expected_version"]) == ("revive", 8)
 
 
+def test_attach_sends_only_the_terms_that_were_typed(cluster: FakeCluster) -> None:
+    """A node of an earlier release refuses what it does not know."""
+    cluster.run("session", "create", "s")
+    attach = ("session", "attach", "s", "-b", "t1", "udp", "h:1")
+    cluster.json(*attach)
+    cluster.json(*attach, "--no-create", "--expected-epoch", "1", "--ttl", "90s", "--policy", "terminate")
+    plain, with_terms = (arguments for name, _, arguments in cluster.nodes["vpn-1"].calls if name == "attach")
+    assert plain == {"binding": Binding("t1", "udp", "h:1"), "timeout_ms": 5000}
+    assert with_terms == plain | {"create": False, "expected_epoch": 1, "ttl_ms": 90_000, "policy": "terminate"}
+
+
+def test_a_value_comes_from_a_file_and_is_never_shown(cluster: FakeCluster, tmp_path: Path) -> None:
+    file = tmp_path / "value"
+    for value, command in ((b"\xffsecret\n", ["create", "s"]), (b"secret", ["set-value", "s", "-e", "1"])):
+        file.write_bytes(value)
+        assert "value" not in cluster.json("session", *command, "--value-file", str(file))["session"]
+        assert cluster.nodes["vpn-1"].sessions["s"].value == value
+    file.write_bytes(bytes(513))
+    refused = cluster.run("session", "create", "t", "--value-file", str(file))
+    assert refused.exit_code == 2 and "at most 512 bytes" in refused.stderr
+
+
+def test_explain_asks_the_owner_whether_it_acts(cluster: FakeCluster) -> None:
+    cluster.run("session", "create", "s", "-b", "t1", "udp", "h:1", "--node", "vpn-2")
+    cluster.nodes["vpn-1"].sessions = cluster.nodes["vpn-2"].sessions
+    assert "served by" not in cluster.run("session", "explain", "s", "--node", "vpn-1").stdout
+    cluster.nodes["vpn-2"].why_unserved = "vpn-2 has stopped"
+    assert "nobody, because vpn-2 has stopped" in cluster.run("session", "explain", "s", "--node", "vpn-1").stdout
+    cluster.stop("vpn-2")
+    alone = cluster.run("session", "explain", "s", "--node", "vpn-1")
+    assert alone.exit_code == 0 and "Only the owner vpn-2 knows" in alone.stderr
+
+
 def test_tables_are_for_people(cluster: FakeCluster) -> None:
     """A single session has a line for each field, and many sessions have a table. A pipe gets every value complete."""
     name = "a-very-long-session-id-that-must-not-be-cut-off-anywhere-in-here"

@@ -205,7 +205,7 @@ def of_data_format(version: int) -> bytes:
     return b"".join(encode_file(SnapshotHeader(2, 1, digest16("test")), [first_chunk]))
 
 
-@pytest.mark.parametrize(("version", "advice"), [(1, "type `raftstore upgrade`"), (4, "use the newer release")])
+@pytest.mark.parametrize(("version", "advice"), [(1, "type `raftstore upgrade`"), (5, "use the newer release")])
 def test_a_backup_of_another_release_is_not_called_damaged(conf, saved, version, advice):
     saved.write_bytes(of_data_format(version))
     seen = cli("snapshot", "inspect", str(saved), "-o", "json")
@@ -225,12 +225,12 @@ def test_a_backup_of_a_newer_level_is_not_restored(conf, saved, monkeypatch):
 
 def test_a_backup_from_a_node_of_a_newer_release_is_kept(cluster, tmp_path, monkeypatch):
     async def pieces(self, consistency):
-        yield of_data_format(4)
+        yield of_data_format(5)
 
     monkeypatch.setattr(Client, "snapshot", pieces)
     result = cluster.run("snapshot", "save", str(tmp_path / "out.snap"))
-    assert result.exit_code == 1 and "has data format 4" in result.stderr
-    assert (tmp_path / "out.snap").read_bytes() == of_data_format(4)
+    assert result.exit_code == 1 and "has data format 5" in result.stderr
+    assert (tmp_path / "out.snap").read_bytes() == of_data_format(5)
 
 
 def test_every_command_names_the_upgrade_for_a_directory_of_data_format_1(conf, saved):

@@ -245,6 +245,7 @@ async def refusals_in_trail(node: Node) -> list[dict[str, Any]]:
     return found
 
 
+@pytest.mark.parametrize("level", [1, 2, 3], indirect=True)
 def test_a_slow_owner_does_not_move_a_session_after_attach_was_refused(level: int) -> None:
     """At level 1 nothing stops the owner, so the caller hears that the session may still come."""
 

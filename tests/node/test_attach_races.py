@@ -98,6 +98,26 @@ def test_of_the_calls_that_wait_for_a_lost_owner_only_the_newest_moves_the_sessi
     asyncio.run(main())
 
 
+def test_the_higher_nonce_goes_on_when_it_has_lost_the_race_for_a_failover(monkeypatch):
+    async def main():
+        async with local_cluster(3, timing=CALM) as nodes:
+            gone = next(node for node in nodes.values() if node.status()["role"] == "follower")
+            faster, slower = (node for node in nodes.values() if node is not gone)
+            await gone.create("s", binding=address(1))
+            await gone.stop()
+            failover = slower.failover
+
+            async def after_the_other(*arguments, **more):
+                await attach(faster, "s", 7)
+                return await failover(*arguments, **more)
+
+            monkeypatch.setattr(slower, "failover", after_the_other)
+            won = await attach(slower, "s", 8)
+            assert (won.owner, won.epoch, won.binding) == (slower.node_id, 3, address(8))
+
+    asyncio.run(main())
+
+
 def test_an_older_call_goes_on_when_the_newer_one_has_given_up():
     async def main():
         async with local_cluster(1) as nodes:

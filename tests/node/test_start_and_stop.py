@@ -1,6 +1,8 @@
 """How a node starts and stops, and what it leaves behind."""
 
 import asyncio
+import subprocess
+import sys
 import threading
 from collections.abc import Iterator
 from dataclasses import replace
@@ -352,3 +354,13 @@ def test_a_stop_ends_the_wait_for_a_failure(tmp_path: Path, own_thread: bool) ->
         assert refused.value.reason is Reason.NODE_STOPPING
 
     asyncio.run(main())
+
+
+def test_the_api_is_imported_before_the_node_runs(tmp_path: Path) -> None:
+    """On a slow machine that takes seconds, and on the node's own loop it would count as a stall."""
+    program = (
+        "import pathlib, sys, raftstore, raftstore.local as local\n"
+        "config = local.write_cluster(pathlib.Path.cwd(), local.loopback_nodes(['vpn-1']))\n"
+        "print('aiohttp' in sys.modules, raftstore.Node(config, 'vpn-1', api=True) and 'aiohttp' in sys.modules)"
+    )
+    assert subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, text=True) == "False True\n"

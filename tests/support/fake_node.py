@@ -13,7 +13,7 @@ from raftstore.members import ClusterMap, Member
 from raftstore.routing import Placement
 from raftstore.session_ops import PROMISE_MS, SessionOps
 from raftstore.status import Ownership
-from raftstore.types import OpId, Reason, Session, SessionState, Table
+from raftstore.types import OpId, Reason, Session, SessionState, Table, with_value
 
 NOW_MS = 1_000_000
 
@@ -41,6 +41,7 @@ class FakeNode(SessionOps):
         self.log_changed = asyncio.Event()
         self.readers = 0
         self.drained = False
+        self.why_unserved: str | None = None
         self.taken_over: dict[str, Any] = {}
         self.isolated: list[str] | None = None
         self.outcomes: dict[OpId, dict[str, Any]] = {}
@@ -53,6 +54,7 @@ class FakeNode(SessionOps):
         self.refusals: list[str] = []  # Why the next changes of the cluster map are refused.
         self.before_change: Callable[[], object] = lambda: None  # Called once, when the next change comes.
         self.shared_table = Table()
+        self.public_addresses: dict[str, str] = {}
         self.gives_seats = False  # Whether a new member gets its seat at once.
 
     def asked_by(self, name: str) -> FakeNode:
@@ -80,7 +82,7 @@ class FakeNode(SessionOps):
             raise InvalidArgument("to", "is this node itself")
         await self._op(op.name, session_id, arguments | {"timeout_ms": timeout_ms})
         before = self.sessions.get(session_id)
-        if op is ops.create:
+        if op in ops.CREATES:
             if before is not None:
                 raise Rejected(Reason.SESSION_EXISTS, before)
             before = Session(session_id, SessionState.RECOVERING, self.node_id, 1, 0, None, NOW_MS, NOW_MS)
@@ -89,6 +91,8 @@ class FakeNode(SessionOps):
         elif op is not ops.attach and before.state_version != arguments["expected_version"]:
             raise Rejected(Reason.VERSION_MISMATCH, before)
         after = before._replace(state_version=before.state_version + 1, **self._changes(op, arguments))
+        if "value" in arguments and op is not ops.attach:
+            after = with_value(Session(*after), arguments["value"])
         self.sessions[session_id] = after
         return after
 
@@ -97,12 +101,14 @@ class FakeNode(SessionOps):
         binding = arguments.get("binding")
         bound = {"state": SessionState.RECOVERING if binding is None else SessionState.ATTACHED, "binding": binding}
         match op.name:
-            case "create":
+            case "create" | "create_with_value":
                 return bound | {"expires_at_ms": NOW_MS + (arguments["ttl_ms"] or 3_600_000)}
             case "detach":
                 return bound | {"reattach_by_ms": NOW_MS + 120_000}
             case "renew":
                 return {"expires_at_ms": NOW_MS + (arguments["ttl_ms"] or 3_600_000)}
+            case "set_value":
+                return {}
             case "migrate":
                 return {"state": SessionState.FROZEN, "owner": arguments["to"], "epoch": 2, "binding": None}
             case "failover":
@@ -134,6 +140,9 @@ class FakeNode(SessionOps):
 
     def preferred_owner(self, session_id: str) -> str | None:
         return self.places.preferred_node(session_id)
+
+    def public_address(self, node_id: str) -> str | None:
+        return self.public_addresses.get(node_id)
 
     async def list_sessions(
         self,
@@ -251,7 +260,8 @@ class FakeNode(SessionOps):
         if session is None:
             refusal = {"reason": "SESSION_NOT_FOUND", "detail": ""}
             return {"session": None, "owned_since_index": None, "reattach_here": "would be refused"} | refusal
-        return {"session": session.as_dict(), "owned_since_index": 17, "reattach_here": "OWNERSHIP_CONFLICT"}
+        who = {"owner": session.owner, "node": self.node_id, "unserved": self.why_unserved}
+        return {"session": session.as_dict(), "owned_since_index": 17, "reattach_here": "OWNERSHIP_CONFLICT"} | who
 
     def outcome(self, op_id: OpId) -> dict[str, Any] | None:
         return self.outcomes.get(op_id)
