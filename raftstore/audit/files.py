@@ -24,7 +24,7 @@ from enum import Enum
 from pathlib import Path
 
 from raftstore.audit.ending import Ending, Rest, read_ending
-from raftstore.audit.layouts import BY_FIELD_COUNT, DATA_FORMAT_1, LEVEL_1, Layout
+from raftstore.audit.layouts import DATA_FORMAT_1, LEVEL_1, Layout, layout_of_batch
 from raftstore.audit.lines import LINE_BYTES_MAX, Position, Stretch, file_name, header_line, layout_of, parse_line
 from raftstore.audit.read import OS_DISK, list_files, open_lines
 from raftstore.config.tables import AuditTable
@@ -119,7 +119,7 @@ class AuditFiles:
 
     def _layout_of(self, stretch: Stretch) -> Layout:
         """The events of a batch have one layout, because the protocol level is one. A gap fits into any file."""
-        return BY_FIELD_COUNT.get(len(stretch.events[0]), self._layout) if stretch.events else self._layout
+        return layout_of_batch(stretch.events, self._layout) if stretch.events else self._layout
 
     def _fitting(self, stretches: Sequence[Stretch], used_bytes: int) -> int:
         count = 0

@@ -4,6 +4,8 @@
     DATA_FORMAT_1  2    It lacks `asked_by` and `remote`, and some kinds and operations have other names.
     LEVEL_1        2    It lacks `remote`. A cluster writes this for as long as it uses protocol level 1.
     LEVEL_2        3
+    LEVEL_3        4    It has the same columns, and the kinds and operations of protocol level 3. A reader of version 3
+                        would call those damaged. A node writes this from its first such event on.
 
 The hash chain covers an event as its writer had it. So older events stay as they are for ever, and one chain leads from
 them to the present ones. All events of a file have one layout. An event of another one begins a new file.
@@ -11,15 +13,19 @@ them to the present ones. All events of a file have one layout. An event of anot
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from types import NoneType
 from typing import Any
 
-from raftstore.ops import OP_NAMES
-from raftstore.ownership.events import EVENT_NAMES, FIELDS, REMOTE_AT, Event, time_of
+from raftstore.ops import BY_NUMBER, OP_NAMES
+from raftstore.ownership.events import EVENT_CODES, EVENT_NAMES, FIELDS, REMOTE_AT, Event, time_of
 from raftstore.ownership.records import STATE_NAMES
 
 _STATE_CODES = {name: code for code, name in enumerate(STATE_NAMES)}
+_KIND_AT = FIELDS.index("event")
+_OP_AT = FIELDS.index("op")
+_LAST_KIND_OF_LEVEL_2 = EVENT_CODES["TableChanged"]
+_OPS_OF_LEVEL_3 = frozenset(number for number, op in BY_NUMBER.items() if op.level >= 3)
 
 
 class Layout:
@@ -64,6 +70,7 @@ class Layout:
         return event if all(type(value) in (int, str, NoneType) for value in event) else None
 
 
+LEVEL_3 = Layout(4, FIELDS, EVENT_NAMES, OP_NAMES)
 LEVEL_2 = Layout(3, FIELDS, EVENT_NAMES, OP_NAMES)
 LEVEL_1 = Layout(2, FIELDS[:REMOTE_AT], EVENT_NAMES, OP_NAMES)
 
@@ -88,9 +95,25 @@ DATA_FORMAT_1 = Layout(
     },
 )  # fmt: skip
 
-LAYOUTS = (LEVEL_2, LEVEL_1, DATA_FORMAT_1)
+LAYOUTS = (LEVEL_3, LEVEL_2, LEVEL_1, DATA_FORMAT_1)
 VERSIONS = sorted({layout.version for layout in LAYOUTS})
-BY_FIELD_COUNT = {len(layout.fields): layout for layout in LAYOUTS}
+BY_FIELD_COUNT = {len(layout.fields): layout for layout in LAYOUTS}  # the oldest layout with so many fields
+
+
+def layout_of_batch(events: Sequence[Event], present: Layout) -> Layout:
+    """Return the layout of the file for a batch, if the newest file has the layout `present`.
+
+    No event tells the protocol level 3 by its fields. So only the first event that needs that layout begins it. It then
+    stays, because otherwise each change between the two would begin a file.
+    """
+    layout = BY_FIELD_COUNT.get(len(events[0]), present)
+    if layout is LEVEL_2 and (present is LEVEL_3 or any(map(_needs_level_3, events))):
+        return LEVEL_3
+    return layout
+
+
+def _needs_level_3(event: Event) -> bool:
+    return event[_KIND_AT] > _LAST_KIND_OF_LEVEL_2 or event[_OP_AT] in _OPS_OF_LEVEL_3
 
 
 def layout_of_shown(shown: Mapping[str, Any]) -> Layout:

@@ -89,7 +89,7 @@ def layout_of(path: Path, header: bytes) -> Layout | None:
             as_written = {**fields, "audit": known}
             if is_sealed(_encode(as_written).encode("ascii") + b"\n", as_written):
                 return None
-        readable = " and ".join(map(str, VERSIONS))
+        readable = f"{VERSIONS[0]} to {VERSIONS[-1]}"
         problem = f"this audit file has format version {version}, but this raftstore reads versions {readable}"
         raise FormatError(str(path), version, f"{problem}; {advice}")
     if not is_sealed(header, fields):
@@ -151,7 +151,7 @@ def parse_line(line: bytes, layout: Layout | None = None) -> Line | None:
         # A line of a shorter layout has as many values with its head as a longer one has without. Their ends differ.
         count = len(fields) - (1 if line.endswith(TIME_ENDS) else 2)  # without the time and the head
         found = BY_FIELD_COUNT.get(count)
-        if found is None or (layout is not None and layout is not found):
+        if found is None or (layout is not None and len(layout.fields) != count):
             return None
         return dict(zip(found.columns, fields, strict=False))
     # Headers and gaps are nearly flat. A deeper object could exhaust the stack when it is written again.

@@ -5,13 +5,14 @@ import zlib
 
 import pytest
 
+from raftstore import ops
 from raftstore.audit.layouts import DATA_FORMAT_1, LEVEL_1
 from raftstore.audit.lines import event_line, header_line
 from raftstore.audit.read import read_events
 from raftstore.audit.trail import AuditTrail
 from raftstore.config.tables import AuditTable
 from raftstore.errors import FormatError
-from raftstore.ownership.events import GENESIS_HEAD, chain_next, pack_events
+from raftstore.ownership.events import EVENT_CODES, FIELDS, GENESIS_HEAD, chain_next, pack_events
 from tests.audit.audit_rig import Rig, history
 
 
@@ -43,10 +44,11 @@ def write_format_1(rig, log):
 @pytest.mark.parametrize(
     ("changes", "said"),
     [
-        ({"audit": 4}, "format version 4"),
+        ({"audit": 5}, "format version 5, but this raftstore reads versions 2 to 4"),
+        ({"audit": 4}, "format version 4 with columns that this raftstore does not know"),
         ({"audit": 3}, "format version 3 with columns that this raftstore does not know"),
         ({"audit": 1}, "format version 1"),
-        ({"audit": 4, "seal": False, "crc": "another kind"}, "format version 4"),
+        ({"audit": 5, "seal": False, "crc": "another kind"}, "format version 5"),
         ({"columns": ["remote", *LEVEL_1.columns]}, "columns that this raftstore does not know"),
     ],
 )
@@ -64,7 +66,7 @@ def test_an_unknown_format_is_refused_by_name_and_stays(changes, said, which):
     assert everything(rig) == before
 
 
-@pytest.mark.parametrize("version", [3, 4])
+@pytest.mark.parametrize("version", [3, 4, 5])
 def test_a_flipped_version_is_damage(version):
     rig = Rig()
     rig.write(history(3))
@@ -161,6 +163,48 @@ def test_a_raised_level_begins_a_new_file(restart_after):
     assert everything(never_raised).items() < everything(rig).items()
     remotes = [line.get("remote", "no such key") for line in rig.trail().read(0)]
     assert remotes == ["no such key" if len(event) == 18 else event[18] for batch in log for event in batch[2]]
+
+
+def with_one_event_changed(batch, **changes):
+    """A history of protocol level 2 in which the last event of one batch has other values."""
+    log, head = [], GENESIS_HEAD
+    for at, (index, first, events, _) in enumerate(raised_after(0)):
+        if at == batch:
+            events[-1] = tuple((dict(zip(FIELDS, events[-1], strict=True)) | changes).values())
+        head = chain_next(head, index, pack_events(events))
+        log.append((index, first, events, head))
+    return log
+
+
+@pytest.mark.parametrize("restart_after", [0, 4, 5, 7])
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"op": ops.create_with_value.number},
+        {"op": ops.revive_with_value.number},
+        {"op": ops.set_value.number, "event": EVENT_CODES["Refused"]},
+        {"event": EVENT_CODES["ValueChanged"]},
+    ],
+)
+def test_the_first_event_of_level_3_begins_a_file_of_version_4(changes, restart_after):
+    """The batches behind it would fit version 3, and stay in that file, also after a restart."""
+    log, rig = with_one_event_changed(4, **changes), Rig()
+    rig.write(log[:restart_after])
+    trail = rig.trail()
+    for batch in log:
+        trail.append(*batch)
+    trail.close(1.0)
+
+    rig.assert_holds(log)
+    assert [(header["audit"], header["first"]) for header in headers(rig)] == [(3, 1), (4, log[4][1])]
+    assert [line["number"] for line in rig.trail().read(0)] == rig.numbers()
+    assert rig.troubles == []
+
+
+def test_an_operation_of_level_2_stays_in_version_3():
+    rig = Rig()
+    rig.write(with_one_event_changed(4, op=ops.change_table_in_bulk.number, event=EVENT_CODES["TableChanged"]))
+    assert [header["audit"] for header in headers(rig)] == [3]
 
 
 def test_a_gap_goes_into_the_file_that_is_there():
