@@ -199,9 +199,6 @@ def keeping_unsaid(wanted: ClusterMap, former: ClusterMap) -> ClusterMap:
     return wanted.with_settings(kept)._replace(version=wanted.version) if kept else wanted
 
 
-keeping_revoked = keeping_unsaid
-
-
 def why_level_too_low(applied: ClusterMap | None, level: int, feature: str) -> Unavailable | None:
     """Return the refusal of a feature that needs a protocol level which the cluster does not use yet, or None.
 

@@ -187,7 +187,7 @@ MEMBER_MUTANTS: dict[str, Mutant] = {
     "lease-by-other-terms": several(
         attribute(Core, "_use_settings", _notes_newest), attribute(replica.Replica, "holder_lease_ns", _by_newest_map)
     ),
-    "revocations-not-kept": attribute(cluster_changes, "keeping_revoked", _keeps_nobody),
+    "revocations-not-kept": attribute(cluster_changes, "keeping_unsaid", _keeps_nobody),
     "majority-revoked": attribute(Membership, "_why_not_shut_out", lambda _: lambda self, now, wanted: None),
     "wiped-member-votes": several(
         attribute(seams.Seams, "_is_seated", _any_directory),

@@ -134,7 +134,8 @@ CHANGE_MAP = Route(
     _MAP_IN_FORCE,
     description="The answer comes when the map is in force. If the change is not allowed now, or if somebody else was "
     "faster, the status is 503 and the reason CHANGE_REFUSED. A map without the key `revoked` keeps the "
-    "revocations, and one with it replaces them.",
+    "revocations, and one with it replaces them. Likewise a map without `public_addresses` keeps the public "
+    "addresses of the nodes that stay.",
     takes={
         "map": Argument(
             values.CLUSTER_MAP,

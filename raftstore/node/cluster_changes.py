@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from raftstore.core.core import Core
 from raftstore.core.membership import BUSY
 from raftstore.errors import ChangeUnknown, Unavailable
-from raftstore.members import ClusterMap, keeping_revoked
+from raftstore.members import ClusterMap, keeping_unsaid
 from raftstore.node.waiting import LOOK_AGAIN_S, becomes_true
 from raftstore.raft.seams import LEADER
 from raftstore.types import Reason
@@ -79,7 +79,7 @@ async def change_map(core: Core, wanted: ClusterMap, asked_by: str) -> ClusterMa
     while core.clock.now_ns() < deadline_ns and core.stopped is None:
         now = core.replica.machine.cluster_map
         if now is not None and now.version >= wanted.version - 1:
-            wanted = keeping_revoked(wanted, now)
+            wanted = keeping_unsaid(wanted, now)
         if now is not None and now.version >= wanted.version:
             if now.as_asked() == wanted.as_asked():
                 return now
