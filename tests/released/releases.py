@@ -11,6 +11,7 @@ class Release(NamedTuple):
 RELEASES = [
     Release("07bbe2d", needs_upgrade=True),
     Release("e376b77"),
+    Release("4f510df"),
 ]
 
 ROLLING = [release for release in RELEASES if not release.needs_upgrade]
