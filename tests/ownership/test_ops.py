@@ -118,7 +118,9 @@ def test_the_methods_of_a_session_take_the_fields_of_their_operations() -> None:
     for name, op in SESSION_OPS.items():
         method = getattr(Told(), name)
         given = {name: f"the {name}" for name in inspect.signature(method).parameters}
-        assert asyncio.run(method(**given)) == (ops.revive if name == "create" else op, given)
+        if name == "attach":
+            given["create"] = False  # The method checks this one itself.
+        assert asyncio.run(method(**given)) == (ops.revive_with_value if name == "create" else op, given)
 
 
 @pytest.mark.parametrize("count", [0, 1, 15, 16, 70_000])

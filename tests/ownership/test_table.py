@@ -21,6 +21,7 @@ OPS = {
     "reattach": lambda v: (ops.reattach, "s", v, B2),
     "detach": lambda v: (ops.detach, "s", v, "NO_DELIVERY"),
     "renew": lambda v: (ops.renew, "s", v, 600_000),
+    "set_value": lambda v: (ops.set_value, "s", v, b"key"),
     "freeze": lambda v: (ops.freeze, "s", v, "DRAIN", "c"),
     "transfer": lambda v: (ops.transfer, "s", v),
     "resume": lambda v: (ops.resume, "s", v, B2),
@@ -36,6 +37,7 @@ BY_OWNER = {
     "reattach": ("OK", "OK", "SESSION_FROZEN", "SESSION_FROZEN"),
     "detach": ("OK", INVALID, "SESSION_FROZEN", "SESSION_FROZEN"),
     "renew": ("OK", "OK", "SESSION_FROZEN", "SESSION_FROZEN"),
+    "set_value": ("OK", "OK", "SESSION_FROZEN", "SESSION_FROZEN"),
     "freeze": ("OK", "OK", INVALID, INVALID),
     "transfer": (INVALID, INVALID, "OK", INVALID),
     "resume": (INVALID, INVALID, INVALID, "OK"),
@@ -71,8 +73,9 @@ def expected(op: str, state: str, version: str, actor: str, owner_lives: bool) -
     return "OWNER_STILL_LIVE" if owner_lives else "OK"
 
 
-def prepare(driver, state):
+def prepare(driver, state, op):
     """Bring session s into `state`. Returns its owner, another node and the session's version."""
+    driver.change_map(level=OPS[op](1)[0].level)
     driver.session(state if state not in ("expired", "absent") else "attached", "s" if state != "absent" else "other")
     if state == "expired":
         driver.pass_ms(600_000, alive="abc")
@@ -87,7 +90,7 @@ def test_every_op_from_every_state_is_answered_by_the_table(op, state, version, 
     """The owner and another node try each operation in each state, with the right version and with wrong ones."""
     for actor in ("owner", "other"):
         driver = new_driver()
-        owner, other, stored = prepare(driver, state)
+        owner, other, stored = prepare(driver, state, op)
         named = stored + {"right": 0, "stale": -1, "future": 1}[version]
         before = driver.machine.sessions.get("s")
         answer, record = driver.do(owner if actor == "owner" else other, *OPS[op](named))
@@ -107,7 +110,7 @@ def test_a_session_of_a_lost_owner_can_be_failed_over_and_nothing_else(state, ve
     """Once the owner's lease has lapsed, the machine grants other nodes a failover at the right version only."""
     for op in OPS:
         driver = new_driver()
-        owner, other, stored = prepare(driver, state)
+        owner, other, stored = prepare(driver, state, op)
         driver.pass_ms(4_000, alive="abc".replace(owner, ""))
         named = stored + {"right": 0, "stale": -1, "future": 1}[version]
         answer, record = driver.do(other, *OPS[op](named))
@@ -231,6 +234,7 @@ def test_failover_makes_the_requester_owner_with_a_new_epoch(driver, state, bind
 
 def test_termination_leaves_a_tombstone_that_refuses_everything(driver):
     """Nobody can create a terminated session again, so one id never means two sessions."""
+    driver.change_map(level=3)
     driver.session("terminated")
     s = driver.machine.sessions["s"]
     assert (s.state, s.reason, s.binding) == (TERMINATED, "POLICY", None)

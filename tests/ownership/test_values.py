@@ -4,6 +4,7 @@ import msgpack
 import pytest
 
 from raftstore import ops
+from raftstore.ownership.events import event_as_dict
 from raftstore.ownership.recovery import begin_again
 from raftstore.ownership.snapshot import FrozenState, data_format, restore, state_sum
 from tests.support.machines import records_of
@@ -55,6 +56,13 @@ def test_every_transition_keeps_the_value_until_the_end(with_values):
     driver.do("c", ops.sweep, [["s", driver.version()]])
     assert (driver.machine.sessions["s"].reason, driver.machine.sessions["s"].value) == ("TTL_EXPIRED", None)
     assert driver.machine.remembered["a"].results and KEY not in b"".join(chunks_of(driver.machine))
+
+
+def test_the_trail_tells_that_a_value_has_changed_and_no_more(with_values):
+    assert with_values.do("a", ops.set_value, "s", 1, b"next-secret")[1].value == b"next-secret"
+    [event] = map(event_as_dict, with_values.applied.events)
+    assert (event["event"], event["op"], event["state_version"]) == ("ValueChanged", "set_value", 2)
+    assert b"secret" not in with_values.applied.events_packed
 
 
 def test_a_snapshot_holds_values_and_packs_other_sessions_as_before(with_values):
