@@ -33,7 +33,7 @@ a packet for alice: vpn-1 drops it, vpn-2 forwards it under epoch 2, vpn-3 drops
 
 
 def test_every_example_is_run() -> None:
-    """A new program in examples/ needs an entry above."""
+    """A new program in examples/ needs an entry above. The example VPN has its tests in tests/session_vpn/."""
     assert {path.name for path in EXAMPLES.glob("*.py")} == set(SAID)
 
 

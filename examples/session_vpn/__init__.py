@@ -1,0 +1,14 @@
+"""A small VPN over UDP whose sessions outlive their nodes. Each of its three nodes embeds raftstore.
+
+**This is a teaching example. Its protocol has had no security review, so do not protect real traffic with it.**
+
+    python -m examples.session_vpn demo
+
+| file | job |
+|---|---|
+| `server.py` | One node. **All that concerns raftstore is here.** |
+| `client.py` | Logs in, and keeps its session when its node or its own address changes. |
+| `protocol.py`, `channel.py` | The messages, and the traffic keys and counters of one binding. |
+| `keys.py`, `tun.py` | The files with the keys, and the TUN device. |
+| `__main__.py`, `demo.py`, `probe.py` | The commands, the demo, and the probe for `python -m jepsen_like check`. |
+"""

@@ -1,0 +1,123 @@
+"""The commands of the example."""
+
+import asyncio
+import itertools
+import logging
+import signal
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+import click
+
+import raftstore
+
+from .client import Client
+from .keys import GATEWAY, NODES_FILE, NodeKeys, User, read_node_keys, read_user, write_keys
+from .probe import answer_the_check
+from .protocol import parse_address
+from .tun import Tun
+
+ECHO_EVERY_S = 1.0
+FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
+
+tun_option = click.option("--tun", metavar="NAME", help="Pass IP packets through a new TUN device. Needs root rights.")
+
+
+@click.group()
+def commands() -> None:
+    """A small VPN on three nodes that embed raftstore. It is a teaching example, and its protocol has had no review."""
+
+
+@commands.command()
+def demo() -> None:
+    """Run three nodes and a client on this machine, and break the client's node again and again."""
+    from .demo import show  # Only nodes need most of raftstore, so clients start without it.
+
+    asyncio.run(show())
+
+
+@commands.command()
+@click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
+@click.argument("users", nargs=-1, required=True)
+def keys(directory: Path, users: Sequence[str]) -> None:
+    """Write new keys into DIRECTORY: nodes.keys for all nodes, and NAME.user for each user."""
+    write_keys(directory, users)
+    click.echo(f"Give {directory / NODES_FILE} to each node, and each file NAME.user to its user.")
+
+
+@commands.command()
+@click.argument("config", type=FILE)
+@click.argument("node_id")
+@click.argument("keys_file", type=FILE)
+@tun_option
+def node(config: Path, node_id: str, keys_file: Path, tun: str | None) -> None:
+    """Run one node at its public_address in CONFIG. Without --tun it echoes each packet. SIGTERM drains it."""
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s: %(message)s")
+    embedded = raftstore.Node(raftstore.ClusterConfig.load(config), node_id, api=True)
+    asyncio.run(run_node(embedded, read_node_keys(keys_file), tun))
+
+
+async def run_node(node: "raftstore.Node", keys: NodeKeys, tun: str | None) -> None:
+    from .server import Server
+
+    server = Server(node, keys, None if tun is None else Tun(tun, GATEWAY.ip))
+    await server.listen()
+    await node.start(wait_ms=None)  # A new cluster waits for its bootstrap, however long that takes.
+    failure = asyncio.create_task(node.wait_failed())
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, failure.cancel)
+    await asyncio.wait([failure])
+    await node.stop(drain=failure.cancelled())
+    server.close()
+    if not failure.cancelled():
+        raise click.ClickException(failure.result())
+
+
+@commands.command()
+@click.argument("user_file", type=FILE)
+@click.argument("nodes", nargs=-1, required=True, type=str)
+@tun_option
+def client(user_file: Path, nodes: Sequence[str], tun: str | None) -> None:
+    """Log in at one of the NODES, such as 192.0.2.1:4500. Without --tun, send a packet a second and print its echo."""
+    logging.basicConfig(level=logging.INFO, format="%(message)s")
+    for address in nodes:
+        parse_address(address)
+    user = read_user(user_file)
+    click.echo(f"Logging in as {user.name}. A node that does not know the key gives no answer.")
+    reason = asyncio.run(run_echo(user, nodes) if tun is None else run_tunnel(user, nodes, Tun(tun, user.address)))
+    raise click.ClickException(f"the session has ended ({reason}); start the client again to log in")
+
+
+async def run_tunnel(user: User, nodes: Sequence[str], tun: Tun) -> str:
+    client = Client(user, nodes, tun.write)
+    tun.on_packet(client.send)
+    return await client.run()
+
+
+async def run_echo(user: User, nodes: Sequence[str]) -> str:
+    client = Client(user, nodes, lambda packet: click.echo(f"{client.node} echoes {packet.decode()}"))
+    session = asyncio.create_task(client.run())
+    numbers = itertools.count(1)
+    while not session.done():
+        await asyncio.wait([session], timeout=ECHO_EVERY_S)
+        client.send(f"packet {next(numbers)}".encode())
+    return session.result()
+
+
+@commands.command()
+@click.argument("user_file", type=FILE)
+def probe(user_file: Path) -> None:
+    """Be a client that `python -m jepsen_like check` steers."""
+    asyncio.run(answer_the_check(read_user(user_file)))
+
+
+def main() -> None:
+    try:
+        commands(prog_name="python -m examples.session_vpn")
+    except (OSError, ValueError, raftstore.RaftstoreError) as problem:
+        sys.exit(f"Error: {problem}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,190 @@
+"""The client of the VPN. It knows nothing of raftstore: it logs in once, and reattaches when its node is silent."""
+
+import asyncio
+import itertools
+import logging
+import time
+from collections.abc import Callable, Sequence
+from typing import cast
+
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
+from .channel import Channel
+from .keys import User
+from .protocol import (
+    Address,
+    BadPacket,
+    Bound,
+    Data,
+    Login,
+    Message,
+    Reattach,
+    Refused,
+    Welcome,
+    agree,
+    decode,
+    encode,
+    parse_address,
+    sign,
+    verify,
+)
+
+KEEPALIVE_S = 0.1  # short for the demo's sake
+SILENCE_S = 0.5  # A client that hears nothing for so long asks the next node.
+SILENCE_MAX_S = 4.0  # It waits longer each time, so that a slow cluster can finish one request before the next comes.
+BACKOFF = 1.5
+ENDED = ("SESSION_TERMINATED", "SESSION_EXPIRED", "SESSION_NOT_FOUND")
+
+log = logging.getLogger("vpn")
+
+
+class Client(asyncio.DatagramProtocol):
+    """Keeps one session. `nodes` are public addresses, and `deliver` gets each packet that comes out of the tunnel."""
+
+    def __init__(self, user: User, nodes: Sequence[str], deliver: Callable[[bytes], None]) -> None:
+        self.session_id = ""
+        self.channel: Channel | None = None
+        self.end = ""  # why the session has ended
+        self._user = user
+        self._nodes = itertools.cycle(nodes)
+        self._deliver = deliver
+        self._udp: asyncio.DatagramTransport | None = None
+        self._session_key = b""
+        self._epoch = 0
+        self._nonce = 0
+        self._private_key = X25519PrivateKey.generate()
+        self._request: Login | Reattach | None = None  # the one that waits for its answer
+        self._asked = ""  # the node that was asked last
+        self._patience_s = SILENCE_S
+        self._ask_at_s = 0.0
+
+    async def run(self) -> str:
+        """Keep the session until it ends, and return the reason."""
+        await self.open_socket()
+        try:
+            while not self.end:
+                if time.monotonic() >= self._ask_at_s:
+                    self._patience_s = min(self._patience_s * BACKOFF, SILENCE_MAX_S)
+                    self.ask(self._next_node())
+                self.send(b"")
+                await asyncio.sleep(KEEPALIVE_S)
+            return self.end
+        finally:
+            self.close()
+
+    async def open_socket(self) -> None:
+        """Take a new socket, and so a new address."""
+        former = self._udp
+        await asyncio.get_running_loop().create_datagram_endpoint(lambda: self, local_addr=("0.0.0.0", 0))
+        if former is not None:
+            former.close()
+
+    async def roam(self) -> None:
+        """Go on from a new address, as a phone does that leaves its Wi-Fi."""
+        await self.open_socket()
+        self.ask(self.node or self._next_node())
+
+    def close(self) -> None:
+        if self._udp is not None:
+            self._udp.close()
+
+    @property
+    def node(self) -> str:
+        """The public address of the node that has bound the session last."""
+        return "" if self.channel is None else self.channel.bound.node
+
+    @property
+    def is_asking(self) -> bool:
+        return self._request is not None
+
+    def _next_node(self) -> str:
+        node = next(self._nodes)
+        return next(self._nodes) if node == self._asked else node
+
+    def send(self, packet: bytes) -> None:
+        """Send a packet through the tunnel. It is lost if no node serves the session."""
+        if self.channel is not None:
+            self.transmit(self.channel.encrypt(packet), self.node)
+
+    def ask(self, node: str) -> None:
+        """Ask this node to serve the session, or to begin one if there is none yet."""
+        if self.session_id:
+            self._nonce += 1
+            self._request = sign(Reattach(self.session_id, self._epoch, self._nonce), self._session_key)
+        else:
+            self._private_key = X25519PrivateKey.generate()
+            public_key = self._private_key.public_key().public_bytes_raw()
+            self._request = sign(Login(self._user.name, public_key), self._user.key)
+        self._asked = node
+        self._ask_at_s = time.monotonic() + self._patience_s
+        self.transmit(self._request, node)
+
+    def transmit(self, message: Message, node: str) -> None:
+        if self._udp is not None and not self._udp.get_write_buffer_size():
+            self._udp.sendto(encode(message), parse_address(node))
+
+    # --- what the nodes say -------------------------------------------------------------------------------------------
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._udp = cast(asyncio.DatagramTransport, transport)
+
+    def datagram_received(self, datagram: bytes, remote: Address) -> None:
+        try:
+            match decode(datagram):
+                case Data() as data:
+                    self.on_data(data)
+                case Welcome() as welcome:
+                    self.on_welcome(welcome)
+                case Bound() as bound if self.session_id:
+                    self.on_bound(bound)
+                case Refused() as refused:
+                    self.on_refused(refused)
+        except BadPacket as problem:
+            log.debug("dropped a datagram, because %s", problem)
+
+    def on_data(self, data: Data) -> None:
+        """Only the newest binding counts, so the client fences a former owner out."""
+        if self.channel is not None:
+            packet = self.channel.decrypt(data)
+            self._note_heard()
+            if packet:
+                self._deliver(packet)
+
+    def on_welcome(self, welcome: Welcome) -> None:
+        verify(welcome, self._user.key)
+        if isinstance(self._request, Login) and welcome.session_id == self._request.session_id:
+            self._session_key = agree(self._user.key, self._private_key, welcome.public_key, welcome.session_id)
+            self.session_id = welcome.session_id
+            self._epoch = welcome.epoch
+            self._request = None
+
+    def on_bound(self, bound: Bound) -> None:
+        verify(bound, self._session_key)
+        last = None if self.channel is None else self.channel.bound
+        if last is not None and (bound.version, bound.serial) <= (last.version, last.serial):
+            raise BadPacket("it is a replay")  # A new channel would use its counters again under the same keys.
+        self.channel = Channel(self.session_id, self._session_key, bound, is_client=True)
+        self._epoch = bound.epoch
+        self._asked = bound.node
+        self._request = None
+        self._note_heard()
+        log.info("%s serves %s, epoch %d", bound.node, self.session_id, bound.epoch)
+
+    def on_refused(self, refused: Refused) -> None:
+        verify(refused, self._user.key)
+        request = self._request
+        if not isinstance(request, Reattach) or (refused.session_id, refused.nonce) != (self.session_id, request.nonce):
+            return
+        self._request = None
+        self._epoch = max(self._epoch, refused.epoch)
+        if refused.reason in ENDED:
+            self.end = refused.reason
+        elif refused.go_to and refused.go_to != self._asked:
+            self.ask(refused.go_to)
+        elif refused.reason == "EPOCH_MISMATCH" and self._epoch != request.epoch:  # It has moved, unknown to us.
+            self.ask(self._asked)
+        else:
+            self._ask_at_s = min(self._ask_at_s, time.monotonic() + KEEPALIVE_S)
+
+    def _note_heard(self) -> None:
+        self._patience_s = SILENCE_S
+        self._ask_at_s = time.monotonic() + SILENCE_S

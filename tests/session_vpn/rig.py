@@ -1,0 +1,75 @@
+"""A client of the example VPN that keeps all it sends and hears, and three servers in this process."""
+
+import asyncio
+import contextlib
+import os
+from ipaddress import IPv4Address
+
+from examples.session_vpn.client import Client
+from examples.session_vpn.keys import NodeKeys, User
+from examples.session_vpn.protocol import decode
+from examples.session_vpn.server import TTL_MS, Server
+from raftstore import local_cluster
+from raftstore.local import default_ids, free_ports
+from tests.support.waiting import BUSY_TIMING, until
+
+ALICE = User("alice", os.urandom(32), IPv4Address("10.9.0.2"))
+KEYS = NodeKeys(os.urandom(32), {"alice": ALICE})
+
+
+class WatchedClient(Client):
+    """Without `run` it asks only when the test says so."""
+
+    def __init__(self, user, nodes=()):
+        self.sent, self.heard, self.echoes = [], [], []
+        super().__init__(user, nodes, self.echoes.append)
+
+    def transmit(self, message, node):
+        self.sent.append(message)
+        super().transmit(message, node)
+
+    def datagram_received(self, datagram, remote):
+        self.heard.append(decode(datagram))
+        super().datagram_received(datagram, remote)
+
+    async def wait_echo(self, away_from=None):
+        """Return the address of the node that echoes a new packet."""
+        packet = os.urandom(8)
+
+        def is_echoed():
+            assert not self.end
+            if self.node != away_from:
+                self.send(packet)
+            return packet in self.echoes
+
+        await until(is_echoed, "an echo")
+        return self.node
+
+    async def arrive_at(self, node):
+        """Ask this node until it serves. A busy machine can make a request fail."""
+        former = self.channel
+        async with asyncio.timeout(60):
+            while self.channel is former or self.node != node:
+                self.ask(node)
+                with contextlib.suppress(TimeoutError):
+                    answer = until(lambda: not self.is_asking)
+                    await asyncio.wait_for(answer, 3)
+        await self.wait_echo()
+
+
+@contextlib.asynccontextmanager
+async def three_servers(ttl_ms=TTL_MS, timing=BUSY_TIMING, **settings):
+    """Yield the servers, and a client that has logged in at the first one."""
+    ports = zip(default_ids(3), free_ports(3), strict=True)
+    tables = {node_id: {"public_address": f"127.0.0.1:{port}"} for node_id, port in ports}
+    async with local_cluster(tables, timing=timing, **settings) as nodes:
+        with contextlib.ExitStack() as stack:
+            servers = [Server(node, KEYS, ttl_ms=ttl_ms) for node in nodes.values()]
+            for server in servers:
+                await server.listen()
+                stack.callback(server.close)
+            client = WatchedClient(ALICE, [server.address for server in servers])
+            await client.open_socket()
+            stack.callback(client.close)
+            await client.arrive_at(servers[0].address)
+            yield servers, client

@@ -1,0 +1,79 @@
+"""The example VPN with TUN devices. Each node and the client has a network namespace of its own."""
+
+import asyncio
+import os
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from examples.session_vpn.keys import GATEWAY, write_keys
+from jepsen_like.cluster.namespaces import Network, why_no_namespaces
+from raftstore.local import ChildProcess, LocalProcesses, default_ids, python_environment
+from tests.support.waiting import BUSY_TIMING, PATIENCE_S
+
+NODES = default_ids(3)
+EXAMPLE = [sys.executable, "-m", "examples.session_vpn"]
+
+
+class NodesWithTun(LocalProcesses):
+    def __init__(self, network):
+        self.network = network
+        self.addresses = {node: f"{network.client_address(node)}:4500" for node in NODES}
+        tables = {
+            node: {"peer": f"{network.address(node)}:7400", "public_address": self.addresses[node]} for node in NODES
+        }
+        super().__init__(tables, takeover="auto", timing=BUSY_TIMING)
+        write_keys(self.directory, ["alice"])
+
+    def start(self, *node_ids):
+        for node in node_ids:
+            self._run(node, self.network.of[node], "node", self.file("cluster.conf"), node, self.file("nodes.keys"))
+
+    def start_client(self):
+        self._run("alice", self.network.switch, "client", self.file("alice.user"), *self.addresses.values())
+
+    def _run(self, name, host, *words):
+        command = [*host.enter, *EXAMPLE, *words, "--tun", "vpn0"]
+        self.processes[name] = ChildProcess(command, log=self.directory / f"{name}.log", env=python_environment())
+
+    def file(self, name):
+        return str(self.directory / name)
+
+
+@pytest.fixture
+def network():
+    if why := why_no_namespaces():
+        pytest.skip(why)
+    if not os.access("/dev/net/tun", os.W_OK):
+        pytest.skip("this machine has no /dev/net/tun")
+    if not (shutil.which("ping") and shutil.which("nft")):
+        pytest.skip("install iputils-ping and nftables")
+    made = Network(NODES, bridged=True)
+    yield made
+    made.close()
+
+
+async def wait_for_ping(host):
+    """The packet fills the device's MTU."""
+    command = [*host.enter, "ping", "-c", "1", "-W", "0.3", "-M", "do", "-s", "1322", str(GATEWAY.ip)]
+    async with asyncio.timeout(PATIENCE_S):
+        while (await asyncio.to_thread(subprocess.run, command, capture_output=True)).returncode:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+
+
+def test_a_ping_passes_through_the_tunnel_before_and_after_a_kill(network):
+    async def main():
+        async with NodesWithTun(network) as vpn:
+            vpn.start_client()
+            await wait_for_ping(network.switch)
+            *_, serving = vpn.log("alice").splitlines()
+            address, _, session_id, *_ = serving.replace(",", "").split()
+            [owner] = [node for node in NODES if vpn.addresses[node] == address]
+            vpn.kill(owner)
+            await wait_for_ping(network.switch)
+            address_now, _, session_now, *_ = vpn.log("alice").splitlines()[-1].replace(",", "").split()
+            assert address_now != address and session_now == session_id
+
+    asyncio.run(main())
