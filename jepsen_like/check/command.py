@@ -8,6 +8,7 @@ import shlex
 import sys
 import traceback
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,11 @@ import click
 
 from jepsen_like import store as runs
 from jepsen_like.check import record, schedule
+from jepsen_like.check.nodes import schedule as node_schedule
+from jepsen_like.check.nodes.commands import NodeSubject, make_node_subject
+from jepsen_like.check.nodes.outcome import NodeOutcome
+from jepsen_like.check.nodes.run import NodeCheck
+from jepsen_like.check.nodes.story import Broken
 from jepsen_like.check.outcome import Outcome
 from jepsen_like.check.run import Check, Found
 from jepsen_like.check.subject import ENTRY, Subject, make_subject
@@ -34,9 +40,16 @@ STATUSES: dict[Valid, int] = {True: PASS, False: FAIL, "unknown": UNKNOWN}
 @click.option("--hook", metavar="PROGRAM", help="Check this program for `raftstore run --hook`, and no class.")
 @click.option("--no-gate", is_flag=True, help="With --hook: run it without a gate.")
 @click.option(
+    "--node",
+    metavar="COMMAND",
+    help="Check the node that this command starts, and no class. It may hold {config}, {node}, {address}, {directory}.",
+)
+@click.option("--reattach", is_flag=True, help="With --node: let all clients attach again after each fault.")
+@click.option(
     "--probe",
     metavar="MODULE:FUNCTION",
-    help="A function of (node_id, client, directory) that returns whether the client's packets pass at that node.",
+    help="A function of (node_id, client, directory) that returns whether the client's packets pass at that node. "
+    "With --node it is a command that plays one client, and may hold {config}, {client}, {number}.",
 )
 @click.option("--entry", metavar="TEXT", help=f"A client's entry, with {{name}} and {{number}}.  [default: {ENTRY}]")
 @click.option("--entry-from", metavar="MODULE:FUNCTION", help="A function of (name, number) that returns the entry.")
@@ -59,6 +72,9 @@ def check_command(time_limit: float, seed: int | None, store: str, **given: Any)
     Three nodes run it on this machine, without root rights. Clients are added, moved and removed, while the nodes are
     crashed, paused, cut off and drained. The exit status is 0 if the gateway is valid, 1 if it is convicted, and 2 if
     it could not be checked.
+
+    For a program that embeds a Node and no Gateway, give --node and --probe. The probe reads lines. It answers
+    "attach ADDRESS" with the id of its session or "no", and "ping ADDRESS" with "yes" or "no".
     """
     seed = int.from_bytes(os.urandom(4), "big") if seed is None else seed
     try:
@@ -84,16 +100,32 @@ def _check(given: Mapping[str, Any], time_limit_s: float, seed: int, store: Path
     again = _command_line(given, time_limit_s, seed)
     click.echo(f"Checking {subject.name} for {time_limit_s:g} s, with seed {seed}.")
     with scratch_directory() as scratch:
-        outcome = asyncio.run(_run(subject, scratch, seed, time_limit_s))
+        outcome: Outcome | NodeOutcome
+        if isinstance(subject, NodeSubject):
+            outcome = asyncio.run(_run_nodes(subject, scratch, seed, time_limit_s))
+            write = outcome.write
+        else:
+            outcome = asyncio.run(_run(subject, scratch, seed, time_limit_s))
+            write = partial(record.write, outcome)
         click.echo(outcome.text())
-        page = record.write(outcome, directory, seed=seed, replay=again)
+        page = write(directory, seed=seed, replay=again)
     if outcome.valid is not True:
         click.echo(f"Seed {seed}. To repeat it: {again}")
     click.echo(f"Who served whom when: {page}\nThe logs of the nodes are beside that page.")
     return STATUSES[outcome.valid]
 
 
-def _subject(entry: str | None, entry_from: str | None, no_gate: bool, **given: Any) -> Subject:
+def _subject(node: str | None, reattach: bool, **given: Any) -> Subject | NodeSubject:
+    if node is None:
+        if reattach:
+            raise WrongName("--reattach goes only with --node")
+        return _gateway_subject(**given)
+    if any(given[name] for name in ("gateway", "hook", "no_gate", "entry", "entry_from")):
+        raise WrongName("--node takes no gateway, and none of --hook, --no-gate, --entry and --entry-from")
+    return make_node_subject(node, given["probe"], reattach=reattach, timing=given["timing"])
+
+
+def _gateway_subject(entry: str | None, entry_from: str | None, no_gate: bool, **given: Any) -> Subject:
     if entry is not None and entry_from is not None:
         raise WrongName("give either --entry or --entry-from")
     return make_subject(entry=load(entry_from) if entry_from else entry, gate=not no_gate, **given)
@@ -101,10 +133,11 @@ def _subject(entry: str | None, entry_from: str | None, no_gate: bool, **given: 
 
 def _command_line(given: Mapping[str, Any], time_limit_s: float, seed: int) -> str:
     words = ["python", "-m", "jepsen_like", "check", *filter(None, [given["gateway"]])]
-    for name in ("hook", "probe", "entry", "entry_from"):
+    for name in ("hook", "node", "probe", "entry", "entry_from"):
         if given[name] is not None:
             words += [f"--{name.replace('_', '-')}", given[name]]
     words += ["--no-gate"] if given["no_gate"] else []
+    words += ["--reattach"] if given["reattach"] else []
     for key, value in given["timing"].items():
         words += ["--timing", f"{key}={value}"]
     return shlex.join([*words, "--time-limit", f"{time_limit_s:g}", "--seed", str(seed)])
@@ -131,3 +164,20 @@ async def _run(subject: Subject, scratch: Path, seed: int, time_limit_s: float) 
     finally:
         await check.close()
     return Outcome(check)
+
+
+async def _run_nodes(subject: NodeSubject, scratch: Path, seed: int, time_limit_s: float) -> NodeOutcome:
+    check = NodeCheck(subject, scratch, seed)
+    work = asyncio.ensure_future(check.run(node_schedule.carry_out(check, seed, time_limit_s, click.echo)))
+    cancel_when_interrupted(work)
+    try:
+        await work
+    except Broken as broken:
+        return NodeOutcome(check, broken.finding)
+    except CouldNotCheck as problem:
+        return NodeOutcome(check, obstacle=str(problem))
+    except asyncio.CancelledError:
+        return NodeOutcome(check, obstacle=INTERRUPTED)
+    finally:
+        await check.close()
+    return NodeOutcome(check)

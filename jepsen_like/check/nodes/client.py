@@ -1,0 +1,110 @@
+"""Steers one client through its probe, and asks again and again who owns its session and who serves it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+
+from jepsen_like.check.clients import HookClients
+from jepsen_like.check.journal import now_ns
+from jepsen_like.check.nodes.cluster import Nodes
+from jepsen_like.check.nodes.probe import Probe
+from jepsen_like.check.nodes.story import Look, Sight, Story
+from jepsen_like.check.user_code import CouldNotCheck
+from raftstore import InvalidArgument, RaftstoreError
+
+ROUND_PAUSE_S = 0.05
+READ_WAIT_S = 1.0  # A read that takes longer is given up, so that the pings go on.
+SEND_S = 0.03  # how long a probe gets to send its ping to a paused node
+
+
+class Client:
+    """`awake` returns the nodes that may be asked now."""
+
+    def __init__(self, name: str, probe: Probe, nodes: Nodes, awake: Callable[[], Sequence[str]]) -> None:
+        self.name = name
+        self.probe = probe
+        self.story = Story(name, nodes.lease_ms)
+        self.session_id = ""
+        self.is_attaching = False
+        self._nodes = nodes
+        self._awake = awake
+        self._sessions = HookClients(nodes)
+        self._turn = asyncio.Lock()  # The story needs looks and sights that do not overlap.
+
+    def is_served(self, since_ns: int) -> bool:
+        """Return whether its owner has answered a ping that was sent after this time."""
+        return self.story.served is not None and self.story.served.asked_ns > since_ns
+
+    async def watch(self) -> None:
+        while True:
+            await asyncio.sleep(ROUND_PAUSE_S)
+            await self.ask_all()
+
+    async def ask_all(self) -> None:
+        """Ping each node, and then read the session."""
+        async with self._turn:
+            if self.session_id:
+                for node in self._nodes.nodes:
+                    if node in self._awake():
+                        await self._ping(node)
+                await self._look()
+
+    async def ask_while(self, node: str, wake: Callable[[], Awaitable[None]]) -> None:
+        """Let a ping wait at a paused node when `wake` lets it go on."""
+
+        async def wake_soon() -> None:
+            await asyncio.sleep(SEND_S)
+            await wake()
+
+        async with self._turn:
+            await self._look()
+            await asyncio.gather(self._ping(node), wake_soon())
+
+    async def attach(self, node: str) -> bool:
+        """Let the client try once to log in or reattach at this node, and return whether that has worked."""
+        async with self._turn:
+            if node not in self._awake():
+                return False
+            session_id = await self.probe.attach(self._nodes.address(node))
+            if session_id is None:
+                return False
+            if self.session_id not in ("", session_id):
+                raise CouldNotCheck(
+                    f"the probe of {self.name} had the session {self.session_id!r}, and now answers {session_id!r}. "
+                    "It must log in only once, and answer `no` when its session has ended."
+                )
+            self.session_id = session_id
+            await self._look()
+            return True
+
+    async def end(self) -> None:
+        """End the session as an operator does, and return when a look has shown that."""
+        while self.story.ended_ns is None:
+            async with self._turn:
+                try:
+                    await self._sessions.end(self.session_id)
+                except RaftstoreError:  # It has just changed, or there is no majority.
+                    await asyncio.sleep(ROUND_PAUSE_S)
+                await self._look()
+
+    async def _ping(self, node: str) -> None:
+        asked_ns = now_ns()
+        if await self.probe.ping(self._nodes.address(node)):
+            self.story.add_sight(Sight(asked_ns, now_ns(), node))
+
+    async def _look(self) -> None:
+        asked_ns = now_ns()
+        try:
+            async with asyncio.timeout(READ_WAIT_S):
+                session = await self._sessions.session(self.session_id)
+        except InvalidArgument:
+            session = None
+        except (RaftstoreError, TimeoutError):  # The next look judges the sights until then.
+            return
+        if session is None:
+            raise CouldNotCheck(
+                f"the probe of {self.name} has answered `attach` with {self.session_id!r}, but the cluster has no "
+                "such session. It must answer with the session's id or `no`, and print nothing else."
+            )
+        self.story.add_look(Look(asked_ns, now_ns(), session))

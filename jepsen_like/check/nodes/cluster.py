@@ -1,0 +1,74 @@
+"""The processes of the user's three nodes, and their faults."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from jepsen_like.check.account import Account
+from jepsen_like.check.faults import Fault, Faults
+from jepsen_like.check.gateways import SESSIONS, STORAGE, Gateways, UsersProgram, home_of
+from jepsen_like.check.journal import now_ns
+from jepsen_like.check.nodes.commands import Command, NodeSubject
+from jepsen_like.check.subject import DIRECTORY_VARIABLE, Subject
+from jepsen_like.cluster.hosts import Hosts
+from raftstore.local import CONFIG_NAME, write_cluster
+
+OUTAGE = "outage"
+ALL_NODES = "all nodes"
+
+
+def public_address(hosts: Hosts, node: str) -> str:
+    host, port = hosts.udp(node)
+    return f"{host}:{port}"
+
+
+@dataclass(frozen=True)
+class UsersNode(UsersProgram):
+    """Runs the user's command, with a `cluster.conf` that gives each node a public address."""
+
+    line: Command
+
+    def write(self, directory: Path, nodes: Sequence[str], hosts: Hosts) -> None:
+        tables = {
+            node: {"peer": hosts.peer(node), "bind": hosts.bind(node), "public_address": public_address(hosts, node)}
+            for node in nodes
+        }
+        write_cluster(directory, tables, takeover="auto", timing=self.parameters(), sessions=SESSIONS, storage=STORAGE)
+
+    def command(self, directory: Path, node: str, hosts: Hosts) -> list[str]:
+        config, home = directory / CONFIG_NAME, home_of(directory, node)
+        words = self.line.filled(config=config, node=node, address=public_address(hosts, node), directory=home)
+        return ["env", f"{DIRECTORY_VARIABLE}={home}", f"RAFTSTORE_NODE={node}", f"RAFTSTORE_CONFIG={config}", *words]
+
+
+class Nodes(Gateways):
+    """The cluster of a gateway's check, with another program."""
+
+    def __init__(self, subject: NodeSubject, directory: Path) -> None:
+        settings = Subject(timing=subject.timing)
+        super().__init__(settings, directory)
+        self.program = UsersNode(settings, subject.node)
+        self.lease_ms = settings.lease_ms
+
+    def address(self, node: str) -> str:
+        return public_address(self.hosts, node)
+
+
+class NodeFaults(Faults):
+    """The faults of a gateway's check, and an outage of the whole cluster."""
+
+    def __init__(self, nodes: Nodes) -> None:
+        # Only `play_operator` needs accounts and clients. Here the nodes take over by themselves.
+        super().__init__(nodes, {node: Account(node, has_probe=True) for node in nodes.nodes}, [])
+
+    async def outage(self) -> None:
+        """Cut all links between the nodes. Clients still reach them."""
+        self.done.append(Fault(OUTAGE, ALL_NODES, now_ns()))
+        nodes = self._gateways.nodes
+        await self._gateways.cut({(a, b) for a in nodes for b in nodes if a != b})
+
+    async def end_all(self) -> None:
+        await super().end_all()
+        self._end(ALL_NODES, OUTAGE)

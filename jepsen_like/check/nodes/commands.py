@@ -1,0 +1,64 @@
+"""The user's two command lines: one starts a node, and the other one a client."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from jepsen_like.check.user_code import WrongName
+
+NODE_PLACEHOLDERS = ("config", "node", "address", "directory")
+PROBE_PLACEHOLDERS = ("config", "client", "number")
+PLACEHOLDER = re.compile(r"(?<!\$)\{(\w+)\}")  # `${NAME}` belongs to a shell.
+
+
+@dataclass(frozen=True)
+class Command:
+    """A program with its arguments, which may hold placeholders such as {node}. No shell reads it."""
+
+    words: tuple[str, ...]
+
+    @classmethod
+    def parse(cls, option: str, line: str, placeholders: tuple[str, ...]) -> Command:
+        """Read what the user has typed behind this option. Raises WrongName."""
+        try:
+            words = shlex.split(line)
+        except ValueError as problem:
+            raise WrongName(f"{option} is no command line: {problem}") from None
+        if not words:
+            raise WrongName(f"{option} needs a command")
+        for name in PLACEHOLDER.findall(line):
+            if name not in placeholders:
+                known = ", ".join(f"{{{one}}}" for one in placeholders)
+                raise WrongName(f"{option} has no placeholder {{{name}}}; use {known}")
+        program = shutil.which(os.path.expanduser(words[0]))
+        if program is None:
+            advice = "a file needs `chmod +x` and a path, such as ./" if os.path.isfile(words[0]) else "check PATH"
+            raise WrongName(f"{option} begins with {words[0]}, which is no program that can be run; {advice}")
+        return cls((os.path.abspath(program), *words[1:]))
+
+    def filled(self, **values: object) -> list[str]:
+        return [PLACEHOLDER.sub(lambda found: str(values[found[1]]), word) for word in self.words]
+
+
+@dataclass(frozen=True)
+class NodeSubject:
+    """What is checked. With `clients_reattach`, a node need not serve a client that has not asked it."""
+
+    name: str
+    node: Command
+    probe: Command
+    clients_reattach: bool
+    timing: Mapping[str, int]
+
+
+def make_node_subject(node: str, probe: str | None, *, reattach: bool, timing: Mapping[str, int]) -> NodeSubject:
+    """Return what the user's arguments describe. Raises WrongName."""
+    if probe is None:
+        raise WrongName("--node needs --probe, a command that plays one client and answers `attach` and `ping`")
+    node_command = Command.parse("--node", node, NODE_PLACEHOLDERS)
+    return NodeSubject(node, node_command, Command.parse("--probe", probe, PROBE_PLACEHOLDERS), reattach, timing)

@@ -1,0 +1,124 @@
+"""Puts the end of a check of nodes into words, and into the files from which the pages of all runs are made."""
+
+from __future__ import annotations
+
+import itertools
+import textwrap
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from jepsen_like import history, store
+from jepsen_like.check.findings import Finding
+from jepsen_like.check.nodes.cluster import OUTAGE
+from jepsen_like.check.nodes.run import NodeCheck
+from jepsen_like.check.nodes.story import STRANGER, TWO, Story
+from jepsen_like.check.outcome import FAULTS_TOLD, WIDTH
+from jepsen_like.checkers import dual_owner
+from jepsen_like.checkers.verdict import Errors, Valid, Verdict
+from jepsen_like.history import Event
+from jepsen_like.report.pages import LANES_PAGE, write_report
+
+VALID = "VALID: only owners served their clients, no ended session was served, and after each fault all were served."
+
+
+@dataclass(frozen=True)
+class NodeOutcome:
+    """A check that has ended: with a `finding`, with an `obstacle` to any verdict, or with neither."""
+
+    check: NodeCheck
+    finding: Finding | None = None
+    obstacle: str = ""
+
+    @property
+    def valid(self) -> Valid:
+        if self.finding is not None:
+            return False
+        return "unknown" if self.obstacle else True
+
+    def text(self) -> str:
+        """Return the verdict, with all that the user needs to act on it."""
+        if self.finding is not None:
+            verdict = self._conviction(self.finding)
+        else:
+            verdict = [f"COULD NOT CHECK: {self.obstacle}" if self.obstacle else VALID]
+        return "\n".join([*self._summary(), "", *verdict] if self.check.was_served else verdict)
+
+    def _summary(self) -> list[str]:
+        check = self.check
+        faults = Counter(fault.kind for fault in check.faults.done)
+        ended = sum(client.story.ended_ns is not None for client in check.clients)
+        pings = sum(len(client.story.sights) for client in check.clients)
+        return [
+            f"Faults: {', '.join(f'{count} x {kind}' for kind, count in faults.items()) or 'none'}.",
+            f"Clients: {len(check.clients)} added, {ended} ended. {check.attaches} x attached, {pings:,} x served.",
+        ]
+
+    def _conviction(self, finding: Finding) -> list[str]:
+        seconds = self.check.seconds
+        before = [
+            f"    {seconds(fault.begin_ns):.2f} s: {fault.kind} of {fault.node}"
+            + ("" if fault.end_ns is None else f", until {seconds(fault.end_ns):.2f} s")
+            for fault in self.check.faults.done[-FAULTS_TOLD:]
+        ]
+        return [
+            f"CONVICTED: {finding.kind}.",
+            f"  At {seconds(finding.at_ns):.2f} s, {finding.sentence}.",
+            textwrap.fill(f"Likely mistake: {finding.hint}", WIDTH, initial_indent="  ", subsequent_indent="    "),
+            "  The last faults before it:" if before else "  No fault came before it.",
+            *before,
+        ]
+
+    # --- files --------------------------------------------------------------------------------------------------------
+    def write(self, directory: Path, **parameters: Any) -> Path:
+        """Write the history, the verdict, the logs and the pages. Returns the page with the lanes."""
+        nodes = self.check.nodes
+        events = sorted(self._events(), key=lambda event: event["time"])
+        history.write(directory / "history.jsonl", events)
+        test = {"name": self.check.subject.name, "nodes": nodes.nodes, "lease_ttl_ms": nodes.lease_ms, **parameters}
+        store.write_json(directory / "test.json", test)
+        verdict = self._verdict()
+        results = {"valid": self.valid, "events": len(events), "checkers": {verdict.checker: verdict.as_dict()}}
+        store.write_json(directory / "results.json", results)
+        (directory / store.OF_A_CHECK).write_text(self.text() + "\n")
+        (directory / "final").mkdir(exist_ok=True)
+        for node in nodes.nodes:
+            served = [one.name for one in self.check.living if one.story.served and one.story.served.node == node]
+            store.write_json(directory / "final" / f"{node}.json", {"served": served})
+        logs = [*nodes.nodes, *(client.name for client in self.check.clients)]
+        store.keep_files(nodes.directory, directory, logs, with_data=False)
+        write_report(directory, with_plots=False)
+        return directory / LANES_PAGE
+
+    def _verdict(self) -> Verdict:
+        finding = self.finding
+        if finding is None:
+            return Errors().verdict("clients", {}, unknown=self.obstacle)
+        errors = Errors(finding.kind)
+        errors.add(finding.kind, f"{finding.sentence} ({self.check.seconds(finding.at_ns):.3f} s). {finding.hint}")
+        return errors.verdict(dual_owner.NAME if finding.kind in (TWO, STRANGER) else "clients", {})
+
+    def _event(self, at_ns: int, kind: str, process: int | str, f: str, value: Any, **where: str) -> Event:
+        event = {"time": at_ns - self.check.began_ns, "type": kind, "process": process, "f": f, "value": value}
+        return {**event, "key": None, "node": None, **where}
+
+    def _events(self) -> Iterator[Event]:
+        for fault in self.check.faults.done:
+            value = {"kind": fault.kind, "nodes": self.check.nodes.nodes if fault.kind == OUTAGE else [fault.node]}
+            for f, at_ns in (("fault", fault.begin_ns), ("heal", fault.end_ns)):
+                if at_ns is not None:
+                    yield self._event(at_ns, "info", "nemesis", f, value)
+        for process, client in enumerate(self.check.clients):
+            yield from self._events_of(client.story, process)
+
+    def _events_of(self, story: Story, process: int) -> Iterator[Event]:
+        for _, alike in itertools.groupby(story.looks, key=lambda look: look.session.state_version):
+            first, *later = alike
+            for look in (first, *later[-1:]):  # The looks between these two would show nothing more.
+                yield self._event(look.asked_ns, "invoke", process, "get", None, key=story.client)
+                yield self._event(look.answered_ns, "ok", process, "get", look.session.as_dict(), key=story.client)
+        for sight in story.sights:
+            value = {"asked": sight.asked_ns - self.check.began_ns}
+            yield self._event(sight.answered_ns, "ok", "dataplane", "packet", value, key=story.client, node=sight.node)

@@ -1,0 +1,85 @@
+"""The process of the user's probe, which plays one client. It reads a question in one line, and answers in one."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import subprocess
+from collections.abc import Sequence
+from pathlib import Path
+
+from jepsen_like.check.user_code import CouldNotCheck
+from raftstore.local import LOG_SHOWN_CHARS, dies_with_parent, python_environment
+
+PROBE_ANSWER_WAIT_S = 30.0
+ANSWER_BYTES_MAX = 1_024
+YES = "yes"
+NO = "no"
+
+
+class Probe:
+    """Ask one question at a time. All methods raise CouldNotCheck if the probe does not keep to its protocol."""
+
+    def __init__(self, client: str, process: asyncio.subprocess.Process, log: Path) -> None:
+        self._client = client
+        self._process = process
+        self._log = log
+
+    @classmethod
+    async def start(cls, client: str, command: Sequence[str], log: Path) -> Probe:
+        with log.open("ab") as errors:
+            try:
+                process = await asyncio.create_subprocess_exec(
+                    *dies_with_parent(),
+                    *command,
+                    stdin=subprocess.PIPE,
+                    stdout=subprocess.PIPE,
+                    stderr=errors,
+                    env=python_environment(),
+                    limit=ANSWER_BYTES_MAX,
+                    start_new_session=True,
+                )
+            except OSError as problem:
+                raise CouldNotCheck(f"the probe does not start: {problem}") from None
+        return cls(client, process, log)
+
+    async def close(self) -> None:
+        """End the probe and all that it has started."""
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self._process.pid, signal.SIGKILL)
+        assert self._process.stdin is not None
+        self._process.stdin.close()
+        await self._process.communicate()
+
+    async def attach(self, address: str) -> str | None:
+        """Let the client log in or reattach there. Returns the id of its session, or None if that has failed."""
+        answer = await self._ask(f"attach {address}")
+        return None if answer == NO else answer
+
+    async def ping(self, address: str) -> bool:
+        """Return whether the node at this address serves the client."""
+        answer = await self._ask(f"ping {address}")
+        if answer not in (YES, NO):
+            raise self._failed(f"must answer `ping` with {YES} or {NO}, and has answered {answer!r}")
+        return answer == YES
+
+    async def _ask(self, question: str) -> str:
+        assert self._process.stdin is not None and self._process.stdout is not None
+        self._process.stdin.write(f"{question}\n".encode())
+        try:
+            async with asyncio.timeout(PROBE_ANSWER_WAIT_S):
+                line = await self._process.stdout.readline()
+        except TimeoutError:
+            advice = "It needs a timeout of its own, and must flush its output after each line"
+            raise self._failed(f"has not answered `{question}` in {PROBE_ANSWER_WAIT_S:g} s. {advice}") from None
+        except ValueError:
+            raise self._failed(f"has answered `{question}` with more than {ANSWER_BYTES_MAX:,} bytes") from None
+        if not line:
+            raise self._failed(f"has ended, and has not answered `{question}`. It must read until its input ends")
+        return line.decode(errors="replace").strip()
+
+    def _failed(self, what: str) -> CouldNotCheck:
+        errors = self._log.read_text(errors="replace")[-LOG_SHOWN_CHARS:].strip()
+        return CouldNotCheck(f"the probe of {self._client} {what}." + (f" It has said:\n{errors}" if errors else ""))

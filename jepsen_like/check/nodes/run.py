@@ -1,0 +1,188 @@
+"""One check of the user's nodes from its start to its verdict: the processes, the clients, and waiting for service."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections.abc import Coroutine
+from pathlib import Path
+from typing import Any
+
+from jepsen_like.check.journal import now_ns
+from jepsen_like.check.nodes.client import ROUND_PAUSE_S, Client
+from jepsen_like.check.nodes.cluster import NodeFaults, Nodes
+from jepsen_like.check.nodes.commands import NodeSubject
+from jepsen_like.check.nodes.probe import Probe
+from jepsen_like.check.nodes.story import Broken
+from jepsen_like.check.patience import CHECK_WAIT_MAX_S, PATIENCE_S
+from jepsen_like.check.user_code import CouldNotCheck
+from jepsen_like.cluster.cluster import ClusterError
+from raftstore import RaftstoreError
+from raftstore.local import CONFIG_NAME
+
+LOOK_S = 0.1
+WHAT_A_NODE_MUST_DO = (
+    "The command must run the node {node} of {config} with `Node(..., api=True)`, and wait for the check's bootstrap. "
+    "A script must start the node with `exec`, because the check knows the links of a node by its process."
+)
+
+
+class NodeCheck:
+    """Runs in `directory`. The caller must call `close`, whatever happens."""
+
+    def __init__(self, subject: NodeSubject, directory: Path, seed: int) -> None:
+        self.subject = subject
+        self.began_ns = now_ns()
+        self.nodes = Nodes(subject, directory)
+        self.faults = NodeFaults(self.nodes)
+        self.clients: list[Client] = []  # all that there ever were
+        self.living: list[Client] = []
+        self.asleep: set[str] = set()  # nodes that get no packets, because they are paused or about to be
+        self.attaches = 0
+        self._rng = random.Random(f"{seed}:moves")
+        self._watches: dict[Client, asyncio.Task[None]] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._failure: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    def seconds(self, at_ns: int | None = None) -> float:
+        """Return this time, or the present one, in seconds since the check began."""
+        return ((now_ns() if at_ns is None else at_ns) - self.began_ns) / 1e9
+
+    @property
+    def was_served(self) -> bool:
+        return any(client.story.served for client in self.clients)
+
+    # --- the beginning and the end ------------------------------------------------------------------------------------
+    async def run(self, schedule: Coroutine[Any, Any, None]) -> None:
+        """Carry out the schedule. Raises Broken or CouldNotCheck as soon as any task finds a reason."""
+        await asyncio.wait((self.spawn(schedule), self._failure), return_when=asyncio.FIRST_COMPLETED)
+        if self._failure.done():
+            self._failure.result()
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        def ended(task: asyncio.Task[None]) -> None:
+            self._tasks.discard(task)
+            problem = None if task.cancelled() else task.exception()
+            if problem is not None and not self._failure.done():
+                self._failure.set_exception(problem)
+
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(ended)
+        return task
+
+    async def start(self) -> None:
+        """Return when three nodes are ready."""
+        try:
+            await self.nodes.launch()
+        except RaftstoreError as problem:
+            raise CouldNotCheck(f"the cluster cannot be set up: {problem}") from None
+        self.spawn(self._watch_processes())
+        try:
+            await self.nodes.begin()
+            await self.nodes.wait_ready(self.nodes.nodes)
+        except ClusterError as problem:
+            self._check_processes()
+            raise CouldNotCheck(f"the nodes do not start. {WHAT_A_NODE_MUST_DO}\n{str(problem).strip()}") from None
+
+    async def close(self) -> None:
+        """End all processes."""
+        self._failure.cancel()
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        for client in self._watches:
+            await client.probe.close()
+        await self.nodes.close()
+
+    async def _watch_processes(self) -> None:
+        while True:
+            await asyncio.sleep(LOOK_S)
+            self._check_processes()
+
+    def _check_processes(self) -> None:
+        for node in self.nodes.nodes:
+            if node not in self.faults.down and not self.nodes.is_running(node):
+                said = self.nodes.log_end(node).strip()
+                last_words = f"Its log ends with:\n{said}" if said else "It has printed nothing."
+                raise CouldNotCheck(f"the process of {node} has ended by itself. {last_words}")
+
+    # --- clients ------------------------------------------------------------------------------------------------------
+    def awake(self) -> list[str]:
+        return [node for node in self.nodes.nodes if node not in self.asleep | self.faults.down]
+
+    async def add(self) -> None:
+        """Start another client, which logs in at any node."""
+        number = len(self.clients) + 1
+        name = f"client-{number}"
+        directory = self.nodes.directory
+        command = self.subject.probe.filled(config=directory / CONFIG_NAME, client=name, number=number)
+        client = Client(name, await Probe.start(name, command, directory / f"{name}.log"), self.nodes, self.awake)
+        self.clients.append(client)
+        self.living.append(client)
+        self._watches[client] = self.spawn(client.watch())
+        self.roam(client)
+
+    def roam(self, client: Client) -> None:
+        """Let a client attach at any node. As a real one does, it goes on trying until that has worked."""
+
+        async def keep_trying() -> None:
+            while not await client.attach(self._rng.choice(self.awake())):  # noqa: ASYNC110 - Each turn is an attempt.
+                await asyncio.sleep(ROUND_PAUSE_S)
+            client.is_attaching = False
+            self.attaches += 1
+
+        if not client.is_attaching:
+            client.is_attaching = True
+            self.spawn(keep_trying())
+
+    async def see_off(self, client: Client) -> None:
+        """Let a client whose session has ended try each node, when none may serve it any more. Then end its probe."""
+        while not client.story.is_over(now_ns()):  # noqa: ASYNC110 - The clock sends no event.
+            await asyncio.sleep(LOOK_S)
+        for node in self.nodes.nodes:
+            await client.attach(node)
+            await client.ask_all()
+        watch = self._watches[client]
+        watch.cancel()
+        await asyncio.wait([watch])
+        await client.probe.close()
+        del self._watches[client]
+
+    # --- waiting ------------------------------------------------------------------------------------------------------
+    async def settle(self) -> None:
+        """Wait until all nodes are ready, and each living client is served.
+
+        The patience counts looks and not seconds, and only while all nodes are ready. So a busy machine gets more time.
+        """
+        since_ns = now_ns()
+        lease_s = self.nodes.lease_ms / 1_000
+        deadline = time.monotonic() + CHECK_WAIT_MAX_S + 4 * lease_s
+        calm_looks = 0
+        while time.monotonic() < deadline:
+            await asyncio.sleep(LOOK_S)
+            calm_looks = 0 if await self._unready() else calm_looks + 1
+            waiting = [client for client in self.living if client.is_attaching or not client.is_served(since_ns)]
+            if calm_looks and not waiting:
+                return
+            if calm_looks * LOOK_S > PATIENCE_S + 2 * lease_s:
+                await self._convict_unless_served(waiting[0], since_ns)
+        unready = ", ".join(await self._unready()) or "some nodes"
+        raise CouldNotCheck(f"{unready} did not stay ready. Either the machine is too busy, or the logs say why.")
+
+    async def _unready(self) -> list[str]:
+        statuses = {node: await self.nodes.status(node) for node in self.nodes.nodes}
+        return [node for node, status in statuses.items() if status is None or not status["ready"]]
+
+    async def _convict_unless_served(self, client: Client, since_ns: int) -> None:
+        await client.ask_all()  # A slow probe gets its turn, and one that hangs is reported as such.
+        if client.is_served(since_ns) and not client.is_attaching:
+            return
+        if self.was_served:
+            raise Broken(client.story.unserved(now_ns(), is_attaching=client.is_attaching))
+        question = "ping" if client.session_id else "attach"
+        raise CouldNotCheck(
+            f"no client was ever served. The probe has answered each `{question}` with no, although all nodes are "
+            "ready. Does each node listen at its public_address, which is also the placeholder {address}?"
+        )

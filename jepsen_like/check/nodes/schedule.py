@@ -1,0 +1,103 @@
+"""What the check does to the user's nodes and their clients. The seed decides it.
+
+Each fault strikes the node of one client, which rests: it asks for nothing, and so shows whether the nodes serve it
+again by themselves. Meanwhile the session of another client is ended, and the others roam.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+import time
+from collections.abc import Callable
+from functools import partial
+
+from jepsen_like.check.faults import CRASH, CUT_OFF, DRAIN, PAUSE
+from jepsen_like.check.nodes.client import Client
+from jepsen_like.check.nodes.cluster import ALL_NODES, OUTAGE
+from jepsen_like.check.nodes.run import LOOK_S, NodeCheck
+from jepsen_like.check.patience import CHECK_WAIT_MAX_S, PATIENCE_S
+from jepsen_like.check.schedule import FIRST_CLIENTS, LONG_LEASES, SHORT_LEASES
+from jepsen_like.check.user_code import CouldNotCheck
+
+KINDS = (CRASH, PAUSE, CUT_OFF, DRAIN, OUTAGE)
+
+
+def plan(seed: int, round_number: int) -> list[tuple[str, float]]:
+    """Return each kind of fault once, and how many leases it lasts. In every second round they are short."""
+    rng = random.Random(f"{seed}:faults:{round_number}")
+    kinds = rng.sample(KINDS, len(KINDS))
+    return [
+        (kind, rng.uniform(*(SHORT_LEASES if round_number % 2 or kind == DRAIN else LONG_LEASES))) for kind in kinds
+    ]
+
+
+async def carry_out(check: NodeCheck, seed: int, time_limit_s: float, say: Callable[[str], None]) -> None:
+    """Inflict each kind of fault once, however long that takes, and then more until the time is up."""
+    await check.start()
+    for _ in range(FIRST_CLIENTS):
+        await check.add()
+    await check.settle()
+    rng = random.Random(f"{seed}:clients")
+    end_s = time.monotonic() + time_limit_s
+    round_number = 0
+    while True:
+        for kind, leases in plan(seed, round_number):
+            if round_number and time.monotonic() > end_s:
+                return
+            await _one_fault(check, kind, leases, rng, say)
+        round_number += 1
+
+
+async def _one_fault(
+    check: NodeCheck, kind: str, leases: float, rng: random.Random, say: Callable[[str], None]
+) -> None:
+    for client in check.living:
+        check.roam(client)
+    await check.settle()
+    resting, ending, *roaming = rng.sample(check.living, len(check.living))
+    assert resting.story.served is not None
+    node = resting.story.served.node
+
+    say(f"{check.seconds():6.1f} s  {kind} of {ALL_NODES if kind == OUTAGE else node}")
+    await _inflict(check, kind, node)
+    check.living.remove(ending)
+    end = check.spawn(ending.end())
+    for client in roaming:
+        check.roam(client)
+    await asyncio.sleep(leases * check.nodes.lease_ms / 1_000)
+    if leases > 1 and kind != OUTAGE:
+        await _wait_for_takeover(resting, node)
+    if kind == PAUSE:
+        await resting.ask_while(node, partial(check.faults.resume, node))
+    await check.faults.end_all()
+    check.asleep.clear()
+
+    if check.subject.clients_reattach:
+        for client in check.living:
+            check.roam(client)
+    await check.add()
+    await check.settle()
+    if not (await asyncio.wait([end], timeout=CHECK_WAIT_MAX_S))[0]:
+        raise CouldNotCheck(f"it was not possible to end the session of {ending.name}")
+    await check.see_off(ending)
+
+
+async def _inflict(check: NodeCheck, kind: str, node: str) -> None:
+    faults = check.faults
+    if kind == OUTAGE:
+        await faults.outage()
+        return
+    if kind == PAUSE:  # The first packet that the node finds afterwards shall be one that was sent after the takeover.
+        check.asleep.add(node)
+        await asyncio.gather(*(client.ask_all() for client in check.living))
+    await {CRASH: faults.crash, PAUSE: faults.pause, CUT_OFF: faults.cut_off, DRAIN: faults.drain}[kind](node)
+
+
+async def _wait_for_takeover(client: Client, node: str) -> None:
+    """On a busy machine a takeover takes longer, and the fault would end before it has shown anything."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(PATIENCE_S):
+            while (session := client.story.session) and session.owner == node:  # noqa: ASYNC110 - It is polled.
+                await asyncio.sleep(LOOK_S)

@@ -1,0 +1,121 @@
+"""What was seen of one client, and whether that breaks a promise.
+
+Linearizable reads of the session (looks) and pings that a node has answered (sights) take turns, and never overlap.
+
+- **A stranger.** The epoch grows with each change of owner. So if the looks before and after a sight show the same
+  epoch, the session had that owner from before the ping was sent until its answer. No other node may have answered.
+- **An ended session.** An owner that is cut off does not hear of the end, but its lease ends. So no node may answer a
+  ping that was sent more than a lease after a look has shown the end.
+
+Neither rests on how fast anything runs. A busy machine can hide a mistake, but cannot convict a correct node.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from jepsen_like.check.findings import REMOVAL_LEASES, Finding
+from raftstore import Session, SessionState
+
+TWO = "two nodes served one client"
+STRANGER = "a node served a client that another one owned"
+ENDED = "an ended session was served"
+UNSERVED = "a client was not served in the end"
+
+ASK_OWNS = (
+    "Ask `owns()` for each packet. Callbacks are not enough, because after a pause packets come before them. "
+    "Or does the probe say yes without an answer from that very node?"
+)
+DO_NOT_REVIVE = "The session has begun again. Call `attach` with `create=False`, unless the client has logged in."
+TAKE_UP = (
+    "Take up each session that `on_assigned` names, also when a lease comes back. "
+    "If your clients have to come back by themselves, say so with --reattach."
+)
+
+
+class Broken(Exception):  # noqa: N818 - an outcome
+    """A promise was broken, so there is no need to go on."""
+
+    def __init__(self, finding: Finding) -> None:
+        super().__init__(finding.sentence)
+        self.finding = finding
+
+
+class Look(NamedTuple):
+    asked_ns: int
+    answered_ns: int
+    session: Session
+
+
+class Sight(NamedTuple):
+    asked_ns: int
+    answered_ns: int
+    node: str
+
+
+class Story:
+    """Takes looks and sights in the order of time, and raises Broken as soon as they convict."""
+
+    def __init__(self, client: str, lease_ms: int) -> None:
+        self.client = client
+        self.looks: list[Look] = []
+        self.sights: list[Sight] = []
+        self.served: Sight | None = None  # the last sight that is known to be of the owner
+        self.ended_ns: int | None = None
+        self._grace_ns = REMOVAL_LEASES * lease_ms * 1_000_000
+        self._unjudged: list[Sight] = []  # the sights since the last look
+
+    @property
+    def session(self) -> Session | None:
+        """The session as it was seen last."""
+        return self.looks[-1].session if self.looks else None
+
+    def is_over(self, at_ns: int) -> bool:
+        """Return whether the session has ended so long before this time that no node may serve it."""
+        return self.ended_ns is not None and at_ns > self.ended_ns + self._grace_ns
+
+    def add_sight(self, sight: Sight) -> None:
+        self.sights.append(sight)
+        self._unjudged.append(sight)
+
+    def add_look(self, look: Look) -> None:
+        before = self.session
+        sights, self._unjudged = self._unjudged, []
+        self.looks.append(look)
+        if self.ended_ns is None and look.session.state is SessionState.TERMINATED:
+            self.ended_ns = look.answered_ns
+        for sight in sights:
+            if self.is_over(sight.asked_ns):
+                raise Broken(self._served_after_end(sight, look.session))
+        if before is not None and before.epoch == look.session.epoch:
+            self._judge(sights, before)
+
+    def _judge(self, sights: list[Sight], session: Session) -> None:
+        of_owner = [sight for sight in sights if sight.node == session.owner]
+        for sight in sights:
+            if sight.node != session.owner:
+                also = ", and served it too" if of_owner else ""
+                owner = f"{session.owner} owned it in epoch {session.epoch}{also}"
+                sentence = f"{self.client} was served by {sight.node}, while {owner}"
+                raise Broken(Finding(TWO if of_owner else STRANGER, self.client, sight.answered_ns, sentence, ASK_OWNS))
+            self.served = sight
+
+    def _served_after_end(self, sight: Sight, session: Session) -> Finding:
+        assert self.ended_ns is not None
+        late_ms = (sight.asked_ns - self.ended_ns) // 1_000_000
+        sentence = f"{self.client} was served by {sight.node} {late_ms:,} ms after its session had ended"
+        hint = ASK_OWNS if session.state is SessionState.TERMINATED else DO_NOT_REVIVE
+        return Finding(ENDED, self.client, sight.answered_ns, sentence, hint)
+
+    def unserved(self, at_ns: int, *, is_attaching: bool) -> Finding:
+        """Return the finding that nobody serves this client."""
+        sentence = f"{self.client} is served by no node, although all nodes have long been ready"
+        session = self.session
+        if session is None:
+            hint = "It cannot log in. See the logs of the nodes."
+        elif session.state is SessionState.TERMINATED:
+            hint = f"Its session has ended without the check's order ({session.reason}). Is it renewed?"
+        else:
+            advice = "No node lets it reattach. See their logs." if is_attaching else TAKE_UP
+            hint = f"Its session is {session.state.name} at {session.owner}. {advice}"
+        return Finding(UNSERVED, self.client, at_ns, sentence, hint)

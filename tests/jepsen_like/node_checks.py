@@ -1,0 +1,36 @@
+"""Runs `check --node` on the example VPN, or on a wrong copy of it."""
+
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+from examples.session_vpn.keys import write_keys
+from raftstore.local import python_environment
+
+PYTHON = shlex.quote(sys.executable)
+WRONG_NODES = shlex.quote(str(Path(__file__).with_name("wrong_nodes.py")))
+ARGUMENTS = "node {config} {node} nodes.keys"
+NODE = f"{PYTHON} -m examples.session_vpn {ARGUMENTS}"
+PROBE = f"{PYTHON} -m examples.session_vpn probe alice.user"
+
+
+def wrong(name):
+    return f"{PYTHON} {WRONG_NODES} {name} {ARGUMENTS}"
+
+
+def check(directory, *more, node=NODE, probe=PROBE):
+    """Return the exit status and the output of one round of faults."""
+    write_keys(directory, ["alice"])
+    words = ["check", "--node", node, "--probe", probe, "--time-limit", "1", *more]
+    done = subprocess.run(
+        [sys.executable, "-m", "jepsen_like", *words],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        check=False,
+        cwd=directory,
+        env=python_environment(),
+    )
+    assert "Traceback" not in done.stdout, done.stdout
+    return done.returncode, done.stdout

@@ -1,0 +1,49 @@
+"""The command `check --node` passes the example VPN, and refuses what it cannot check."""
+
+import json
+import re
+
+import pytest
+from click.testing import CliRunner
+
+from jepsen_like.check.nodes.schedule import KINDS
+from jepsen_like.cli import main
+from tests.jepsen_like.node_checks import check
+
+
+def test_the_example_is_valid_under_each_kind_of_fault(tmp_path):
+    status, said = check(tmp_path)
+    assert status == 0, said
+    assert "\nVALID: " in said
+    assert all(f"1 x {kind}" in said for kind in KINDS)
+    assert "9 added, 5 ended" in said
+    run = tmp_path / "store" / "latest"
+    assert json.loads((run / "results.json").read_text())["valid"] is True
+    assert "client-9" in (run / "ownership.html").read_text()
+    assert re.search(r"serving alice\.\w+", (run / "vpn-1.log").read_text())
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        (["--node", "true"], "--node needs --probe"),
+        (["--node", "", "--probe", "true"], "--node needs a command"),
+        (["--node", "true 'x", "--probe", "true"], "--node is no command line: No closing quotation"),
+        (["--node", "./nothing", "--probe", "true"], "--node begins with ./nothing, which is no program"),
+        (["--node", "true", "--probe", "mine:passes"], "--probe begins with mine:passes, which is no program"),
+        (["--node", "true {id}", "--probe", "true"], "--node has no placeholder {id}; use {config}, {node}"),
+        (["--node", "true", "--probe", "true {node}"], "--probe has no placeholder {node}"),
+        (["mine:Gateway", "--node", "true", "--probe", "true"], "--node takes no gateway"),
+        (["mine:Gateway", "--reattach"], "--reattach goes only with --node"),
+    ],
+)
+def test_a_wrong_argument_is_named(words, said):
+    result = CliRunner().invoke(main, ["check", *words])
+    assert result.exit_code == 254
+    assert said in result.output
+
+
+def test_a_command_that_does_not_start_is_shown_with_its_last_words(tmp_path):
+    status, said = check(tmp_path, node="sh -c 'echo there is no {node}.key; exit 1'")
+    assert status == 2
+    assert re.search(r"COULD NOT CHECK: the process of (vpn-\d) has ended by itself.*\nthere is no \1.key", said)

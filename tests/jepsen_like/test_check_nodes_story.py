@@ -1,0 +1,80 @@
+"""What convicts a node that is no gateway, and what a probe must not do."""
+
+import asyncio
+
+import pytest
+
+from jepsen_like.check.nodes import probe, story
+from jepsen_like.check.nodes.probe import Probe
+from jepsen_like.check.nodes.story import Broken, Look, Sight, Story
+from jepsen_like.check.user_code import CouldNotCheck
+from raftstore import Session, SessionState
+from tests.jepsen_like.node_checks import check
+
+LEASE_MS = 1_000
+ENDED = SessionState.TERMINATED
+
+
+def tell(*steps):
+    """Each step takes a second. A text is a node that has answered a ping, and a tuple is (owner, epoch, state)."""
+    told = Story("alice", LEASE_MS)
+    for second, step in enumerate(steps):
+        times = (second * 10**9, (second + 1) * 10**9 - 1)
+        if isinstance(step, str):
+            told.add_sight(Sight(*times, step))
+        else:
+            owner, epoch, state = (*step, SessionState.ATTACHED)[:3]
+            told.add_look(Look(*times, Session("id", state, owner, epoch, second, None, 0, 0)))
+    return told
+
+
+@pytest.mark.parametrize(
+    ("steps", "kind"),
+    [
+        ([("a", 1), "a", "b", ("a", 1)], story.TWO),
+        ([("a", 1), "b", ("a", 1)], story.STRANGER),
+        ([("a", 1, ENDED), "a", "a", "a", ("a", 1, ENDED)], story.ENDED),
+        ([("a", 1, ENDED), ("a", 1, ENDED), ("b", 2), "b", ("b", 2)], story.ENDED),
+    ],
+)
+def test_what_convicts(steps, kind):
+    with pytest.raises(Broken) as broken:
+        tell(*steps)
+    assert broken.value.finding.kind == kind
+
+
+def test_sights_during_a_move_prove_nothing_even_if_the_session_has_come_back():
+    assert tell(("a", 1), "a", "b", "a", ("a", 3)).served is None
+
+
+def test_an_owner_may_serve_an_ended_session_until_its_lease_is_over():
+    assert tell(("a", 1, ENDED), "a", ("a", 1, ENDED)).served.node == "a"
+
+
+@pytest.mark.parametrize(
+    ("script", "said"),
+    [
+        ("echo no key >&2", "has ended, and has not answered `ping there`.*\nno key"),
+        ("read line; echo maybe", "must answer `ping` with yes or no, and has answered 'maybe'"),
+        ("cat /dev/zero", "with more than 1,024 bytes"),
+        ("sleep 600", "has not answered `ping there` in 0.1 s.*flush"),
+    ],
+)
+def test_a_probe_that_breaks_its_protocol_is_named(script, said, tmp_path, monkeypatch):
+    async def main():
+        started = await Probe.start("alice", ["sh", "-c", script], tmp_path / "log")
+        try:
+            with pytest.raises(CouldNotCheck, match=said):
+                await started.ping("there")
+        finally:
+            await started.close()
+
+    if "sleep" in script:
+        monkeypatch.setattr(probe, "PROBE_ANSWER_WAIT_S", 0.1)
+    asyncio.run(main())
+
+
+def test_a_probe_that_never_sees_service_gets_no_verdict(tmp_path):
+    status, said = check(tmp_path, probe="sh -c 'while read line; do echo no; done'")
+    assert status == 2
+    assert "COULD NOT CHECK: no client was ever served. The probe has answered each `attach` with no" in said
