@@ -2,16 +2,27 @@
 
 from typing import NamedTuple
 
+import pytest
+
 
 class Release(NamedTuple):
     commit: str
     needs_upgrade: bool = False  # Its nodes cannot work with today's. `raftstore upgrade` converts their data.
+    has_new_data_format: bool = True  # Otherwise it writes its log and ends it as the release before does.
 
 
 RELEASES = [
     Release("07bbe2d", needs_upgrade=True),
     Release("e376b77"),
-    Release("4f510df"),
+    Release("4f510df", has_new_data_format=False),
 ]
 
 ROLLING = [release for release in RELEASES if not release.needs_upgrade]
+
+# Each release with whether its nodes are killed. A graceful shutdown is tested once for each data format.
+ENDINGS = [
+    pytest.param(release, kill, id=f"{release.commit}-{'killed' if kill else 'stopped'}")
+    for release in RELEASES
+    for kill in (False, True)
+    if kill or release.has_new_data_format
+]

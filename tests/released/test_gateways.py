@@ -16,6 +16,7 @@ from tests.released.releases import ROLLING
 from tests.released.trees import PRESENT
 
 CLIENT = "alice"
+REPLACED_LINES = re.compile(r"(?m)^(api = |\[timing\]|lease_ttl_ms = |election_timeout_|heartbeat_interval_ms = ).*\n")
 
 
 @pytest.fixture
@@ -35,7 +36,7 @@ def gateways(released, network):
     with Cluster(released, *hosts, *tunnel) as cluster:
         text = cluster.config.read_text().replace('"eth0"', '"outer"').replace('"eth1"', '"inner"')
         # Unix sockets can be reached from outside of the hosts, and a busy machine needs a longer lease.
-        cluster.config.write_text(re.sub(r"(?m)^(api = |\[timing\]|lease_ttl_ms = ).*\n", "", text) + SETTINGS)
+        cluster.config.write_text(REPLACED_LINES.sub("", text) + SETTINGS)
         for node_id, host in zip(cluster.ids, network.gateways, strict=True):
             make_device(host)
             cluster.enter[node_id] = host.enter

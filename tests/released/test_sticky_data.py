@@ -3,14 +3,13 @@
 import pytest
 
 from tests.released.opening import write_and_open
-from tests.released.releases import RELEASES, ROLLING
+from tests.released.releases import ENDINGS, ROLLING
 from tests.released.trees import LONGER_RENEWAL, plant
 
 STICKY = ("--strategy", "sticky", "--nodes", 2)
 
 
-@pytest.mark.parametrize("kill", [False, True], ids=["stopped", "killed"])
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize(("release", "kill"), ENDINGS)
 def test_all_is_there(release, kill, tree_of):
     write_and_open(release, tree_of(release), *STICKY, kill=kill)
 
