@@ -63,14 +63,14 @@ class Components:
         # That is the default. But unless it is written out, some generated clients fail on a key that they do not know.
         return _with(schema, additionalProperties=True, description=inspect.getdoc(kind))
 
-    def of_arguments(self, name: str, arguments: Arguments) -> Schema:
+    def of_arguments(self, name: str, arguments: Arguments, *, nullable: bool = False) -> Schema:
         """Return the schema of an object that holds these arguments and no others."""
         properties = {
             key: _with(self.of_argument(argument), description=argument.description)
             for key, argument in arguments.items()
         }
         schema = _object(properties, (key for key, argument in arguments.items() if argument.required))
-        return self._named(name, {**schema, "additionalProperties": False})
+        return self._named(name, _with(schema, additionalProperties=False, nullable=nullable or None))
 
     def of_argument(self, argument: Argument) -> Schema:
         """Return the schema of one argument."""

@@ -119,10 +119,12 @@ def _parameter(name: str, place: str, argument: Argument, components: Components
 
 
 def _request_body(route: Route, components: Components) -> Json:
-    schema = components.of_arguments(f"{route.name[0].upper()}{route.name[1:]}Body", route.takes)
-    example = {name: argument.example for name, argument in route.takes.items() if argument.example is not None}
+    is_required = any(argument.required for argument in route.takes.values())
+    name = f"{route.name[0].upper()}{route.name[1:]}Body"
+    schema = components.of_arguments(name, route.takes, nullable=not is_required)  # null is like no body
+    example = {key: argument.example for key, argument in route.takes.items() if argument.example is not None}
     return {
-        "required": any(argument.required for argument in route.takes.values()),
+        "required": is_required,
         "content": {"application/json": {"schema": schema, "example": example}},
     }
 

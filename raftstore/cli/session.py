@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import IO, TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any
 
 import click
 from rich.table import Table
@@ -23,12 +23,13 @@ from raftstore.cli.output import (
     table_of_one,
 )
 from raftstore.cli.owner import ask_owner
-from raftstore.cli.target import Option, Target, api_command
+from raftstore.cli.target import STDIN, Option, Target, api_command
 from raftstore.client import Placed
 from raftstore.errors import InvalidArgument, RaftstoreError, Rejected
 from raftstore.ops import NUMBER_MAX, SESSION_VALUE_BYTES_MAX, is_id
 from raftstore.status import Explanation, SessionJson
 from raftstore.system.durations import format_exact_duration
+from raftstore.system.text_files import expanded
 from raftstore.system.time_options import Duration
 from raftstore.types import POLICIES, Binding, Reason, SessionState
 
@@ -78,10 +79,13 @@ _policy = click.option(
 )
 
 
-def _read_value(ctx: click.Context, param: click.Parameter, file: IO[bytes] | None) -> bytes | None:
+def _read_value(ctx: click.Context, param: click.Parameter, name: str | None) -> bytes | None:
     """A value comes from a file, because everybody on the machine can read the arguments of a command."""
-    value = None if file is None else file.read(SESSION_VALUE_BYTES_MAX + 1)
-    if value is not None and len(value) > SESSION_VALUE_BYTES_MAX:
+    if name is None:
+        return None
+    with click.open_file(name if name == STDIN else str(expanded(name)), "rb") as file:
+        value: bytes = file.read(SESSION_VALUE_BYTES_MAX + 1)
+    if len(value) > SESSION_VALUE_BYTES_MAX:
         raise click.BadParameter(f"a value has at most {SESSION_VALUE_BYTES_MAX} bytes, and this file has more")
     return value
 
@@ -90,7 +94,7 @@ def _value_option(required: bool = False) -> Option:
     return click.option(
         "--value-file",
         "value",
-        type=click.File("rb"),
+        metavar="FILE",
         required=required,
         callback=_read_value,
         help=f"The file with the session's value, of at most {SESSION_VALUE_BYTES_MAX} bytes, or - for standard input.",
@@ -338,8 +342,9 @@ def explain(target: Target, session_id: str) -> None:
     found = ask_owner(target, session_id, look) if target.config.is_sticky else target.ask(look)
     if found["session"] is None:  # The cluster has forgotten it between the two questions.
         raise Rejected(Reason.SESSION_NOT_FOUND, session_id=session_id)
-    if found["session"]["state"] == "ATTACHED" and found["owner"] != found["node"] and not found.get("unserved"):
-        found["unserved"] = _ask_why_unserved(target, session_id, found["session"]["owner"])
+    owner = found["session"]["owner"]
+    if found["session"]["state"] == "ATTACHED" and owner != found.get("node") and not found.get("unserved"):
+        found["unserved"] = _ask_why_unserved(target, session_id, owner)
     show(target.output, found, _explanation(found, found["session"]))
 
 

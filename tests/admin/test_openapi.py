@@ -34,8 +34,8 @@ OPERATION_IDS = """
     attachSession bootstrapCluster changeMap changeMapping changeTable createSession detachSession drainNode
     explainSession failoverNode failoverSession getAuditHead getLiveness getMap getMapping getMetrics getOpenApi
     getOutcome getReadiness getSession getSnapshot getStatus isolateNode listAuditFiles listSessions migrateSession
-    newSession ownsSession readAuditFile readTable reattachSession renewSession resumeSession streamAudit
-    terminateSession transferLeadership
+    newSession ownsSession readAuditFile readTable reattachSession renewSession resumeSession setSessionValue
+    streamAudit terminateSession transferLeadership
 """.split()  # noqa: SIM905
 
 
@@ -132,8 +132,9 @@ def test_the_server_and_the_schema_take_the_example_of_a_body(api, route):
 def test_the_map_and_the_audit_events_have_the_keys_of_their_sources(api):
     """Schemathesis cannot tell, because a map may have other keys, and it reads no streams."""
     keys = {name: set(schema["properties"]) for name, schema in api["components"]["schemas"].items()}
-    shown = map_as_dict(ClusterMap(1, "c", 2, (Member("vpn-1", "192.0.2.1:7400"),), ()).with_revoked({"alice": 1}))
-    assert keys["ClusterMap"] == shown.keys()
+    first = ClusterMap(1, "c", 3, (Member("vpn-1", "192.0.2.1:7400"),), ()).with_revoked({"alice": 1})
+    shown = map_as_dict(first)
+    assert keys["ClusterMap"] == map_as_dict(first.with_public_addresses({"vpn-1": "vpn.example:4500"})).keys()
     assert keys["Member"] == shown["members"][0].keys()
     assert keys["AuditEvent"] == {*LEVEL_2.columns, "from", "to"}
 

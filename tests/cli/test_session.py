@@ -68,6 +68,7 @@ def test_a_value_comes_from_a_file_and_is_never_shown(cluster: FakeCluster, tmp_
     file.write_bytes(bytes(513))
     refused = cluster.run("session", "create", "t", "--value-file", str(file))
     assert refused.exit_code == 2 and "at most 512 bytes" in refused.stderr
+    assert "No such file" in cluster.run("session", "create", "t", "--value-file", str(tmp_path / "none")).stderr
 
 
 def test_explain_asks_the_owner_whether_it_acts(cluster: FakeCluster) -> None:

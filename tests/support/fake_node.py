@@ -260,7 +260,7 @@ class FakeNode(SessionOps):
         if session is None:
             refusal = {"reason": "SESSION_NOT_FOUND", "detail": ""}
             return {"session": None, "owned_since_index": None, "reattach_here": "would be refused"} | refusal
-        who = {"owner": session.owner, "node": self.node_id, "unserved": self.why_unserved}
+        who = {"node": self.node_id, "unserved": self.why_unserved}
         return {"session": session.as_dict(), "owned_since_index": 17, "reattach_here": "OWNERSHIP_CONFLICT"} | who
 
     def outcome(self, op_id: OpId) -> dict[str, Any] | None:
