@@ -17,6 +17,7 @@ from typing import Any
 
 from jepsen_like.checkers import (
     acknowledged,
+    attach_rules,
     audit_chain,
     availability,
     cluster_time,
@@ -47,6 +48,7 @@ CHECKERS: dict[str, Checker] = {
     cluster_time.NAME: cluster_time.check,
     shared_table.NAME: shared_table.check,
     eras.NAME: eras.check,
+    attach_rules.NAME: attach_rules.check,
 }
 ONE_BY_ONE = (linearizable.NAME, versions.NAME, leaders.NAME, shared_table.NAME)
 WITH_A_TRAIL = (acknowledged.NAME, cluster_time.NAME)  # These judge only the last cluster of a run.

@@ -28,8 +28,7 @@ TIMEOUTS_MS = (None, None, None, 20, 100, 400)
 ASKED_AGAIN_MS = (50, 400, 3_000)  # how long after OutcomeUnknown a caller asks what became of the operation
 SHORT_TTL_MS = 4_500  # a session with less time left may end while its callers still try
 RETURNS = 5  # how often callers ask for a session around the moment at which it ends
-
-ARRIVALS = 0.15  # the share of calls in which a client has arrived at a node, and may have come from another one
+NO_SLOT = -1  # of a session that the callers have nothing to do with
 
 Call = Callable[[], Awaitable[Session]]
 Taken = Callable[[OpId, int, str], None]  # the id of the operation, its deadline and its session
@@ -74,6 +73,7 @@ class SimLoad:
         self.plan = world.plan
         self.known = [Known(slot) for slot in range(world.plan.keys)]
         self.begun = 0
+        self.on_arrival: Callable[[Process, Known, Random], object] = lambda process, known, rng: None
         self._waiting: dict[int, tuple[Process, str]] = {}  # by caller: whom it asked, and for what
         self._free: list[int] = []
         self._processes = 0
@@ -88,8 +88,8 @@ class SimLoad:
             return
         known = rng.choice(self.known)
         arrival_rng = Random(f"arrival:{salt}")  # The rest of the run does not depend on it.
-        if arrival_rng.random() < ARRIVALS and (known.session is not None or not self.plan.is_sticky):
-            process.loop.run(process.loop.create_task, self._arrive(process, known, arrival_rng))
+        if arrival_rng.random() < self.plan.arrivals and (known.session is not None or not self.plan.is_sticky):
+            self.on_arrival(process, known, arrival_rng)
             return
         session = known.session
         if session is None:
@@ -194,18 +194,19 @@ class SimLoad:
     ) -> None:
         """Ask a node for one operation, and note in the history what was asked and what was answered."""
         call, value = self._build(process, known, kind, rng, to)
-        taken, done = self._note_call(process, known, kind, value, rng, then)
+        taken, noted = self._note_call(process, known, kind, value, rng)
+
+        def done(outcome: str, reason: str | None, session: Session | None) -> None:
+            noted(outcome, reason, session)
+            if outcome == "ok" and session is not None and kind in BINDS and session.state is SessionState.ATTACHED:
+                self.bound(process, session)
+            then(outcome, reason)
+
         leaves = rng.random() < self.plan.clients_leave and kind not in ("get", "get-local")
         process.loop.run(self._start, process, kind, call, taken, done, rng.expovariate(1 / 15) if leaves else None)
 
     def _note_call(
-        self,
-        process: Process,
-        known: Known,
-        kind: str,
-        value: dict[str, Any],
-        rng: Random,
-        then: Callable[[str, str | None], None] = lambda kind, reason: None,
+        self, process: Process, known: Known, kind: str, value: dict[str, Any], rng: Random
     ) -> tuple[Taken, Done]:
         """Write into the history what is asked. Returns what to call when the node has taken it, and at the end."""
         number, key = self._take_process(), value.pop("session_id", known.key)
@@ -233,40 +234,35 @@ class SimLoad:
             elif op_ids:
                 for after_ms in ASKED_AGAIN_MS:
                     self.world.later(after_ms * MS, self._ask_again, process, op_ids[0], invoke["key"])
-            if outcome == "ok" and session is not None and kind in BINDS and session.state is SessionState.ATTACHED:
-                process.gateway.begin(session.session_id, session.epoch)
             if outcome == "ok" and session is not None and kind in ("create", "revive", "renew"):
                 self.expiry(process, known, session, rng)
             del self._waiting[number]
-            then(outcome, reason)
 
         return taken, done
 
-    async def _arrive(self, process: Process, known: Known, rng: Random) -> None:
-        """A client has arrived at that node, which attaches its session. The history has each step as a call."""
+    def noted(self, process: Process, rng: Random) -> Node:
+        """Return the node of that process for a program, whose operations are then calls in the history.
+
+        Of an `attach`, the history gets each step.
+        """
         node = copy(process.node)
 
         async def ask(op: ops.Operation, fields: tuple[Any, ...], timeout_ms: int | None) -> Session:
-            def call() -> Awaitable[Session]:
-                return Node._do(node, op, fields, timeout_ms)
-
             if op is ops.attach:
-                return await call()
+                return await Node._do(node, op, fields, timeout_ms)
             asked: dict[str, Any] = {field.name: value for field, value in zip(op.fields, fields, strict=True)}
             binding = asked["binding"]
             asked |= {"binding": None if binding is None else binding.transport_id, "timeout_ms": None}
+            known = next((known for known in self.known if known.key == asked["session_id"]), Known(NO_SLOT))
             taken, done = self._note_call(process, known, op.name, asked, rng)
-            return await observe(process, op.name, call, taken, done)
+            return await observe(process, op.name, lambda: process.node._do(op, fields, timeout_ms), taken, done)
 
         node._do = ask  # type: ignore[method-assign]
-        # The checkers must know that its owner may hand the session over now, as in a drain.
-        self.world.record("observer", "info", "drain", key=known.key, node=process.node_id)
-        binding = self._binding(rng)
-        assert binding is not None
-        nonce = rng.choice((None, 1, self.world.scheduler.now))
-        with suppress(RaftstoreError):
-            session = await node.attach(known.key, binding=binding, nonce=nonce, timeout_ms=rng.choice((None, 9_000)))
-            process.gateway.begin(session.session_id, session.epoch)
+        return node
+
+    def bound(self, process: Process, session: Session) -> None:
+        """A caller at that node was told that the session is bound there, so the program serves its client."""
+        process.gateway.begin(session.session_id, session.epoch)
 
     def _start(
         self, process: Process, kind: str, call: Call, taken: Taken, done: Done, leaves_after_ms: float | None
@@ -314,7 +310,7 @@ class SimLoad:
         if rng.random() < 0.05:
             version = max(1, version + rng.choice((-1, 1)))
         timeout = rng.choice(TIMEOUTS_MS)
-        binding = self._binding(rng)
+        binding: Binding | None = self.new_binding(rng)
         value: dict[str, Any] = {"timeout_ms": timeout}
         if kind in ("create", "revive", "reattach", "resume", "failover"):
             if kind != "reattach" and rng.random() < 0.15:
@@ -344,7 +340,7 @@ class SimLoad:
         method: Any = {"reattach": node.reattach, "resume": node.resume, "failover": node.failover}[kind]
         return lambda: method(key, expected_version=version, binding=binding, timeout_ms=timeout), value
 
-    def _binding(self, rng: Random) -> Binding | None:
+    def new_binding(self, rng: Random) -> Binding:
         self._bindings += 1
         return Binding(f"t{self._bindings}", "udp", f"198.51.100.{rng.randrange(250)}:4500")
 

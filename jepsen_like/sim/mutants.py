@@ -7,6 +7,7 @@ nothing of it. The mutants are defined by subject in `defects_*`. This file join
 from __future__ import annotations
 
 from jepsen_like.sim.defects import Mutant
+from jepsen_like.sim.defects_attach import ATTACH_MUTANTS
 from jepsen_like.sim.defects_gateway import GATEWAY_MUTANTS
 from jepsen_like.sim.defects_members import MEMBER_MUTANTS
 from jepsen_like.sim.defects_modes import MODE_MUTANTS
@@ -18,6 +19,7 @@ from jepsen_like.sim.defects_service import SERVICE_MUTANTS
 from jepsen_like.sim.defects_storage import STORAGE_MUTANTS
 
 MUTANTS: dict[str, Mutant] = {
+    **ATTACH_MUTANTS,
     **GATEWAY_MUTANTS,
     **MEMBER_MUTANTS,
     **MODE_MUTANTS,

@@ -133,6 +133,7 @@ class Plan:
     splits: float = 0.0  # chance that a message arrives before the next one that was sent with it
     bounds: dict[str, int] = field(default_factory=dict)  # bounds of the product that are smaller than usual
     takeover: str = "manual"  # with "auto" the living nodes take over from lost ones by themselves
+    arrivals: float = 0.15  # the share of calls in which a client arrives at a node, which calls `attach`
     begins_again: float = 0.0  # chance that callers want the id of an ended session again
     leaves_broken: bool = False  # whether a minority stays broken at first when the run ends
     is_upgraded: bool = False  # whether the cluster begins with an old release, and a newer one exists

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 from jepsen_like import history, store
 from jepsen_like.checkers.compose import check_all
 from jepsen_like.checkers.verdict import Errors, worst
+from jepsen_like.sim.arrivals import Arrivals
 from jepsen_like.sim.attaches import Attaches
 from jepsen_like.sim.bounds import small_bounds
 from jepsen_like.sim.causes import Causes
@@ -68,12 +69,19 @@ def _watched_clients(world: World) -> SimLoad:
     return Crowd(world, mode) if world.plan.is_calm else Clients(world, mode)
 
 
+def _callers(world: World) -> SimLoad:
+    """Make the callers and the clients of a run without gateways."""
+    load = SimLoad(world)
+    load.on_arrival = Arrivals(load).arrive
+    return load
+
+
 class Simulation:
     """Callers and faults at work on one world, and a supervisor who restarts what has failed. Use once."""
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self.load = _watched_clients(world) if world.plan.has_gateways else SimLoad(world)
+        self.load = _watched_clients(world) if world.plan.has_gateways else _callers(world)
         self.rivals = Rivals(self.load)
         self.operators = Operators(self.load)
         self.faults = Faults(self.rivals)

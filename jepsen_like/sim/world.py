@@ -88,6 +88,7 @@ class World:
             self.kernels.are_healthy, self.kernels.steady_s = True, plan.change_ms / 1_000
         self.machines: dict[str, SimMachine] = {}  # also those of nodes that were removed from the cluster
         self.machine_list: list[SimMachine] = []
+        self.started: list[Process] = []  # also those that have ended
         self._reaches: dict[str, bool] = {}
         self._deaf: dict[str, bool] = {}
         self._risky_until: dict[int, int] = {}  # by number, until when a change of the members may still be decided
@@ -292,6 +293,7 @@ class World:
             machine.start()
             self.note_reach()
             assert machine.process is not None
+            self.started.append(machine.process)
             self.on_started(machine.process)
 
     def kill(self, machine: SimMachine) -> None:

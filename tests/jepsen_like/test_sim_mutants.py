@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from jepsen_like.sim import (
+    defects_attach,
     defects_gateway,
     defects_members,
     defects_modes,
@@ -24,6 +25,7 @@ from jepsen_like.sim.run import Options, run_plan, run_seed
 from jepsen_like.sim.schedules import SCHEDULES, run_schedule
 
 TABLES = (
+    defects_attach.ATTACH_MUTANTS,
     defects_gateway.GATEWAY_MUTANTS,
     defects_members.MEMBER_MUTANTS,
     defects_modes.MODE_MUTANTS,

@@ -1,0 +1,211 @@
+"""Did each call of `attach` keep its rules?
+
+A call is judged by what its node knew, so only the simulator can record it. Each call is one event `attach`:
+
+    asked       the arguments: binding, nonce, create, expected_epoch, ttl_ms, policy and timeout_ms
+    version     of the session at that node when the call began, or 0
+    looked      whether the first linearizable read has succeeded
+    first       the session at that first look, or null
+    steps       the operations that the call has asked for. Each has its `op`, the session as it was `seen` before, the
+                other calls that were `waiting` at that node (the indexes of their events), and how it ended
+    end         null, or how the call ended
+
+The end of a step or a call has `outcome` (ok, fail or info), `reason` and `session`. That of a call also has:
+
+    took_ms     by the node's clock
+    last        the session as the node knew it then
+    counted     whether the node has counted a refusal with this reason during the call
+    unreleased  whether a program has failed to release a session during the call
+    blind       whether a read of the call has failed, or the node has installed a snapshot
+
+An event `freeze` tells that a move has begun: `to` which node, with which `version` and `nonce` of the session, and
+whether that node has `asked` for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from jepsen_like.checkers.verdict import Errors, Verdict
+from jepsen_like.history import Event, Finals
+
+NAME = "attach_rules"
+UNDID_AN_END = "attach brought about a session that it must not"
+IGNORED_TERMS = "attach did not go by its arguments"
+WRONG_WINNER = "a race was not decided by the highest nonce"
+WRONG_ANSWER = "the answer of attach does not say what has happened"
+NO_TRACE = "a refusal was neither audited nor counted"
+
+BEGINS = ("create", "revive")
+# Another request was faster, or has to finish first. None of these ends a call that has time and an unused nonce.
+OF_A_RACE = (
+    *("OWNERSHIP_CONFLICT", "VERSION_MISMATCH", "SESSION_FROZEN"),
+    *("SESSION_EXISTS", "INVALID_TRANSITION", "OWNER_STILL_LIVE"),
+)
+GRAIN_MS = 2  # Timeouts are rounded down to whole milliseconds.
+
+Fields = Mapping[str, Any]
+Finding = tuple[str, str]  # the kind of error, and what the call did
+
+
+class Call:
+    """One event `attach`, with the moves of its session to its node."""
+
+    def __init__(self, event: Event, freezes: Sequence[Fields]) -> None:
+        value = event["value"]
+        self.event = event
+        self.asked: Fields = value["asked"]
+        self.nonce: int | None = self.asked["nonce"]
+        self.has_looked: bool = value["looked"]
+        self.first: Fields | None = value["first"]
+        self.steps: Sequence[Fields] = value["steps"]
+        self.end: Fields = value["end"] or {}
+        self.outcome: str | None = self.end.get("outcome")
+        self.reason: str | None = self.end.get("reason")
+        self.freezes = [freeze for freeze in freezes if freeze["version"] > value["version"]]
+
+    def is_used_up(self, session: Fields | None) -> bool:
+        """Whether the session has seen the nonce of this call, or a higher one."""
+        return session is not None and self.nonce is not None and self.nonce <= session["nonce"]
+
+    def is_repeated(self, session: Fields | None) -> bool:
+        """Whether the session is bound just as this call wants it."""
+        if session is None or session["owner"] != self.event["node"]:
+            return False
+        return session["binding"] == self.asked["binding"] and self.nonce in (None, session["nonce"])
+
+    @property
+    def had_time(self) -> bool:
+        return bool(self.end["took_ms"] < self.asked["timeout_ms"] - GRAIN_MS)
+
+    @property
+    def promises_no_effect(self) -> bool:
+        """Whether it was refused. Nothing is left of the steps before a session's end, so that refusal allows them."""
+        return self.outcome == "fail" and self.reason != "SESSION_TERMINATED"
+
+    def __str__(self) -> str:
+        event = self.event
+        told = f"{self.outcome or 'no answer'} {self.reason or ''}".rstrip()
+        return f"attach of {event['key']} at {event['node']} (event {event['index']}, nonce {self.nonce}, {told})"
+
+
+def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
+    """Check all calls of `attach`. "not checked" if none was recorded."""
+    errors = Errors(UNDID_AN_END, IGNORED_TERMS, WRONG_WINNER, WRONG_ANSWER, NO_TRACE)
+    moves = [event for event in history if event["process"] == "observer" and event["f"] == "freeze"]
+    freezes: dict[tuple[str, str], list[Fields]] = {}  # by session and target
+    for move in moves:
+        freezes.setdefault((move["key"], move["value"]["to"]), []).append(move["value"])
+    calls = {
+        event["index"]: Call(event, freezes.get((event["key"], event["node"]), ()))
+        for event in history
+        if event["process"] == "observer" and event["f"] == "attach"
+    }
+    for call in calls.values():
+        findings = [*_ends(call), *_terms(call), *_steps_in_a_race(call, calls)]
+        if call.end:
+            findings += [*_first_look(call), *_answer(call), *_trace(call)]
+        for kind, what in findings:
+            errors.add(kind, f"{call} {what}")
+    for move in moves:
+        if move["value"]["asked"] and not any(_explains(call, move) for call in calls.values()):
+            what = f"{move['key']} was handed over to {move['value']['to']} (event {move['index']})"
+            errors.add(WRONG_WINNER, f"{what}, but each call there was refused, was over or had a used nonce")
+    stats = {"calls": len(calls), "moves": len(moves)}
+    return errors.verdict(NAME, stats, not_checked="" if calls else "no call of attach was recorded")
+
+
+def _ends(call: Call) -> Iterator[Finding]:
+    """A call never undoes an end that it has waited for, and with `create=False` no end at all."""
+    has_lived = call.first is not None and call.first["lives"]
+    for step in call.steps:
+        if step["op"] in BEGINS and not call.asked["create"]:
+            yield UNDID_AN_END, f"asked for a {step['op']}, although it had create=False"
+        if step["op"] in BEGINS and has_lived:
+            yield UNDID_AN_END, f"asked for a {step['op']}, although the session lived at its first look"
+        if step["op"] == "failover" and step["seen"]["policy"] == "terminate":
+            yield UNDID_AN_END, "asked for the failover of a session with the policy terminate"
+    life_ms = call.first["created_at_ms"] if call.first is not None and has_lived else None
+    if call.outcome == "ok" and life_ms not in (None, call.end["session"]["created_at_ms"]):
+        yield UNDID_AN_END, "returned another life of the session than that of its first look"
+
+
+def _terms(call: Call) -> Iterator[Finding]:
+    """A session gets the binding of the call, and a new one also its time to live and its policy."""
+    for step in call.steps:
+        if step["op"] in BEGINS and step["outcome"] == "ok":
+            for name in ("ttl_ms", "policy"):
+                if call.asked[name] not in (None, step["session"][name]):
+                    yield IGNORED_TERMS, f"made a session with the {name} {step['session'][name]}"
+    if call.outcome == "ok" and call.end["session"]["binding"] != call.asked["binding"]:
+        yield IGNORED_TERMS, f"returned the binding {call.end['session']['binding']}"
+
+
+def _first_look(call: Call) -> Iterator[Finding]:
+    """The first look alone decides whether the epoch is wrong, and whether the request is a replay."""
+    first = call.first
+    is_refused_at_once = call.outcome == "fail" and not call.steps
+    is_wrong_epoch = first is not None and call.asked["expected_epoch"] not in (None, first["epoch"])
+    if is_wrong_epoch and not is_refused_at_once:
+        yield IGNORED_TERMS, f"went on, although it expected the epoch {call.asked['expected_epoch']}"
+    if call.reason == "EPOCH_MISMATCH" and not is_wrong_epoch:
+        yield WRONG_ANSWER, "found the epoch that it expected"
+    if call.is_used_up(first) and not call.is_repeated(first) and not is_refused_at_once:
+        yield WRONG_WINNER, "went on, although its nonce was used up at its first look"
+    if call.reason == "REPLAY_DETECTED" and not call.is_used_up(first):
+        yield WRONG_ANSWER, "had a fresh nonce at its first look"
+    if call.reason == "REPLAY_DETECTED" and call.is_repeated(first) and call.end["last"] == first:
+        yield WRONG_ANSWER, "repeated the last request at the owner"
+
+
+def _steps_in_a_race(call: Call, calls: Mapping[int, Call]) -> Iterator[Finding]:
+    """A call does nothing with a used nonce, and begins nothing while one with a higher nonce waits at its node."""
+    if call.nonce is None:
+        return
+    has_begun = False
+    for step in call.steps:
+        seen = step["seen"]
+        if call.is_used_up(seen) and not call.is_repeated(seen):
+            yield WRONG_WINNER, f"asked for a {step['op']}, although its nonce was used up"
+        has_begun |= seen is not None and any(freeze["version"] <= seen["state_version"] for freeze in call.freezes)
+        # Only a call that has succeeded in the end was certainly still waiting, and was not about to give up.
+        rivals = [calls[index] for index in step["waiting"] if calls[index].outcome == "ok"]
+        if not has_begun and any(rival.nonce is not None and rival.nonce > call.nonce for rival in rivals):
+            yield WRONG_WINNER, f"asked for a {step['op']}, although a call with a higher nonce waited there"
+        has_begun |= step["outcome"] != "fail"
+
+
+def _answer(call: Call) -> Iterator[Finding]:
+    """A refusal has no effect, the loser of a race hears of the owner, and nobody gives up early."""
+    end = call.end
+    may_have_acted = any(step["outcome"] != "fail" for step in call.steps)
+    has_lost = call.is_used_up(end["last"])
+    if call.promises_no_effect and may_have_acted:
+        yield WRONG_ANSWER, "was refused, although one of its steps was not"
+    if call.reason == "DEADLINE_PASSED" and call.had_time:
+        yield WRONG_ANSWER, f"ended after {end['took_ms']} of {call.asked['timeout_ms']} ms"
+    could_win = call.nonce is not None and call.had_time and not has_lost and not end["unreleased"]
+    if call.reason in OF_A_RACE and could_win:
+        yield WRONG_WINNER, f"gave up after {end['took_ms']} ms, although its nonce was unused"
+    if call.reason == "OWNERSHIP_CONFLICT" and has_lost:
+        if call.outcome == "fail" and end["session"] is None:
+            yield WRONG_ANSWER, "names no owner"
+        if call.outcome == "info" and not (may_have_acted or call.freezes or end["blind"]):
+            yield WRONG_ANSWER, "has certainly had no effect"
+
+
+def _trace(call: Call) -> Iterator[Finding]:
+    """The refusal of an operation is audited or counted by itself. Any other one the call must count."""
+    is_of_a_step = any(step["reason"] == call.reason for step in call.steps)
+    if call.outcome == "fail" and not is_of_a_step and not call.end["counted"]:
+        yield NO_TRACE, "left no trace"
+
+
+def _explains(call: Call, move: Event) -> bool:
+    """Whether this call may have asked the owner for that move."""
+    freeze = move["value"]
+    if freeze not in call.freezes or call.event["key"] != move["key"] or call.event["index"] > move["index"]:
+        return False
+    was_over = call.outcome == "ok" and call.end["session"]["state_version"] < freeze["version"]
+    return call.has_looked and not (was_over or call.promises_no_effect or call.is_used_up(freeze))
