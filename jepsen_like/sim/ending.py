@@ -28,6 +28,7 @@ from raftstore.audit.read import list_files, open_lines
 from raftstore.audit.verify import verify_files
 from raftstore.errors import RaftstoreError, Rejected
 from raftstore.node.dispatch import RELEASE_MAX_S
+from raftstore.node.node import Node
 from raftstore.ownership.records import is_lost
 from raftstore.raft.seams import LEADER
 from raftstore.types import Binding, Reason, SessionState
@@ -285,10 +286,14 @@ class Ending:
     async def _ask_across(self, process: Process, told: dict[str, str]) -> None:
         outcome = "ok"
         try:
-            await process.node.create(f"across-{process.node_id}", timeout_ms=self._hand_over_ms())
+            await self._node_of(process).create(f"across-{process.node_id}", timeout_ms=self._hand_over_ms())
         except RaftstoreError as problem:
             outcome = type(problem).__name__
         told[process.node_id] = outcome
+
+    def _node_of(self, process: Process) -> Node:
+        """The recipe's operations are in the history, so the beginning of each session must be there too."""
+        return self.load.noted(process, process.rng) if self.world.plan.follows_recipe else process.node
 
     def _probe(self, process: Process, answers: dict[str, None]) -> None:
         """Let the node take a new session and send a packet for it. `answers` then names the node."""
@@ -297,7 +302,7 @@ class Ending:
             for attempt in range(400):
                 key = f"probe-{process.name}-{attempt}".replace("/", "-")
                 try:
-                    session = await process.node.create(
+                    session = await self._node_of(process).create(
                         None if self.world.plan.is_sticky else key, binding=PROBE, timeout_ms=2_000
                     )
                 except RaftstoreError as problem:
@@ -308,6 +313,7 @@ class Ending:
                     continue
                 key, seen = session.session_id, {"epoch": session.epoch, "state_version": session.state_version}
                 self.world.record("observer", "ok", "confirmed", key=key, value=seen, node=process.node_id)
+                self.load.bound(process, session)
                 if process.node.owns(key, session.epoch):
                     self.world.record("dataplane", "ok", "packet", key=key, value=seen, node=process.node_id)
                     answers[process.node_id] = None

@@ -253,15 +253,14 @@ class SimLoad:
             asked: dict[str, Any] = {field.name: value for field, value in zip(op.fields, fields, strict=True)}
             binding = asked["binding"]
             asked |= {"binding": None if binding is None else binding.transport_id, "timeout_ms": None}
-            known = next((known for known in self.known if known.key == asked["session_id"]), Known(NO_SLOT))
-            taken, done = self._note_call(process, known, op.name, asked, rng)
+            taken, done = self._note_call(process, self._known_as(asked["session_id"]), op.name, asked, rng)
             return await observe(process, op.name, lambda: process.node._do(op, fields, timeout_ms), taken, done)
 
         node._do = ask  # type: ignore[method-assign]
         return node
 
     def bound(self, process: Process, session: Session) -> None:
-        """A caller at that node was told that the session is bound there, so the program serves its client."""
+        """The program at that node was told that the session is bound there, so it serves its client."""
         process.gateway.begin(session.session_id, session.epoch)
 
     def _start(
@@ -364,22 +363,30 @@ class SimLoad:
             self.do(owner, known, rng.choice(("reattach", "renew", "detach")), rng)
 
     # --- what nodes tell -------------------------------------------------------------------------------------
+    def started(self, process: Process) -> None:
+        """A new process runs, and its node is about to start."""
+        self.plan_packet(process)
+
     def assigned(self, process: Process, session: Session) -> None:
-        """A session came to that node. Unless it is attached already, its embedder takes it up in most cases."""
+        """That node has named a session with `on_assigned`."""
         if session.state is SessionState.ATTACHED:  # The node has taken it over by itself, or keeps it after all.
             value = {"epoch": session.epoch, "state_version": session.state_version}
             self.world.record("observer", "ok", "confirmed", key=session.session_id, value=value, node=process.node_id)
-        rng = process.rng
-        kind = "resume" if session.state is SessionState.FROZEN else "reattach"
-        for known in self.known:
-            if known.key == session.session_id:
-                known.learn(session)
-                if session.state is SessionState.ATTACHED:
-                    continue
-                if rng.random() < 0.8 and not self.world.is_ending:
-                    delay = int(rng.expovariate(1 / 60) * MS)
-                    scheduler = self.world.scheduler
-                    scheduler.at(scheduler.now + delay, self.do, process, known, kind, rng, life=process.life)
+        self._known_as(session.session_id).learn(session)
+        self.take_up(process, session)
+
+    def take_up(self, process: Process, session: Session) -> None:
+        """The program serves a session that is attached. Any other one it binds in most cases."""
+        known, rng, scheduler = self._known_as(session.session_id), process.rng, self.world.scheduler
+        if session.state is SessionState.ATTACHED:
+            self.bound(process, session)
+        elif known.slot != NO_SLOT and rng.random() < 0.8 and not self.world.is_ending:
+            kind = "resume" if session.state is SessionState.FROZEN else "reattach"
+            delay = int(rng.expovariate(1 / 60) * MS)
+            scheduler.at(scheduler.now + delay, self.do, process, known, kind, rng, life=process.life)
+
+    def _known_as(self, session_id: str) -> Known:
+        return next((known for known in self.known if known.key == session_id), Known(NO_SLOT))
 
     # --- the data path ---------------------------------------------------------------------------------------
     def send_packets(self, process: Process) -> None:

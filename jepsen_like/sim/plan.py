@@ -44,6 +44,7 @@ RELEASING = 0.9  # the share of seeds whose programs release sessions; the other
 PROMISING = 0.25  # the share of seeds without gateways in which data paths ask for promises
 IN_BULK = 0.3  # the share of seeds with large entries whose operators change the table in bulk
 REVOKING = 0.12  # the share of seeds in which operators revoke certificates
+BY_RECIPE = 0.25  # the share of seeds with releasing programs in which these are the recipe of the manual
 REVOKE = "revoke"  # the fault that all those seeds have
 FOUNDING = "founding"  # the fault with which some seeds begin
 UPGRADE = "upgrade"  # the fault that all seeds with an upgrade have
@@ -138,6 +139,7 @@ class Plan:
     leaves_broken: bool = False  # whether a minority stays broken at first when the run ends
     is_upgraded: bool = False  # whether the cluster begins with an old release, and a newer one exists
     releases: bool = True  # whether the programs have a data path outside of their process, and release sessions
+    follows_recipe: bool = False  # whether the programs are the recipe of the manual
     has_promises: bool = False  # whether data paths in other processes ask for promises
     has_hooks: bool = False  # whether the gateways run `Hook` in place of `Gateway`
     mode: str = SHARED  # how the packets of clients reach the gateways
@@ -355,6 +357,10 @@ def _with_features(plan: Plan) -> Plan:
     if rng.random() < REVOKING:
         revocations = _moments(rng, (REVOKE,), 3, 2_000, plan.time_limit_ms)
         plan = replace(plan, faults=tuple(sorted(plan.faults + revocations)))
+    if Random(f"recipe:{plan.seed}").random() < BY_RECIPE and plan.releases:
+        # Beyond this bound a late binding stays, and nobody acts for it.
+        bounds = {name: bound for name, bound in plan.bounds.items() if not name.endswith("LATE_BINDINGS_MAX")}
+        plan = replace(plan, follows_recipe=True, bounds=bounds)
     return plan
 
 

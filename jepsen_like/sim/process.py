@@ -36,7 +36,7 @@ from raftstore.node.node import Node
 from raftstore.ownership.events import Event
 from raftstore.raft.seams import LEADER
 from raftstore.transport.interfaces import LinkLimits
-from raftstore.types import OpId, Session, SessionState
+from raftstore.types import OpId, Session
 
 BOOT_MAX_NS = 5_000 * MS  # the most that the monotonic clock shows right after a machine has started
 RELEASE_FAILS = 0.02  # how often an embedder fails to release a session, and how often it takes too long
@@ -234,11 +234,11 @@ class Process:
             self.served = SimHook(self.node, machine.kernel, rng, world.plan.change_ms / 1_000)
         elif world.plan.has_gateways:
             self.served = world.make_gateway(self)
-        if world.plan.releases:
+        if world.plan.releases and not world.plan.follows_recipe:
             self.node.on_release(self._release)
-        self.node.on_assigned(self._assigned)
+        self.node.on_assigned(lambda session: world.on_assigned(self, session))
         self.node.on_fenced(self._fenced)
-        if not world.plan.has_hooks:
+        if not world.plan.has_hooks and not world.plan.follows_recipe:
             self.node.on_late_commit(self._committed_late)
 
     # --- what it stands on -----------------------------------------------------------------------------------
@@ -467,11 +467,6 @@ class Process:
             raise OSError("the device is busy")
         await asyncio.sleep(self.rng.choice((0, 0.001, 0.03)))
         self.gateway.end(session.session_id, session.epoch)
-
-    def _assigned(self, session: Session) -> None:
-        if session.state is SessionState.ATTACHED:
-            self.gateway.begin(session.session_id, session.epoch)
-        self.world.on_assigned(self, session)
 
     def _committed_late(self, op_id: OpId, session: Session) -> bool:
         self.gateway.end(session.session_id, session.epoch)

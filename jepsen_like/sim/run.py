@@ -41,6 +41,7 @@ from jepsen_like.sim.operators import Operators
 from jepsen_like.sim.plan import Plan, draw
 from jepsen_like.sim.plan_gateways import with_gateway_timing, with_gateways
 from jepsen_like.sim.process import Process, SimMachine
+from jepsen_like.sim.programs import RecipeLoad
 from jepsen_like.sim.promises import RemoteDataPaths
 from jepsen_like.sim.releases import two_releases
 from jepsen_like.sim.rivals import Rivals
@@ -71,7 +72,7 @@ def _watched_clients(world: World) -> SimLoad:
 
 def _callers(world: World) -> SimLoad:
     """Make the callers and the clients of a run without gateways."""
-    load = SimLoad(world)
+    load = RecipeLoad(world) if world.plan.follows_recipe else SimLoad(world)
     load.on_arrival = Arrivals(load).arrive
     return load
 
@@ -85,7 +86,7 @@ class Simulation:
         self.rivals = Rivals(self.load)
         self.operators = Operators(self.load)
         self.faults = Faults(self.rivals)
-        world.on_started = self.load.plan_packet
+        world.on_started = self.load.started
         world.on_assigned = self.load.assigned
         world.on_leader = self._leads
         world.on_vote = self.faults.voted
