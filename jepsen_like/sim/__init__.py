@@ -9,6 +9,7 @@ replaced. The files build on each other in this order:
 - `world` holds the machines, the network and the history of one run.
 - `load` and `rivals` are the callers. `faults` are what goes wrong. `ending` repairs it all and looks again.
 - `arrivals` are clients that race with `attach`, and `attach_calls` records their calls.
+- `programs` runs the manual's `recipe` at every node.
 - `operators` change the shared table, and `promises` are data paths in other processes. `certificates` checks what the
   cluster map revokes.
 - With gateways, `kernel` and `hooks` are the data path, `plan_gateways` draws the kind of run, and `clients`, `crowd`

@@ -41,7 +41,7 @@ class Arrivals:
             process, request = self._last.get(known.key, (process, request))
         elif way == "replayed":
             request["nonce"] = 1
-        self._send(process, known.key, request, rng)
+        self.send(process, known.key, request, rng)
         if way == "doubled":
             self._send_later(self._load.any_node(rng), known.key, request, rng)
         elif way in ("roams", "insists"):
@@ -63,9 +63,10 @@ class Arrivals:
 
     def _send_later(self, process: Process | None, session_id: str, request: Request, rng: Random) -> None:
         if process is not None:
-            self._world.later(rng.choice(APART_MS) * MS, self._send, process, session_id, request, rng)
+            self._world.later(rng.choice(APART_MS) * MS, self.send, process, session_id, request, rng)
 
-    def _send(self, process: Process, session_id: str, request: Request, rng: Random) -> None:
+    def send(self, process: Process, session_id: str, request: Request, rng: Random) -> None:
+        """One request reaches that process, if it runs."""
         if process in self._world.serving():
             process.loop.run(process.loop.create_task, self._attach(process, session_id, request, rng))
 

@@ -13,6 +13,7 @@ from raftstore.core.lease import ClusterClock
 from raftstore.errors import StorageError
 from raftstore.node import dispatch, runtime
 from raftstore.node.attach import Attachment
+from raftstore.node.comeback import Comeback
 from raftstore.node.dispatch import Releases
 from raftstore.node.persistence import DiskWatch, Persistence
 from raftstore.node.promises import Promises
@@ -271,12 +272,32 @@ async def _skips_the_owner(self: Any, session: Any) -> Any:
     return session._replace(state=SessionState.ATTACHED)
 
 
+def _remembers_the_lost(original: Any) -> Any:
+    def fence(self: Any) -> Any:
+        lost = original(self)
+        vars(self).setdefault("lapsed", []).extend(lost)
+        return lost
+
+    return fence
+
+
+async def _all_come_back(self: Any) -> None:
+    """A node acts again for all that it has lost with its lease, and does not look who owns it now."""
+    owned = self._node.owned
+    for session_id, epoch in vars(owned).pop("lapsed", ()):
+        owned.grant(session_id, epoch, 1 << 62)
+
+
 NODE_MUTANTS: dict[str, Mutant] = {
     "released-after-the-freeze": attribute(Releases, "give_up", lambda _: _releases_last),
     "loss-told-only-to-releasers": attribute(Releases, "_release", _noted_as_released),
     "attached-without-the-owner": attribute(Attachment, "_take", lambda _: _skips_the_owner),
     "promise-not-awaited": attribute(Promises, "_earliest_ns", lambda _: lambda self, request: 0),
     "promise-outlasts-the-lease": attribute(lease.Owned, "ends_ns", lambda _: lambda self, session_id: 1 << 62),
+    "not-named-after-an-outage": attribute(Comeback, "tick", lambda _: lambda self: None),
+    "regained-although-taken": several(
+        attribute(lease.Owned, "fence", _remembers_the_lost), attribute(Comeback, "_name_all", lambda _: _all_come_back)
+    ),
     "lease-from-the-answer": attribute(lease.LeaseKeeper, "_answered", _from_the_answer),
     "lease-ignored": attribute(lease.Owned, "keep_until", _without_lease),
     "drift-ignored": attribute(replica.Replica, "holder_lease_ns", _without_drift),

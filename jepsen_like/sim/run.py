@@ -71,10 +71,8 @@ def _watched_clients(world: World) -> SimLoad:
 
 
 def _callers(world: World) -> SimLoad:
-    """Make the callers and the clients of a run without gateways."""
-    load = RecipeLoad(world) if world.plan.follows_recipe else SimLoad(world)
-    load.on_arrival = Arrivals(load).arrive
-    return load
+    """Make the callers of a run without gateways."""
+    return RecipeLoad(world) if world.plan.follows_recipe else SimLoad(world)
 
 
 class Simulation:
@@ -83,6 +81,8 @@ class Simulation:
     def __init__(self, world: World) -> None:
         self.world = world
         self.load = _watched_clients(world) if world.plan.has_gateways else _callers(world)
+        self.arrivals = Arrivals(self.load)
+        self.load.on_arrival = self.arrivals.arrive
         self.rivals = Rivals(self.load)
         self.operators = Operators(self.load)
         self.faults = Faults(self.rivals)

@@ -19,6 +19,7 @@ from jepsen_like.sim.load import Known
 from jepsen_like.sim.process import Process
 from jepsen_like.sim.run import Options, Result, run_plan
 from jepsen_like.sim.schedules_members import MEMBER_SCHEDULES
+from jepsen_like.sim.schedules_programs import PROGRAM_SCHEDULES
 from jepsen_like.sim.schedules_restore import RESTORE_SCHEDULES
 from jepsen_like.sim.script import Operators, Schedule, ScriptedRun, Usual, quiet_plan
 from jepsen_like.sim.virtual_time import MS
@@ -305,6 +306,7 @@ def vote_that_comes_a_term_late(run: ScriptedRun) -> None:
 GATEWAYS = replace(quiet_plan(), workload="gateway", takeover="auto")
 SCHEDULES: dict[str, Schedule] = {
     **MEMBER_SCHEDULES,
+    **PROGRAM_SCHEDULES,
     **RESTORE_SCHEDULES,
     "clients-of-a-former-table-stay": Schedule(GATEWAYS, client_that_changes_while_its_gateway_restarts),
     "damaged-snapshot-is-empty": Schedule(replace(quiet_plan(), snapshot_every_entries=15), damaged_snapshot),

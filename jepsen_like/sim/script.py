@@ -91,6 +91,7 @@ class ScriptedRun:
     def __init__(self, simulation: Simulation) -> None:
         self.world = simulation.world
         self.load = simulation.load
+        self.arrivals = simulation.arrivals
         self.faults = simulation.faults
 
     @property

@@ -10,6 +10,7 @@ import pytest
 from jepsen_like.sim.defects_attach import ATTACH_MUTANTS
 from jepsen_like.sim.plan import Moment
 from jepsen_like.sim.run import Options, run_plan
+from jepsen_like.sim.schedules import SCHEDULES
 from jepsen_like.sim.script import quiet_plan
 
 SEEDS = range(12)
@@ -17,8 +18,6 @@ SECONDS = 10
 
 WORDS = {
     "attach-always-creates": "although it had create=False",
-    "attach-undoes-the-end": "although the session lived at its first look",
-    "attach-outruns-the-policy": "with the policy terminate",
     "expected-epoch-ignored": "although it expected the epoch",
     "attach-creates-with-defaults": "made a session with the",
     "newest-request-gives-up": "although its nonce was unused",
@@ -46,12 +45,11 @@ def sound(seed):
 
 
 @pytest.mark.plain
-@pytest.mark.parametrize("mutant", ATTACH_MUTANTS)
+@pytest.mark.parametrize("mutant", [name for name in ATTACH_MUTANTS if name not in SCHEDULES])
 def test_races_fail_with_a_defect_alone(mutant):
     for seed in SEEDS:
         found = run_plan(races(seed), Options(mutant=mutant)).found
         if any(check == "attach_rules" and WORDS[mutant] in error for check, error in found):
             assert sound(seed).valid is True, sound(seed).line()
-            print("SEED", mutant, seed)
             return
     pytest.fail("the defect was not noticed")
