@@ -325,7 +325,8 @@ def session_words(session: Mapping[str, Any]) -> str:
     binding = binding_of(session.get("binding"))
     bound = "no binding" if binding is None else f"binding {binding}"
     where = f"{session.get('state')} at {session.get('owner')}"
-    return f"version {session['state_version']} (epoch {session.get('epoch')}, {where}, {bound})"
+    value = "" if session.get("value") is None else f", value {session['value']}"
+    return f"version {session['state_version']} (epoch {session.get('epoch')}, {where}, {bound}{value})"
 
 
 def finals_of(history: Iterable[Event], finals: Finals | None) -> dict[str, Mapping[str, Any]]:

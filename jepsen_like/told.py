@@ -26,6 +26,7 @@ def session_told(session: Session) -> dict[str, Any]:
         "epoch": session.epoch,
         "state_version": session.state_version,
         "binding": None if session.binding is None else session.binding.transport_id,
+        **({} if session.value is None else {"value": session.value.decode()}),
     }
 
 

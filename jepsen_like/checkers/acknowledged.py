@@ -130,10 +130,15 @@ def _versions(op: Op) -> list[tuple[str, int]]:
     return [(op.f, version)]
 
 
+def _name(event: Event) -> str:
+    """Return what a caller asks for to get this transition. The log has other names for a session with a value."""
+    return str(event["op"]).removesuffix("_with_value")
+
+
 def _is_mine(op: Op, name: str, event: Event, errors: Errors) -> None:
     """Check that the transition at an op's version was really made by that op."""
     what = f"{op}: version {event['state_version']} was made by {event['op']} of {event['node']}"
-    if event["op"] != name or (op.node is not None and event["node"] != op.node):
+    if _name(event) != name or (op.node is not None and event["node"] != op.node):
         errors.add(MISSING, what)
     elif op.op_ids and op_id(event) not in op.op_ids and op.f != "migrate":
         errors.add(MISSING, f"{what} under {op_id(event)}, the op is {', '.join(op.op_ids)}")
@@ -196,8 +201,8 @@ def _strays(ops: Sequence[Op], log: _Log, made: dict[int, Op], errors: Errors) -
     for place, event in log.transitions:
         if place in made:
             continue
-        version = 1 if event["op"] == "create" else event["state_version"]  # whoever creates names no version
-        at = (event["session_id"], version, event["node"], event["op"])
+        version = 1 if _name(event) == "create" else event["state_version"]  # whoever creates names no version
+        at = (event["session_id"], version, event["node"], _name(event))
         fits = [] if _moved_by_node(event, log) else [op for op in asked.get(at, ()) if _fits(op, event)]
         strays += not fits
         unknown = [op for op in fits if op.type == "info"]

@@ -2,7 +2,7 @@
 
 A call is judged by what its node knew, so only the simulator can record it. Each call is one event `attach`:
 
-    asked       the arguments: binding, nonce, create, expected_epoch, ttl_ms, policy and timeout_ms
+    asked       the arguments: binding, nonce, create, expected_epoch, ttl_ms, policy, value and timeout_ms
     version     of the session at that node when the call began, or 0
     looked      whether the first linearizable read has succeeded
     first       the session at that first look, or null
@@ -132,12 +132,13 @@ def _ends(call: Call) -> Iterator[Finding]:
 
 
 def _terms(call: Call) -> Iterator[Finding]:
-    """A session gets the binding of the call, and a new one also its time to live and its policy."""
+    """A session gets the binding of the call, and a new one also its time to live, its policy and its value."""
+    may_lack_value = call.end.get("blind", True)  # A snapshot keeps no value of a session that has ended since.
     for step in call.steps:
         if step["op"] in BEGINS and step["outcome"] == "ok":
-            for name in ("ttl_ms", "policy"):
-                if call.asked[name] not in (None, step["session"][name]):
-                    yield IGNORED_TERMS, f"made a session with the {name} {step['session'][name]}"
+            for name in ("ttl_ms", "policy") if may_lack_value else ("ttl_ms", "policy", "value"):
+                if call.asked[name] not in (None, step["session"].get(name)):
+                    yield IGNORED_TERMS, f"made a session with the {name} {step['session'].get(name)}"
     if call.outcome == "ok" and call.end["session"]["binding"] != call.asked["binding"]:
         yield IGNORED_TERMS, f"returned the binding {call.end['session']['binding']}"
 

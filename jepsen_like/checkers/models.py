@@ -12,6 +12,7 @@ The model of a session follows the specification (sections 1, 3, 4 and 6), and n
     reattach    ATTACHED, RECOVERING      ATTACHED                  owner
     detach      ATTACHED                  RECOVERING                owner
     renew       ATTACHED, RECOVERING      the same                  owner
+    set_value   ATTACHED, RECOVERING      the same                  owner
     freeze      ATTACHED, RECOVERING      FROZEN                    owner   } A migration is these two steps,
     transfer    FROZEN                    FROZEN, new owner         owner   } and others can see the state between.
     thaw        FROZEN                    RECOVERING                owner
@@ -20,7 +21,8 @@ The model of a session follows the specification (sections 1, 3, 4 and 6), and n
     terminate   any but TERMINATED        TERMINATED                owner, or an operator
 
 Each of them needs the version that it names, and adds one. `create` names none. The cluster forgets ended sessions
-after a while, and the floor is the greatest version that it has forgotten.
+after a while, and the floor is the greatest version that it has forgotten. A session gets its value from `create`,
+`revive` and `set_value`, keeps it through all other changes, and loses it at its end.
 
 Some changes happen although nobody asked, for instance when a session ends by its TTL. `internal` names those. The
 search may assume them at any time. A wrong guess shows, because each of them adds to the version, which the answers
@@ -91,13 +93,14 @@ class Model(Protocol):
 
 
 class State(NamedTuple):
-    """A session as the model knows it. Callers see the first five fields."""
+    """A session as the model knows it. Callers see the first six fields."""
 
     version: int
     epoch: int
     owner: str | None
     state: str | None
     binding: str | None
+    value: str | None = None
     target: str | None = None  # while FROZEN
     transferred: bool = False
 
@@ -112,6 +115,7 @@ class Request(NamedTuple):
     binding: str | None
     to: str | None
     operator: bool
+    value: str | None
 
 
 def bound(state: State, owner: str | None, binding: str | None) -> State:
@@ -120,12 +124,12 @@ def bound(state: State, owner: str | None, binding: str | None) -> State:
     A new owner adds one to the epoch.
     """
     epoch = state.epoch + (owner != state.owner)
-    return State(state.version + 1, epoch, owner, RECOVERING if binding is None else ATTACHED, binding)
+    return State(state.version + 1, epoch, owner, RECOVERING if binding is None else ATTACHED, binding, state.value)
 
 
 def moved(state: State, owner: str | None) -> State:
     """Return the session after a transfer to `owner`, which has not resumed it yet."""
-    return State(state.version + 1, state.epoch + 1, owner, FROZEN, None, owner, True)
+    return State(state.version + 1, state.epoch + 1, owner, FROZEN, None, state.value, owner, True)
 
 
 def ended(state: State) -> State:
@@ -135,7 +139,8 @@ def ended(state: State) -> State:
 
 def _revive(state: State, asked: Request) -> State | None:
     """Begin the session again. Even its last owner is a new one then."""
-    return bound(state._replace(owner=None), asked.node, asked.binding) if state.state == TERMINATED else None
+    begun = state._replace(owner=None, value=asked.value)
+    return bound(begun, asked.node, asked.binding) if state.state == TERMINATED else None
 
 
 def _reattach(state: State, asked: Request) -> State | None:
@@ -152,10 +157,14 @@ def _renew(state: State, asked: Request) -> State | None:
     return state._replace(version=state.version + 1)
 
 
+def _set_value(state: State, asked: Request) -> State | None:
+    return _renew(state._replace(value=asked.value), asked)
+
+
 def _freeze(state: State, asked: Request) -> State | None:
     if state.owner != asked.node or state.state not in LIVE or asked.to == asked.node:
         return None
-    return State(state.version + 1, state.epoch, state.owner, FROZEN, None, asked.to)
+    return State(state.version + 1, state.epoch, state.owner, FROZEN, None, state.value, asked.to)
 
 
 def _transfer(state: State, asked: Request) -> State | None:
@@ -189,6 +198,7 @@ EFFECTS: dict[str, Callable[[State, Request], State | None]] = {
     "reattach": _reattach,
     "detach": _detach,
     "renew": _renew,
+    "set_value": _set_value,
     "freeze": _freeze,
     "transfer": _transfer,
     "thaw": _thaw,
@@ -197,14 +207,19 @@ EFFECTS: dict[str, Callable[[State, Request], State | None]] = {
     "terminate": _terminate,
 }
 
-Seen = tuple[int, int, str | None, str | None, str | None]
+Seen = tuple[Any, ...]  # the first fields of a `State`
 
 
 def seen_of(session: Mapping[str, Any]) -> Seen:
-    """Return the part of an answer's session that the model predicts."""
+    """Return the part of an answer's session that the model predicts.
+
+    A snapshot keeps no value of a session that has ended since. So an answer `from_snapshot` may lack its value.
+    """
     owner = session.get("owner")
     state = session.get("state")
-    return (session["state_version"], session["epoch"], owner, state, binding_of(session.get("binding")))
+    seen = (session["state_version"], session["epoch"], owner, state, binding_of(session.get("binding")))
+    value = session.get("value")
+    return seen if value is None and session.get("from_snapshot") else (*seen, value)
 
 
 class Session:
@@ -265,8 +280,9 @@ class Session:
             first = next((version for version in above if version > state.version), None)
             if state.state is not None or first is None:
                 return None
-            new = bound(State(first - 1, first - 1, None, None, None), op.node, binding_of(op.args.get("binding")))
-            return None if seen is not None and new[:5] != seen else new
+            begun = State(first - 1, first - 1, None, None, None, op.args.get("value"))
+            new = bound(begun, op.node, binding_of(op.args.get("binding")))
+            return None if seen is not None and new[: len(seen)] != seen else new
 
         return Step(op.call, op.ret, apply, op, before=UNBOUNDED if seen is None else seen[0])
 
@@ -307,14 +323,15 @@ class Session:
         if state.state == FROZEN:
             yield from (moved(state, node) for node in self._nodes if node != state.owner)
         else:
-            yield State(state.version + 1, state.epoch, state.owner, FROZEN, None)
+            yield State(state.version + 1, state.epoch, state.owner, FROZEN, None, state.value)
 
 
 def _step(op: Op, f: str, expected: int | None, session: Mapping[str, Any] | None) -> Step:
     """Return the step of one transition. `session` is what the caller was told of the result, if anything."""
     effect = EFFECTS[f]
     args = op.args
-    asked = Request(op.node, binding_of(args.get("binding")), args.get("to"), bool(args.get("operator")))
+    binding = binding_of(args.get("binding"))
+    asked = Request(op.node, binding, args.get("to"), bool(args.get("operator")), args.get("value"))
     seen = None if session is None or op.type != "ok" else seen_of(session)
     if expected is None and seen is not None:
         expected = seen[0] - 1
@@ -323,10 +340,10 @@ def _step(op: Op, f: str, expected: int | None, session: Mapping[str, Any] | Non
         if expected is not None and state.version != expected:
             return None
         new = effect(state, asked)
-        return None if new is None or (seen is not None and new[:5] != seen) else new
+        return None if new is None or (seen is not None and new[: len(seen)] != seen) else new
 
     return Step(op.call, op.ret, apply, op, before=UNBOUNDED if expected is None else expected)
 
 
 def _read(op: Op, seen: Seen) -> Step:
-    return Step(op.call, op.ret, lambda state: state if state[:5] == seen else None, op, True, seen[0])
+    return Step(op.call, op.ret, lambda state: state if state[: len(seen)] == seen else None, op, True, seen[0])

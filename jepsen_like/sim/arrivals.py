@@ -59,6 +59,7 @@ class Arrivals:
             "expected_epoch": epoch,
             "ttl_ms": rng.choice(TTLS_MS),
             "policy": rng.choice((None, None, "deny", "terminate")),
+            "value": self._load.new_value(),
         }
 
     def _send_later(self, process: Process | None, session_id: str, request: Request, rng: Random) -> None:

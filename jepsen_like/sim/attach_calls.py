@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Sequence
 from random import Random
 from typing import Any
 
-from jepsen_like.sim.load import SimLoad
+from jepsen_like.sim.load import SimLoad, kind_of
 from jepsen_like.sim.process import Process
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.told import session_told
@@ -62,8 +62,9 @@ class AttachCall:
         self._waiting = calls.waiting.setdefault((process.name, session_id), [])
         self._is_blind = False
         before = self._known()
+        value = None if arguments["value"] is None else arguments["value"].decode()
         self._told: dict[str, Any] = {
-            "asked": {**arguments, "binding": arguments["binding"].transport_id},
+            "asked": {**arguments, "binding": arguments["binding"].transport_id, "value": value},
             "version": 0 if before is None else before["state_version"],
             "looked": False,
             "first": None,
@@ -118,7 +119,7 @@ class AttachCall:
         def step(op: ops.Operation, fields: tuple[Any, ...], timeout_ms: int | None) -> Awaitable[Session]:
             if op is ops.attach:
                 return do(op, fields, timeout_ms)
-            told = {"op": op.name, "seen": self._known(), "waiting": [i for i in self._waiting if i != self._index]}
+            told = {"op": kind_of(op), "seen": self._known(), "waiting": [i for i in self._waiting if i != self._index]}
             told |= {"outcome": "info", "reason": None, "session": None}
             self._told["steps"].append(told)
             return _noting(told, do(op, fields, timeout_ms))

@@ -134,6 +134,21 @@ def _bulk_cut_short(step: Any, actor: Any, op: Any) -> Any:
     return change_table(step, actor, [*op[:4], op[4][: ops.TABLE_CHANGES_MAX]])
 
 
+def _transfer_drops_value(step: Any, actor: Any, op: Any, record: Any) -> Any:
+    return transitions._transfer(step, actor, op, record._replace(value=None))
+
+
+def _value_stays(step: Any, actor: Any, op: Any, record: Any) -> Any:
+    return transitions._set_value(step, actor, [*op[:5], record.value], record)
+
+
+def _tombstone_keeps_value(original: Any) -> Any:
+    def terminated(step: Any, old: Any, reason: str, owner_has_stopped: bool = False) -> Any:
+        return original(step, old, reason, owner_has_stopped)._replace(value=old.value)
+
+    return terminated
+
+
 def _floor_stays(original: Any) -> Any:
     def forget(self: Any, record: Any) -> None:
         floor = self.machine.floor
@@ -193,6 +208,12 @@ OWNERSHIP_MUTANTS: dict[str, Mutant] = {
     "floor-not-raised": attribute(machines.Step, "forget", _floor_stays),
     "table-without-version": lambda: replaced(machines.HANDLERS, ops.change_table.number, _any_table_version),
     "bulk-change-cut-short": lambda: replaced(machines.HANDLERS, ops.change_table_in_bulk.number, _bulk_cut_short),
+    "value-lost-in-a-move": _row(ops.transfer.number, effect=_transfer_drops_value),
+    "value-not-replaced": _row(ops.set_value.number, effect=_value_stays),
+    "value-survives-the-end": several(
+        attribute(transitions, "terminated", _tombstone_keeps_value),
+        attribute(sweeps, "terminated", _tombstone_keeps_value),
+    ),
     "lease-not-rearmed": lambda: patched(nodes, "rearm", lambda *_: None),
     "ttl-not-checked": lambda: patched(transitions, "standing", _standing_for_ever),
 }

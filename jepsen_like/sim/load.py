@@ -78,6 +78,7 @@ class SimLoad:
         self._free: list[int] = []
         self._processes = 0
         self._bindings = 0
+        self._values_rng = Random(f"values:{world.plan.seed}:callers")
 
     # --- what is asked ---------------------------------------------------------------------------------------
     def act(self, salt: int) -> None:
@@ -113,6 +114,8 @@ class SimLoad:
             SessionState.FROZEN: {"resume": 4, "reattach": 1, "failover": 2, "race": 1, "detach": 1},
         }
         likely = {"get": 2, "get-local": 1, "terminate": 0.3, **by_state.get(session.state, {"reattach": 1})}
+        if self.plan.has_values:
+            likely["set_value"] = 1.5
         weights = [likely[kind] * self.plan.op_weights.get(kind, 1.0) for kind in likely]
         if not any(weights):
             return "get"
@@ -214,6 +217,7 @@ class SimLoad:
         self.begun += 1
         self._waiting[number] = process, f"{kind} {key} at {process.name}"
         op_ids: list[OpId] = []
+        snapshots = _snapshots_installed(process)
 
         def taken(op_id: OpId, deadline_ms: int, session_id: str) -> None:
             if kind == "create" and self.plan.is_sticky:
@@ -226,6 +230,8 @@ class SimLoad:
         def done(outcome: str, reason: str | None, session: Session | None) -> None:
             self._note(known, session, reason, rng)
             told = None if session is None else session_told(session)
+            if told is not None and self.plan.has_values and _snapshots_installed(process) > snapshots:
+                told["from_snapshot"] = True  # It may be, at least.
             result: Any = told if outcome == "ok" else {"reason": reason, "session": told}
             more = {"error": reason} if reason else {}
             self.world.record(number, outcome, kind, key=invoke["key"], value=result, node=process.node_id, **more)
@@ -253,7 +259,8 @@ class SimLoad:
             asked: dict[str, Any] = {field.name: value for field, value in zip(op.fields, fields, strict=True)}
             binding = asked["binding"]
             asked |= {"binding": None if binding is None else binding.transport_id, "timeout_ms": None}
-            taken, done = self._note_call(process, self._known_as(asked["session_id"]), op.name, asked, rng)
+            asked |= _value_told(asked.pop("value", None))
+            taken, done = self._note_call(process, self._known_as(asked["session_id"]), kind_of(op), asked, rng)
             return await observe(process, op.name, lambda: process.node._do(op, fields, timeout_ms), taken, done)
 
         node._do = ask  # type: ignore[method-assign]
@@ -319,6 +326,8 @@ class SimLoad:
             expected = {"expected_version": version} if kind == "revive" else {}
             value["ttl_ms"] = ttl = rng.choice((None, None, 4_000, 15_000))
             more: dict[str, Any] = {"ttl_ms": ttl, "policy": rng.choice((None, None, "deny")), **expected}
+            more["value"] = self.new_value()
+            value |= _value_told(more["value"])
             chosen = None if self.plan.is_sticky else key
             return lambda: node.create(chosen, binding=binding, timeout_ms=timeout, **more), value | expected
         if kind in ("get", "get-local"):
@@ -331,6 +340,10 @@ class SimLoad:
         if kind == "renew":
             value["ttl_ms"] = ttl = rng.choice((None, 3_000, 30_000))
             return lambda: node.renew(key, expected_version=version, ttl_ms=ttl, timeout_ms=timeout), value
+        if kind == "set_value":
+            carried = self.new_value()
+            value |= _value_told(carried)
+            return lambda: node.set_value(key, expected_version=version, value=carried, timeout_ms=timeout), value
         if kind == "terminate":
             value["operator"] = operator = rng.random() < 0.5
             return lambda: node.terminate(key, expected_version=version, operator=operator, timeout_ms=timeout), value
@@ -342,6 +355,13 @@ class SimLoad:
     def new_binding(self, rng: Random) -> Binding:
         self._bindings += 1
         return Binding(f"t{self._bindings}", "udp", f"198.51.100.{rng.randrange(250)}:4500")
+
+    def new_value(self) -> bytes | None:
+        """Return a value that no session has had, or now and then None. In most runs it is always None."""
+        if not self.plan.has_values or self._values_rng.random() < 0.2:
+            return None
+        self.world.reached["value"] += 1
+        return f"key-{self._values_rng.getrandbits(48):x}".encode()
 
     # --- the end of a TTL ------------------------------------------------------------------------------------
     def expiry(self, process: Process, known: Known, session: Session, rng: Random) -> None:
@@ -439,6 +459,19 @@ async def observe(process: Process, kind: str, call: Call, taken: Taken | None, 
         return session
     finally:
         process.op_taken.pop(task, None)
+
+
+def kind_of(op: ops.Operation) -> str:
+    """An operation's name as histories show it. A value is only an argument there."""
+    return op.name.removesuffix("_with_value")
+
+
+def _snapshots_installed(process: Process) -> int:
+    return 0 if process.core is None else int(process.core.raft.snapshots_installed)
+
+
+def _value_told(value: bytes | None) -> dict[str, str]:
+    return {} if value is None else {"value": value.decode()}
 
 
 def op_id_text(op_id: OpId) -> str:

@@ -45,6 +45,7 @@ PROMISING = 0.25  # the share of seeds without gateways in which data paths ask 
 IN_BULK = 0.3  # the share of seeds with large entries whose operators change the table in bulk
 REVOKING = 0.12  # the share of seeds in which operators revoke certificates
 BY_RECIPE = 0.25  # the share of seeds with releasing programs in which these are the recipe of the manual
+WITH_VALUES = 0.3  # the share of seeds without gateways in which sessions have values
 REVOKE = "revoke"  # the fault that all those seeds have
 FOUNDING = "founding"  # the fault with which some seeds begin
 UPGRADE = "upgrade"  # the fault that all seeds with an upgrade have
@@ -139,6 +140,7 @@ class Plan:
     leaves_broken: bool = False  # whether a minority stays broken at first when the run ends
     is_upgraded: bool = False  # whether the cluster begins with an old release, and a newer one exists
     releases: bool = True  # whether the programs have a data path outside of their process, and release sessions
+    has_values: bool = False  # whether callers give their sessions values
     follows_recipe: bool = False  # whether the programs are the recipe of the manual
     has_promises: bool = False  # whether data paths in other processes ask for promises
     has_hooks: bool = False  # whether the gateways run `Hook` in place of `Gateway`
@@ -350,6 +352,7 @@ def _with_features(plan: Plan) -> Plan:
     """Add what only some programs and operators use. The rest of the plan does not depend on it."""
     rng = Random(f"features:{plan.seed}")
     plan = replace(plan, has_promises=rng.random() < PROMISING)
+    plan = replace(plan, has_values=Random(f"values:{plan.seed}").random() < WITH_VALUES)
     if plan.is_sticky:
         return plan
     if rng.random() < IN_BULK and plan.entry_bytes == ENTRY_BYTES_MAX:

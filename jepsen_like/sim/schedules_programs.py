@@ -18,7 +18,7 @@ def clients_that_wait_for_a_lost_owner(run: ScriptedRun) -> None:
     for process in run.others():
         request = {"binding": run.load.new_binding(Usual()), "nonce": 1, "timeout_ms": 3 * LEASE_MS, "create": True}
         run.arrivals.send(
-            process, run.known.key, request | dict.fromkeys(("expected_epoch", "ttl_ms", "policy")), Usual()
+            process, run.known.key, request | dict.fromkeys(("expected_epoch", "ttl_ms", "policy", "value")), Usual()
         )
     run.wait(3 * LEASE_MS)
 

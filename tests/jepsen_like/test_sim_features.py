@@ -18,6 +18,7 @@ TRIES = 20  # seeds that have the feature
 HAS: dict[str, Callable[[Plan], bool]] = {
     "promise": lambda plan: plan.has_promises,
     "bulk change": lambda plan: plan.entry_bytes >= BULK_ENTRY_BYTES_MIN,
+    "value": lambda plan: plan.has_values,
     "revocation": lambda plan: REVOKE in plan.fault_kinds,
 }
 
@@ -32,6 +33,9 @@ class Defect(NamedTuple):
 DEFECTS = {
     "promise-not-awaited": Defect("promise", "promise"),
     "bulk-change-cut-short": Defect("bulk change", "shared_table"),
+    "value-lost-in-a-move": Defect("value", "linearizable"),
+    "value-not-replaced": Defect("value", "linearizable"),
+    "value-survives-the-end": Defect("value", "linearizable"),
     "revocations-not-kept": Defect("revocation", "revocation"),
     "majority-revoked": Defect("revocation", "revocation"),
 }
