@@ -66,7 +66,7 @@ def test_a_lost_audit_event_is_noticed() -> None:
 
 def test_a_program_that_hears_of_no_loss_is_noticed() -> None:
     """It has no `on_release`, and goes on serving sessions that others have taken away."""
-    plan = replace(draw(0, time_limit_s=60), releases=False)
+    plan = replace(draw(0, time_limit_s=60), releases=False, follows_recipe=False)
     assert run_plan(plan, Options()).valid is True
     assert "fenced" in dict(run_plan(plan, Options(mutant="loss-told-only-to-releasers")).found)
 
