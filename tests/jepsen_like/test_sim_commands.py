@@ -78,7 +78,7 @@ def test_bad_arguments_run_nothing(arguments: list[str]) -> None:
 def test_the_mutants_table_names_the_check_that_found_it() -> None:
     """The mutant does not tell embedders about lost sessions, and the check "fenced" finds that."""
     done = CliRunner().invoke(
-        main, ["mutants", "fenced-callback-missing", "--seeds", "0:20", "--jobs", "1", "--time-limit", "12"]
+        main, ["mutants", "fenced-callback-missing", "--seeds", "1:21", "--jobs", "1", "--time-limit", "12"]
     )
     assert done.exit_code == 0, done.output
     assert "| fenced-callback-missing |" in done.output
