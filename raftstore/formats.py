@@ -4,8 +4,8 @@ Everything that is stored or sent has a version, and its reader checks it. Somet
 damage. The advice for damage is to move the data away, and here that would lose data that another release reads well.
 
 The *data format* is the version of a whole data directory. It stands in the file `identity` and in the content of each
-snapshot. Data format 4 differs from 3 in that sessions can have values, so only snapshots of protocol level 3 and above
-have that number. docs/architecture.md lists the other versions.
+snapshot. Data format 4 differs from 3 in that sessions can have values, so a snapshot has that number only once
+a session has had one. docs/architecture.md lists the other versions.
 """
 
 from __future__ import annotations

@@ -46,6 +46,7 @@ def begin_again(
     machine.index = former.index
     machine.head = former.head
     machine.event_seq = former.event_seq
+    machine.sessions.had_values = former.sessions.had_values
     # Times to live went on while the cluster stood still. The wall clock counts no further than after any other stop.
     stopped_ms = max(0, wall_ms - former.last_wall_ms) if former.last_wall_ms else 0
     machine.clock_ms = former.clock_ms + min(stopped_ms, int(former.params["clock_resume_max_ms"]))

@@ -70,7 +70,7 @@ def _term(session_id: str, body: bytes) -> int:
 class Sessions:
     """All sessions by id, in the order of their creation."""
 
-    __slots__ = ("_added", "_packed", "_packed_sum", "_readers", "_unmerged", "_unpacked", "order")
+    __slots__ = ("_added", "_packed", "_packed_sum", "_readers", "_unmerged", "_unpacked", "had_values", "order")
 
     def __init__(self) -> None:
         self._packed: dict[str, bytes] = {}
@@ -79,6 +79,7 @@ class Sessions:
         self._added = 0  # how many more sessions there are than in `_packed`
         self._packed_sum = 0  # the sum over all sessions that are not unpacked
         self._readers = 0  # How many frozen states are being read. Until there are none, `_packed` must not change.
+        self.had_values = False  # whether any session has ever carried a value. Remembered answers may still hold it.
         self.order: IdOrder | None = None  # the ids in order; None while nobody lists sessions
 
     def get(self, session_id: str) -> SessionRecord | None:
@@ -111,6 +112,8 @@ class Sessions:
                 self._packed_sum -= _term(session_id, body)
             else:
                 self._count(session_id, 1)
+        if record.value is not None:
+            self.had_values = True
         unpacked[session_id] = record
 
     def __delitem__(self, session_id: str) -> None:

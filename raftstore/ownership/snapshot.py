@@ -19,7 +19,7 @@ import msgpack
 
 from raftstore.formats import DATA_FORMAT, DATA_FORMAT_WITH_VALUES, SNAPSHOT_FORMATS
 from raftstore.members import read_map
-from raftstore.ops import NUMBER_MAX, SEQ_MAX, VALUES_LEVEL, Value, change_table, is_id, is_number
+from raftstore.ops import NUMBER_MAX, SEQ_MAX, Value, change_table, is_id, is_number
 from raftstore.ownership import records as r
 from raftstore.ownership.batches import INCARNATION_MAX, unpack
 from raftstore.ownership.machine import Machine
@@ -52,7 +52,8 @@ class FrozenState:
     """
 
     def __init__(self, machine: Machine) -> None:
-        self.data_format = DATA_FORMAT_WITH_VALUES if machine.level >= VALUES_LEVEL else DATA_FORMAT
+        # `snapshot save` of earlier releases checks what it gets, so the format changes only when it has to.
+        self.data_format = DATA_FORMAT_WITH_VALUES if machine.sessions.had_values else DATA_FORMAT
         self.index = machine.index
         self.clock_ms = machine.clock_ms
         self.last_wall_ms = machine.last_wall_ms
@@ -197,6 +198,7 @@ class _Reader:
         _check(name == FORMAT_NAME and version in SNAPSHOT_FORMATS, "format name or version")
         if version == DATA_FORMAT_WITH_VALUES:
             self._field_counts.add(VALUE_AT + 1)
+            self._machine.sessions.had_values = True
         _check(type(counters) is list and len(counters) == 7, "number of counters")
         _check(all(is_number(n, 0, NUMBER_MAX) for n in counters), "counter")
         _check(type(head) is bytes and len(head) == 32, "chain head")

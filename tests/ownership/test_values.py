@@ -35,6 +35,15 @@ def test_below_level_3_the_log_holds_no_values_and_snapshots_keep_their_format(d
     assert data_format(chunks_of(driver.machine)[0]) == 3
 
 
+def test_snapshots_have_format_4_from_the_first_value_on(driver):
+    driver.change_map(level=3)
+    driver.session("attached", "s")
+    assert data_format(chunks_of(driver.machine)[0]) == 3
+    for value in (KEY, None):  # The remembered answer still holds the value that the session has lost.
+        assert driver.do("a", ops.set_value, "s", driver.version(), value)[0] == "OK"
+        assert data_format(chunks_of(restore(chunks_of(driver.machine)))[0]) == 4
+
+
 def test_every_transition_keeps_the_value_until_the_end(with_values):
     driver = with_values
     steps = [
