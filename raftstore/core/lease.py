@@ -389,7 +389,6 @@ class LeaseKeeper:
             lease_ns = self._replica.holder_lease_ns()
             self._granted_until_ns = sent_ns + lease_ns
             self._count_grant()
-            self._owned.keep_until(self._clock.now_ns() + self._loop_stall_max_ns)
             self._plan_renewal(sent_ns, lease_ns)
             if not self._replica.is_joined:
                 self._replica.joined()
@@ -412,3 +411,5 @@ class LeaseKeeper:
         if self._granted_until_ns and self._core.agreement.is_reached:
             self._owned.extend_lease(self._granted_until_ns)
             self._granted_until_ns = 0
+            # The node takes operations from now on. A caller who gets a binding must find that `owns` is true.
+            self._owned.keep_until(self._clock.now_ns() + self._loop_stall_max_ns)

@@ -174,6 +174,17 @@ def test_a_loop_that_stands_still_or_a_replica_that_lags_ends_the_answers() -> N
     assert rig.owned.owns("s")
 
 
+def test_a_lease_that_counts_late_lets_the_node_act_at_once() -> None:
+    """Otherwise a binding would be acknowledged while `owns` is false, and its caller would not serve the client."""
+    rig = Rig()
+    rig.agreement.is_reached = False
+    rig.hold()
+    rig.agreement.is_reached = True
+    rig.tick(keeps_up=False)
+    rig.owned.grant("s", 1, FAR_NS)
+    assert rig.keeper.is_held and rig.owned.owns("s")
+
+
 def test_who_leaves_holds_nothing_from_then_on() -> None:
     """A late answer or a tick does not give a leaving process its lease back."""
     rig = Rig()
