@@ -35,6 +35,13 @@ ACCEPTED = {
     },
 }
 
+# The exit statuses that test_callers.py finds changed when a released command meets a new cluster.
+ACCEPTED_ENDINGS = {
+    # This release checks each backup that it has saved. At a protocol level above its own it cannot. It then keeps the
+    # file, and fails with the advice to use the newer release.
+    "4f510df": {"raftstore snapshot save saved.snap": 1},
+}
+
 
 def accepted_losses(release):
     return {line for lines in ACCEPTED.get(release.commit, {}).values() for line in lines}

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.released.accepted import ACCEPTED_ENDINGS
 from tests.released.answers import COMMANDS, command_lines
 from tests.released.cluster import Cluster
 from tests.released.releases import RELEASES
@@ -21,6 +22,8 @@ def endings(released, nodes):
         for line, ending in zip(lines, cluster.type(released, lines), strict=True):
             print(f"with nodes of {nodes.name}, `raftstore {line}` ends with {ending.status} {ending.stderr}")
             found[f"raftstore {line}"] = ending.status
+        if "snapshot save saved.snap" in lines:
+            cluster.run(nodes, "snapshot", "inspect", "saved.snap")
     return found
 
 
@@ -29,4 +32,4 @@ def test_released_callers_work_with_new_nodes(release, tree_of):
     released = tree_of(release)
     before = endings(released, nodes=released)
     assert before["raftstore status"] == before["raftstore drain --node vpn-3"] == 0
-    assert endings(released, nodes=PRESENT) == before
+    assert endings(released, nodes=PRESENT) == before | ACCEPTED_ENDINGS.get(release.commit, {})
