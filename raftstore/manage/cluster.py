@@ -22,7 +22,7 @@ from raftstore.compat.config import PLAIN_TCP
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.errors import RaftstoreError
 from raftstore.manage.errors import RENEW, NoNodeAnswersError, ProcedureError
-from raftstore.manage.views import EMBEDDED, NOT_IN_FILE, Unanswered, View, lease_of, member_ids
+from raftstore.manage.views import EMBEDDED, NOT_IN_FILE, NobodyAtSocket, Unanswered, View, lease_of, member_ids
 from raftstore.status import Status
 from raftstore.system.text_files import expanded
 
@@ -127,7 +127,8 @@ class Cluster:
         except RaftstoreError as problem:
             reason = getattr(problem, "detail", "") or str(problem)
             if node.api.path is not None and isinstance(problem, Unreachable):
-                return Unanswered(f"{reason} at the socket {node.api.path}", lacks_socket=reason in NOBODY_LISTENS)
+                kind = NobodyAtSocket if reason in NOBODY_LISTENS else Unanswered
+                return kind(f"{reason} at the socket {node.api.path}")
             return Unanswered(reason, certificate_expired=isinstance(problem, CertificateEnded))
 
     async def ask_all(self) -> dict[str, Status | Unanswered]:
@@ -186,7 +187,7 @@ class Cluster:
         if any(unanswered.certificate_expired for unanswered in silent.values()):
             raise NoNodeAnswersError(reasons, RENEW)
         advice = f"Start one with `raftstore run -c {self.config_path} --node ID`"
-        lacks_socket = any(unanswered.lacks_socket for unanswered in silent.values())
+        lacks_socket = any(isinstance(unanswered, NobodyAtSocket) for unanswered in silent.values())
         raise NoNodeAnswersError(reasons, f"{advice}. {EMBEDDED}" if lacks_socket else advice)
 
     @property

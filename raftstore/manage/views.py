@@ -26,8 +26,12 @@ class Unanswered(NamedTuple):
     """Why, for people."""
     certificate_expired: bool = False
     """Whether the cause is that the node's certificate has expired."""
-    lacks_socket: bool = False
-    """Whether nobody listens at the node's Unix socket."""
+
+
+class NobodyAtSocket(Unanswered):
+    """Nobody listens at the node's Unix socket. This is no field of `Unanswered`, because programs unpack that."""
+
+    __slots__ = ()
 
 
 View = Status | Unanswered
@@ -90,7 +94,7 @@ def lease_of(status: Status | None, node_id: str) -> LeaseStatus | None:
 def why_not_serving(name: str, view: View) -> str:
     """Why a node does not serve, or an empty text. A witness is never ready, because it only votes."""
     if isinstance(view, Unanswered):
-        return f"{name} does not answer: {view.reason}" + (f". {EMBEDDED}." if view.lacks_socket else "")
+        return f"{name} does not answer: {view.reason}" + (f". {EMBEDDED}." if isinstance(view, NobodyAtSocket) else "")
     if view.get("stopped"):
         return f"{name} has stopped serving: {view['stopped']}"
     if view.get("not_ready") and not view.get("is_witness"):
