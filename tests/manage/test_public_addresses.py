@@ -106,7 +106,7 @@ def test_a_sticky_node_knows_those_of_all_nodes_and_follows_its_file(run):
         file.write_text(file.read_text().replace(f'public_address = "{FIRST}"', "").replace(SECOND, "x:2"))
         await site.start("vpn-1")
         await site.serving("vpn-1")
-        assert site.nodes["vpn-1"].cluster_map().public_addresses == {"vpn-2": "x:2"}
+        await all_know(site, {"vpn-2": "x:2"})
 
     run(test, 2, {"vpn-1": FIRST, "vpn-2": SECOND}, strategy="sticky")
 
