@@ -14,7 +14,7 @@ from jepsen_like.sim import mutants
 from jepsen_like.sim.disk import SimDisk
 from jepsen_like.sim.gateway import DataPaths, Gateway
 from jepsen_like.sim.network import SimNetwork
-from jepsen_like.sim.plan import FAULT_KINDS, FOUNDING, RARE_FAULTS, RESTORE, UPGRADE, draw, shrink
+from jepsen_like.sim.plan import FAULT_KINDS, FOUNDING, RARE_FAULTS, RESTORE, REVOKE, UPGRADE, draw, shrink
 from jepsen_like.sim.virtual_time import MS, Life, Scheduler, SimClock, SimLoop, Spinning
 from jepsen_like.sim.watch import Held, Promise, Tracker
 from raftstore.core.lease import Owned
@@ -282,7 +282,7 @@ def test_the_watched_list_notes_every_change() -> None:
 def test_plans_use_every_kind_of_fault() -> None:
     """All kinds are in the plans of some seeds, and no seed has all of them."""
     kinds = [set(draw(seed).fault_kinds) for seed in range(120)]
-    assert set().union(*kinds) == {*FAULT_KINDS, *RARE_FAULTS, FOUNDING, UPGRADE, RESTORE}
+    assert set().union(*kinds) == {*FAULT_KINDS, *RARE_FAULTS, FOUNDING, UPGRADE, RESTORE, REVOKE}
     assert all(len(some) < len(FAULT_KINDS) for some in kinds)
 
 
