@@ -23,7 +23,7 @@ SOURCES = sorted(
     path.relative_to(ROOT)
     for package in ("raftstore", "jepsen_like")
     for path in (ROOT / package).rglob("*")
-    if path.is_file() and path.suffix not in (".pyc", ".so")
+    if path.is_file() and path.suffix != ".so" and "__pycache__" not in path.parts
 )
 # Released documents tell people to copy these paths from a checkout.
 LINKS = {

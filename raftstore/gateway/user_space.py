@@ -18,7 +18,6 @@ ended. It sends that one packet late. The receiver can refuse it by its epoch.
 
 from __future__ import annotations
 
-import mmap
 import os
 
 from raftstore.gate import Gate, GateError
@@ -40,7 +39,7 @@ class UserSpaceGate(Gate):
 
     def __init__(self, node: Node) -> None:
         descriptor = os.memfd_create("raftstore-gate")  # It ends with the process, as the data path does.
-        os.ftruncate(descriptor, mmap.PAGESIZE)
+        os.ftruncate(descriptor, os.sysconf("SC_PAGE_SIZE"))
         super().__init__(node.node_id, descriptor)
         self.node = node
 

@@ -75,7 +75,7 @@ def test_at_level_2_the_cluster_serves_and_takes_them_when_the_level_is_raised(r
         node = site.nodes["vpn-1"]
         await node.create()
         assert node.cluster_map().public_address("vpn-1") is None
-        assert "public_address has no effect" in caplog.text
+        await until(lambda: "public_address has no effect" in caplog.text, "the node warns")
         assert "`raftstore config set level 3`" in (await site.type("config", "check")).stderr
         with pytest.raises(Unavailable, match="a public address needs protocol level 3"):
             await node.change_map(node.cluster_map().with_public_addresses({"vpn-1": FIRST}))

@@ -43,6 +43,9 @@ class SteppedNode:
 
     give_up = execute
 
+    def add_owner_address(self, error: Exception) -> None:
+        """No node has a public address here."""
+
     def is_node_live(self, node_id: str) -> bool:
         return node_id not in self.dead and not self.machine.nodes[node_id].draining
 

@@ -82,6 +82,7 @@ def test_a_session_is_released_even_if_its_node_does_not_act_for_it() -> None:
     async def main() -> None:
         async with serving(3) as (_, node, gateway):
             runtime = node._runtime
+            runtime.comeback.is_wanted = False  # as with a gateway, which binds its sessions again by itself
             node._bridge.call(runtime.owned.fence)
             await node.wait_ready(int(PATIENCE_S * 1_000))
             await node.migrate("s", expected_version=1, to="vpn-2")
@@ -215,6 +216,7 @@ def test_a_node_that_stops_also_releases_what_it_has_just_lost() -> None:
     async def main() -> None:
         async with serving(3) as (_, node, gateway):
             runtime = node._runtime
+            runtime.comeback.is_wanted = False  # Otherwise the next lease may come before the stop.
             node._bridge.call(runtime.owned.fence)
             await node.stop()
             assert gateway.heard == [("release", "s"), ("released", "s")]
