@@ -124,7 +124,9 @@ class Attachment:
                 try:
                     await stack.enter_async_context(turn)
                 except TimeoutError:
-                    raise self._why_no_turn() from None
+                    if self._is_late():
+                        raise self._why_no_turn() from None
+                    continue  # The loop's timer was earlier than the node's clock.
                 if session := await self._steps():
                     return session
 
