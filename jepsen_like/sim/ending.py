@@ -57,8 +57,6 @@ class BrokenMinority:
         self.machines: list[SimMachine] = []
         if not world.plan.leaves_broken:
             return
-        if any(process.core.agreement._differing for process in world.serving()):
-            return  # A node that has heard of another state refuses until that is decided, which can take all seats.
         rng = Random(f"minority:{world.plan.seed}")
         machines = [machine for machine in world.machine_list if world.is_member(machine)]
         rng.shuffle(machines)
