@@ -167,6 +167,7 @@ def test_an_owner_does_not_obey_a_request_for_another_epoch():
     asyncio.run(main())
 
 
+@pytest.mark.plain
 def test_a_node_that_stops_does_not_speak_of_a_deadline():
     async def main():
         async with local_cluster(3, timing=CALM) as nodes:
