@@ -14,9 +14,9 @@ from sphinx.pycode import ModuleAnalyzer
 from sphinx.util.docutils import SphinxDirective
 
 from raftstore import status
-from raftstore.admin.metrics import describe_metrics
-from raftstore.admin.openapi import document
 from raftstore.cli.main import LazyCommand, main
+from raftstore.store.admin.metrics import describe_metrics
+from raftstore.store.admin.openapi import document
 
 
 def table(head: Iterable[str], rows: Iterable[Iterable[str]]) -> Iterator[str]:

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from raftstore.ownership import Machine, to_session
+from raftstore.store.ownership import Machine, to_session
 from raftstore.types import Session, Table
 
 _INSTANT = re.compile(r"\b(at|since)(?: instant)? (\d{7,})\b")

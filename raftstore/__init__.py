@@ -59,7 +59,7 @@ __all__ = [
 
 # Whether the compiled build is installed (docs/decisions/0014-compiled-modules.md). This only looks for the file of the
 # ownership machine, because importing the machine would slow down every start of the command line.
-_machine = PathFinder.find_spec("machine", [f"{path}/ownership" for path in __path__])
+_machine = PathFinder.find_spec("machine", [f"{path}/store/ownership" for path in __path__])
 IS_COMPILED = _machine is not None and not str(_machine.origin).endswith(".py")
 
 # A node needs many libraries. The command line imports this module too, but seldom runs a node. Therefore Python
@@ -68,15 +68,15 @@ if TYPE_CHECKING:
     from raftstore.config import ClusterConfig
     from raftstore.gateway import Gateway
     from raftstore.local import blocking_local_cluster, local_cluster
-    from raftstore.node.blocking import BlockingNode
-    from raftstore.node.node import Node
     from raftstore.sealing import Seal, SealError
+    from raftstore.store.node.blocking import BlockingNode
+    from raftstore.store.node.node import Node
 else:
     _HOMES = {
-        "BlockingNode": "raftstore.node.blocking",
+        "BlockingNode": "raftstore.store.node.blocking",
         "ClusterConfig": "raftstore.config",
         "Gateway": "raftstore.gateway",
-        "Node": "raftstore.node.node",
+        "Node": "raftstore.store.node.node",
         "Seal": "raftstore.sealing",
         "SealError": "raftstore.sealing",
         "blocking_local_cluster": "raftstore.local",

@@ -29,11 +29,11 @@ import raftstore.client  # It loads `Client` only when that is used, which takes
 from raftstore.client import NoAnswer, Unreachable
 from raftstore.config import ClusterConfig
 from raftstore.errors import ChangeUnknown, RaftstoreError, TransportError, Unavailable
-from raftstore.node.blocking import BlockingNode
-from raftstore.node.node import START_TIMEOUT_MS, Node
 from raftstore.status import Status
+from raftstore.store.node.blocking import BlockingNode
+from raftstore.store.node.node import START_TIMEOUT_MS, Node
+from raftstore.store.transport.certs import create_ca, issue_node
 from raftstore.system.socket_paths import UNIX_PATH_BYTES_MAX
-from raftstore.transport.certs import create_ca, issue_node
 
 CONFIG_NAME = "cluster.conf"
 SMALL_DISK = {"disk_free_min_bytes": 16 << 20, "wal_segment_bytes": 8 << 20}  # temporary directories are often small

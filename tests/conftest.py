@@ -208,7 +208,7 @@ def without_tls(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def _speak_up_to(level: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the nodes of this process say that they speak no higher protocol level. So their clusters begin at it."""
-    from raftstore.node.runtime import Runtime  # not at the top, because aiohttp needs the settings above
+    from raftstore.store.node.runtime import Runtime  # not at the top, because aiohttp needs the settings above
 
     make_links = Runtime._make_links
 
@@ -230,4 +230,4 @@ def level(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> in
 def forgetful_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the cluster forget ended sessions of a gateway without a gate, as under a leader of protocol level 1."""
     _speak_up_to(1, monkeypatch)
-    monkeypatch.setattr("raftstore.ownership.sweep.is_held", lambda machine, record: False)
+    monkeypatch.setattr("raftstore.store.ownership.sweep.is_held", lambda machine, record: False)

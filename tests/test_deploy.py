@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from raftstore import deploy, local_cluster
-from raftstore.admin.metrics import ApiMetrics
 from raftstore.manage.remarks import ORDINARY
+from raftstore.store.admin.metrics import ApiMetrics
 
 ROOT = Path(__file__).parents[1]
 ALERTS = deploy.path("alerts.yml")
@@ -30,7 +30,7 @@ def test_every_metric_in_the_alert_rules_exists() -> None:
             return ApiMetrics(nodes["vpn-1"].status).page().decode()
 
     known = set(re.findall(r"^(raftstore_\w+)", asyncio.run(shown()), re.MULTILINE))
-    code = "\n".join(path.read_text() for path in (ROOT / "raftstore" / "node").glob("*.py"))
+    code = "\n".join(path.read_text() for path in (ROOT / "raftstore" / "store" / "node").glob("*.py"))
     known |= {f"raftstore_{name}_total" for name in re.findall(r'counters\[f?"(\w+)', code)}
     rules = " ".join(re.findall(r"^ +expr: (.*)$", ALERTS.read_text(), re.MULTILINE))
     named = set(re.findall(r"raftstore_\w+", rules))

@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from raftstore import frozen_map
-from raftstore.frozen_map import FrozenMap
+from raftstore.store import frozen_map
+from raftstore.store.frozen_map import FrozenMap
 
 NAMES = "abcdef"
 

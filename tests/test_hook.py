@@ -16,8 +16,8 @@ from raftstore import Binding, Node, Reason, Rejected, SessionState, Unavailable
 from raftstore.gate import Gate
 from raftstore.gateway import hook, node_view
 from raftstore.hook import GatedPlace, Hook, HookError
-from raftstore.node import dispatch
-from raftstore.node.gateway_reports import GatewayReport
+from raftstore.store.node import dispatch
+from raftstore.store.node.gateway_reports import GatewayReport
 from tests.support.data_path import TIMING, FakeGate, end, now, remove_member, write_reserved
 from tests.support.waiting import until
 

@@ -14,7 +14,7 @@ import pytest
 from raftstore import Node, SessionState, local_cluster
 from raftstore.gateway import hook, hook_program, node_view
 from raftstore.hook import PROGRAMS_AT_ONCE, GatedPlace, Hook
-from raftstore.node import dispatch
+from raftstore.store.node import dispatch
 from tests.gateway.test_overload import fill_disk
 from tests.support.data_path import cut_off, end, now, order_failover
 from tests.support.waiting import until

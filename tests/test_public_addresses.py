@@ -17,7 +17,7 @@ from raftstore.members import (
     plain_settings,
     read_map,
 )
-from raftstore.public_addresses import PUBLIC_ADDRESS_CHARS_MAX
+from raftstore.members.public_addresses import PUBLIC_ADDRESS_CHARS_MAX
 
 ADDRESSES = {"a": "a.example.com:443", "b": "[2001:db8::2]:443"}
 

@@ -9,8 +9,8 @@ import inspect
 from typing import Any
 
 from raftstore import BlockingNode, Node
-from raftstore.admin.session_routes import OPS
 from raftstore.client import Client
+from raftstore.store.admin.session_routes import OPS
 from tests.support.fake_node import FakeNode
 
 NOT_FOR_THREADS = {"not_running": "makes the error that BlockingNode itself raises"}

@@ -15,7 +15,7 @@ from raftstore.members import (
     read_map_entry,
     why_not_change,
 )
-from raftstore.revoked_names import REVOKED_AHEAD_MAX_S, REVOKED_NAMES_MAX, read_revoked_names, why_not_listed
+from raftstore.members.revoked_names import REVOKED_AHEAD_MAX_S, REVOKED_NAMES_MAX, read_revoked_names, why_not_listed
 from tests.support.fake_node import first_map
 
 NOW_S = 1_800_000_000

@@ -28,8 +28,8 @@ import msgpack
 from raftstore import ops
 from raftstore.config import ClusterConfig
 from raftstore.local import EXIT_WAIT_S, dies_with_parent, loopback_nodes, write_cluster
-from raftstore.ownership.batches import pack_op
-from raftstore.transport.tls import TlsFiles, client_context, server_context
+from raftstore.store.ownership.batches import pack_op
+from raftstore.store.transport.tls import TlsFiles, client_context, server_context
 
 PACKS = 2_000
 SYNC_SAMPLES = 40

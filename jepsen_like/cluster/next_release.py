@@ -13,8 +13,8 @@ import sys
 
 from jepsen_like.sim.defects import patched
 from jepsen_like.sim.releases import NEW, two_releases
-from raftstore.core import core
 from raftstore.manage import backup
+from raftstore.store.core import core
 
 
 def main() -> None:

@@ -28,7 +28,7 @@ from jepsen_like.told import restore_told
 from raftstore.manage.backup import load_backup, stopped_node
 from raftstore.manage.recovery import CONFIRMATION
 from raftstore.members import Member
-from raftstore.ownership import Machine
+from raftstore.store.ownership import Machine
 
 BEGINS_WAIT_S = 45.0  # how long to wait for a restored cluster, which waits for the leases of the former one
 POLL_S = 0.1

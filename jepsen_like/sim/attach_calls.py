@@ -12,10 +12,10 @@ from jepsen_like.sim.virtual_time import MS
 from jepsen_like.told import session_told
 from raftstore import ops
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
-from raftstore.node.node import Node
-from raftstore.ownership import to_session
-from raftstore.ownership.events import EVENT_CODES, FIELDS, Event, event_as_dict
-from raftstore.ownership.transitions import standing
+from raftstore.store.node.node import Node
+from raftstore.store.ownership import to_session
+from raftstore.store.ownership.events import EVENT_CODES, FIELDS, Event, event_as_dict
+from raftstore.store.ownership.transitions import standing
 from raftstore.types import Reason, Session
 
 KIND_AT = FIELDS.index("event")

@@ -17,28 +17,28 @@ from random import Random
 from typing import Any
 
 from jepsen_like.sim.defects import patched
-from raftstore.core import core
+from raftstore.store.core import core
 
 CONSTANTS: dict[str, tuple[int, ...]] = {  # where each constant is defined, and the small values to choose from
-    "raftstore.ownership.sessions.UNPACKED_KEPT": (0, 1, 3),
-    "raftstore.ownership.sessions.PACK_MIN": (1,),
-    "raftstore.ownership.sessions.MERGE_MIN": (1,),
-    "raftstore.ownership.sessions.MERGE_PER_PACKED": (0, 1),
-    "raftstore.ownership.events.RECENT_EVENTS_MAX": (1, 5),
-    "raftstore.ownership.sweep.PAGE_SESSIONS": (1, 2),
-    "raftstore.ownership.sweep.VISITS_MAX": (2, 5),
-    "raftstore.core.proposals.GROUPS_IN_FLIGHT_MAX": (1, 2),
-    "raftstore.core.replica.LATE_BINDINGS_MAX": (0, 1),
-    "raftstore.core.replica.TRIES_AT_ONCE_MAX": (1,),
-    "raftstore.core.leader.ENTRIES_IN_FLIGHT_MAX": (1, 2),
-    "raftstore.core.leader.FORWARDED_GROUPS_MAX": (1, 2),
-    "raftstore.node.session_lists.SESSIONS_AT_ONCE": (1,),
-    "raftstore.node.session_lists.LOOKS_AT_ONCE": (1,),
-    "raftstore.core.proposals.DECIDED_OPS_MAX": (1,),
-    "raftstore.core.peer_exchange.READS_WAITING_MAX": (1, 3),
-    "raftstore.core.replica.COMPARE_EVERY_MS": (100, 60_000),
-    "raftstore.core.agreement.SUMS_KEPT": (1, 3),
-    "raftstore.raft.messages.HELD_MESSAGES_MAX": (10, 30),  # an election needs one for each peer at once
+    "raftstore.store.ownership.sessions.UNPACKED_KEPT": (0, 1, 3),
+    "raftstore.store.ownership.sessions.PACK_MIN": (1,),
+    "raftstore.store.ownership.sessions.MERGE_MIN": (1,),
+    "raftstore.store.ownership.sessions.MERGE_PER_PACKED": (0, 1),
+    "raftstore.store.ownership.events.RECENT_EVENTS_MAX": (1, 5),
+    "raftstore.store.ownership.sweep.PAGE_SESSIONS": (1, 2),
+    "raftstore.store.ownership.sweep.VISITS_MAX": (2, 5),
+    "raftstore.store.core.proposals.GROUPS_IN_FLIGHT_MAX": (1, 2),
+    "raftstore.store.core.replica.LATE_BINDINGS_MAX": (0, 1),
+    "raftstore.store.core.replica.TRIES_AT_ONCE_MAX": (1,),
+    "raftstore.store.core.leader.ENTRIES_IN_FLIGHT_MAX": (1, 2),
+    "raftstore.store.core.leader.FORWARDED_GROUPS_MAX": (1, 2),
+    "raftstore.store.node.session_lists.SESSIONS_AT_ONCE": (1,),
+    "raftstore.store.node.session_lists.LOOKS_AT_ONCE": (1,),
+    "raftstore.store.core.proposals.DECIDED_OPS_MAX": (1,),
+    "raftstore.store.core.peer_exchange.READS_WAITING_MAX": (1, 3),
+    "raftstore.store.core.replica.COMPARE_EVERY_MS": (100, 60_000),
+    "raftstore.store.core.agreement.SUMS_KEPT": (1, 3),
+    "raftstore.store.raft.messages.HELD_MESSAGES_MAX": (10, 30),  # an election needs one for each peer at once
 }
 RAFT_BOUNDS: dict[str, tuple[int, ...]] = {  # fields of `RaftTiming`
     "apply_entries_max": (1, 2, 3),
@@ -49,7 +49,9 @@ RAFT_BOUNDS: dict[str, tuple[int, ...]] = {  # fields of `RaftTiming`
     "snapshot_chunk_bytes": (100, 512),
     "snapshot_window_chunks": (1, 2),
 }
-USUAL = {"raftstore.core.replica.COMPARE_EVERY_MS": 2_000}  # for all seeds, because runs are shorter than a minute
+USUAL = {
+    "raftstore.store.core.replica.COMPARE_EVERY_MS": 2_000
+}  # for all seeds, because runs are shorter than a minute
 CHANCE = 0.3  # that a given bound is small, in a seed that has small bounds
 
 

@@ -24,8 +24,8 @@ from jepsen_like.sim.modes import ModeWatch
 from jepsen_like.sim.process import Process
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
-from raftstore.ownership.events import Event, event_as_dict
-from raftstore.ownership.records import is_lost
+from raftstore.store.ownership.events import Event, event_as_dict
+from raftstore.store.ownership.records import is_lost
 
 LOOK_NS = 50 * MS
 STEADY_NS = 400 * MS  # A node that has had its lease for so long has given the others time to renew theirs.

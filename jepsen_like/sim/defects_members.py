@@ -5,15 +5,15 @@ from __future__ import annotations
 from typing import Any
 
 from jepsen_like.sim.defects import Mutant, attribute, several
-from raftstore.core import membership, replica
-from raftstore.core.core import Core
-from raftstore.core.membership import BUSY, Membership
 from raftstore.members import ClusterMap, LeaderView, MapEntry, pack_map_entry
-from raftstore.node import cluster_changes
-from raftstore.ownership.machine import Machine
-from raftstore.raft import election, reads, seams
-from raftstore.raft.journal import NEW_MAP
-from raftstore.raft.replication import quorum_value
+from raftstore.store.core import membership, replica
+from raftstore.store.core.core import Core
+from raftstore.store.core.membership import BUSY, Membership
+from raftstore.store.node import cluster_changes
+from raftstore.store.ownership.machine import Machine
+from raftstore.store.raft import election, reads, seams
+from raftstore.store.raft.journal import NEW_MAP
+from raftstore.store.raft.replication import quorum_value
 
 
 def _propose(self: Any, wanted: ClusterMap, asked_by: str) -> str | None:

@@ -18,9 +18,9 @@ from raftstore.gateway.installed import Installed
 from raftstore.gateway.mode import Mode
 from raftstore.gateway.reconciler import Reconciler
 from raftstore.gateway_names import ADDRESS
-from raftstore.node import takeover
-from raftstore.node.drain import Drain
-from raftstore.node.takeover import Takeovers
+from raftstore.store.node import takeover
+from raftstore.store.node.drain import Drain
+from raftstore.store.node.takeover import Takeovers
 
 FOR_EVER = 10**18
 

@@ -6,22 +6,22 @@ from contextlib import suppress
 from typing import Any
 
 from jepsen_like.sim.defects import Mutant, attribute, patched, several
-from raftstore.core import lease, peer_exchange, replica
-from raftstore.core.agreement import Agreement
-from raftstore.core.core import Core
-from raftstore.core.lease import ClusterClock
 from raftstore.errors import StorageError
-from raftstore.node import dispatch, runtime
-from raftstore.node.attach import Attachment
-from raftstore.node.comeback import Comeback
-from raftstore.node.dispatch import Releases
-from raftstore.node.persistence import DiskWatch, Persistence
-from raftstore.node.promises import Promises
-from raftstore.node.runtime import Runtime
-from raftstore.ownership import nodes, to_session
-from raftstore.raft.election import Elections
-from raftstore.raft.hardened import HardenedSyncObj
-from raftstore.raft.journal import DiskState, HardenedJournal
+from raftstore.store.core import lease, peer_exchange, replica
+from raftstore.store.core.agreement import Agreement
+from raftstore.store.core.core import Core
+from raftstore.store.core.lease import ClusterClock
+from raftstore.store.node import dispatch, runtime
+from raftstore.store.node.attach import Attachment
+from raftstore.store.node.comeback import Comeback
+from raftstore.store.node.dispatch import Releases
+from raftstore.store.node.persistence import DiskWatch, Persistence
+from raftstore.store.node.promises import Promises
+from raftstore.store.node.runtime import Runtime
+from raftstore.store.ownership import nodes, to_session
+from raftstore.store.raft.election import Elections
+from raftstore.store.raft.hardened import HardenedSyncObj
+from raftstore.store.raft.journal import DiskState, HardenedJournal
 from raftstore.types import Reason, SessionState
 
 AHEAD_MS = 3_000

@@ -8,16 +8,16 @@ from typing import Any
 from jepsen_like.sim.defects import Mutant, attribute, patched, replaced, several
 from jepsen_like.sim.defects_node import answers_of_former_processes
 from raftstore import ops
-from raftstore.core import leader
-from raftstore.core import replica as replicas
-from raftstore.core.replica import Replica
-from raftstore.ownership import batches, nodes, transitions
-from raftstore.ownership import machine as machines
-from raftstore.ownership import sweep as sweeps
-from raftstore.ownership.machine import Machine
-from raftstore.ownership.nodes import change_table
-from raftstore.ownership.records import ATTACHED, FROZEN, RECOVERING, TERMINATED, Remembered, is_lost
-from raftstore.ownership.sweep import FREEZE_TIMEOUT, _sweep_one, overdue
+from raftstore.store.core import leader
+from raftstore.store.core import replica as replicas
+from raftstore.store.core.replica import Replica
+from raftstore.store.ownership import batches, nodes, transitions
+from raftstore.store.ownership import machine as machines
+from raftstore.store.ownership import sweep as sweeps
+from raftstore.store.ownership.machine import Machine
+from raftstore.store.ownership.nodes import change_table
+from raftstore.store.ownership.records import ATTACHED, FROZEN, RECOVERING, TERMINATED, Remembered, is_lost
+from raftstore.store.ownership.sweep import FREEZE_TIMEOUT, _sweep_one, overdue
 from raftstore.types import Reason
 
 LATER_MS = 1_000

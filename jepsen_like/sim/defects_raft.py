@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from jepsen_like.sim.defects import Mutant, attribute, several
-from raftstore.raft import election, messages, reads, replication, seams, snapshots
-from raftstore.raft.hardened import HardenedSyncObj
+from raftstore.store.raft import election, messages, reads, replication, seams, snapshots
+from raftstore.store.raft.hardened import HardenedSyncObj
 
 
 def _at_once(self: Any) -> None:

@@ -7,10 +7,10 @@ from typing import Any
 from jepsen_like.sim import faults_restore
 from jepsen_like.sim.defects import Mutant, attribute, several
 from raftstore.manage import recovery
-from raftstore.ownership import nodes
-from raftstore.ownership.machine import Machine
-from raftstore.raft.hardened import HardenedSyncObj
-from raftstore.transport import hello
+from raftstore.store.ownership import nodes
+from raftstore.store.ownership.machine import Machine
+from raftstore.store.raft.hardened import HardenedSyncObj
+from raftstore.store.transport import hello
 
 
 def _no_former_leases(original: Any) -> Any:

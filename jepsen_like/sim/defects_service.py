@@ -6,20 +6,20 @@ import asyncio
 from typing import Any
 
 from jepsen_like.sim.defects import Mutant, attribute, patched, several
-from raftstore.core import membership
 from raftstore.gateway.deadline import GateDeadline
 from raftstore.gateway.node_view import NodeView
 from raftstore.gateway.sessions import Sessions
 from raftstore.hook import Hook
-from raftstore.node import fetch, node
-from raftstore.node.attach import Attachment
-from raftstore.node.dispatch import Releases
-from raftstore.node.drain import Drain
-from raftstore.node.outages import Outages
-from raftstore.node.session_lists import usable
-from raftstore.ownership import gateway_reports, sweep, ungated
-from raftstore.ownership.records import TERMINATED
-from raftstore.raft.election import Elections
+from raftstore.store.core import membership
+from raftstore.store.node import fetch, node
+from raftstore.store.node.attach import Attachment
+from raftstore.store.node.dispatch import Releases
+from raftstore.store.node.drain import Drain
+from raftstore.store.node.outages import Outages
+from raftstore.store.node.session_lists import usable
+from raftstore.store.ownership import gateway_reports, sweep, ungated
+from raftstore.store.ownership.records import TERMINATED
+from raftstore.store.raft.election import Elections
 
 
 def _waits_for_every_client(original: Any) -> Any:

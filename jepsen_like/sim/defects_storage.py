@@ -7,16 +7,16 @@ from contextlib import suppress
 from typing import Any
 
 from jepsen_like.sim.defects import Mutant, attribute, patched, several
-from raftstore.audit import ending
-from raftstore.audit.files import AuditFiles
 from raftstore.errors import CorruptionError
-from raftstore.node.persistence import Persistence
-from raftstore.ownership import Machine
-from raftstore.storage import wal, wal_reading
-from raftstore.storage.snapshot import SnapshotDirectory, SnapshotWriter
-from raftstore.storage.store import Store
-from raftstore.storage.values import SnapshotInfo
-from raftstore.storage.wal_format import _RECORD, GROUP_HEADER_BYTES, RECORD_HEADER_BYTES, Record, RecordType
+from raftstore.store.audit import ending
+from raftstore.store.audit.files import AuditFiles
+from raftstore.store.node.persistence import Persistence
+from raftstore.store.ownership import Machine
+from raftstore.store.storage import wal, wal_reading
+from raftstore.store.storage.snapshot import SnapshotDirectory, SnapshotWriter
+from raftstore.store.storage.store import Store
+from raftstore.store.storage.values import SnapshotInfo
+from raftstore.store.storage.wal_format import _RECORD, GROUP_HEADER_BYTES, RECORD_HEADER_BYTES, Record, RecordType
 
 
 def _no_sync(self: Any) -> None:

@@ -17,7 +17,7 @@ from random import Random
 from typing import Any, NamedTuple
 
 from jepsen_like.sim.virtual_time import Scheduler, SimLoop
-from raftstore.storage.worker import MARK_AFTER_S, Job, Worker
+from raftstore.store.storage.worker import MARK_AFTER_S, Job, Worker
 
 TORN_STEPS = (1, 7, 64, 512)  # sizes of the pieces of a torn write that survive
 WAKE_NS = 15_000  # how long a sleeping thread needs to wake up

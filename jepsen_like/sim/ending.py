@@ -23,14 +23,14 @@ from jepsen_like.sim.process import Process, SimMachine
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import CHANGE_MAX_MS, World
 from jepsen_like.told import state_told
-from raftstore.audit.lines import parse_line
-from raftstore.audit.read import list_files, open_lines
-from raftstore.audit.verify import verify_files
 from raftstore.errors import RaftstoreError, Rejected
-from raftstore.node.dispatch import RELEASE_MAX_S
-from raftstore.node.node import Node
-from raftstore.ownership.records import is_lost
-from raftstore.raft.seams import LEADER
+from raftstore.store.audit.lines import parse_line
+from raftstore.store.audit.read import list_files, open_lines
+from raftstore.store.audit.verify import verify_files
+from raftstore.store.node.dispatch import RELEASE_MAX_S
+from raftstore.store.node.node import Node
+from raftstore.store.ownership.records import is_lost
+from raftstore.store.raft.seams import LEADER
 from raftstore.types import Binding, Reason, SessionState
 
 FOR_EVER_NS = 1 << 62

@@ -23,7 +23,7 @@ from jepsen_like.sim.faults_restore import RestoreFaults
 from jepsen_like.sim.process import Process, SimMachine
 from jepsen_like.sim.rivals import Rivals
 from jepsen_like.sim.virtual_time import MS
-from raftstore.raft.seams import LEADER
+from raftstore.store.raft.seams import LEADER
 
 CATCHES_WRITES = ("power", "power_all", "kill_all", "flap", "amnesia")  # these strike while operations are under way
 BURST_OPS = 5

@@ -14,7 +14,7 @@ from jepsen_like.sim.process import Process, SimMachine
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.visitors import Visitors
 from raftstore.members import ClusterMap
-from raftstore.ownership.events import Event, event_as_dict
+from raftstore.store.ownership.events import Event, event_as_dict
 from raftstore.types import Reason
 
 NEWCOMERS = 12

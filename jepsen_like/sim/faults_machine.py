@@ -12,7 +12,7 @@ from jepsen_like.sim.faults_network import FaultBase
 from jepsen_like.sim.process import Process, SimMachine
 from jepsen_like.sim.virtual_time import MS
 from raftstore import ops
-from raftstore.core.proposals import Request, Ticket
+from raftstore.store.core.proposals import Request, Ticket
 
 KEEPS = (0.0, 0.3, 0.7, 1.0)  # the share of unsynced changes that survive a power loss
 DAY_MS = 86_400_000

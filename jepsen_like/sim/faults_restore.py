@@ -22,13 +22,13 @@ from jepsen_like.sim.process import SimMachine
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
 from jepsen_like.told import restore_told
-from raftstore.audit.trail import AuditTrail
 from raftstore.errors import StorageError
 from raftstore.manage.backup import SavedState, load_backup, stopped_node
 from raftstore.manage.errors import ProcedureError
 from raftstore.manage.recovery import make_directory
 from raftstore.members import LEVEL_MAX, LEVEL_MIN, ClusterMap
-from raftstore.ownership.records import lease_length_ms, params_of
+from raftstore.store.audit.trail import AuditTrail
+from raftstore.store.ownership.records import lease_length_ms, params_of
 
 BACKUP = Path("/backup.snap")
 BACK_UPS_MAX = 20  # how often an operator tries to save the state of the cluster

@@ -20,7 +20,7 @@ from jepsen_like.sim.defects import patched
 from jepsen_like.sim.kernel import Kernel, SimGate
 from jepsen_like.sim.virtual_time import MS
 from raftstore.hook import GatedPlace, Hook
-from raftstore.node.node import Node
+from raftstore.store.node.node import Node
 
 QUICK_S = 0.005
 FAILS = 0.03  # how often a program fails

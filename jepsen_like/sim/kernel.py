@@ -21,7 +21,7 @@ from jepsen_like.sim.defects import patched
 from jepsen_like.sim.virtual_time import SimClock
 from raftstore import gate, gateway
 from raftstore.gateway.mode import Mode, ModeMaker
-from raftstore.node.node import Node
+from raftstore.store.node.node import Node
 from raftstore.types import Session
 
 FAILS = 0.02  # how often a kernel refuses a change

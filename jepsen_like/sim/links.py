@@ -16,8 +16,8 @@ from jepsen_like.sim.network import FRAME_OVERHEAD_BYTES, End, SimConnection, Si
 from jepsen_like.sim.releases import as_read_by
 from jepsen_like.sim.virtual_time import MS, SimLoop
 from raftstore.members import Hello
-from raftstore.transport.counters import LinkEvent
-from raftstore.transport.hello import (
+from raftstore.store.transport.counters import LinkEvent
+from raftstore.store.transport.hello import (
     LocalIdentity,
     Origin,
     Refusal,
@@ -26,7 +26,7 @@ from raftstore.transport.hello import (
     judge,
     replaces,
 )
-from raftstore.transport.interfaces import Endpoint, LinkHandler, LinkLimits, PeerInfo
+from raftstore.store.transport.interfaces import Endpoint, LinkHandler, LinkLimits, PeerInfo
 
 
 class SimLinks:

@@ -20,7 +20,7 @@ from jepsen_like.sim.world import World
 from jepsen_like.told import session_told
 from raftstore import ops
 from raftstore.errors import InvalidArgument, OutcomeUnknown, RaftstoreError, Rejected, Unavailable
-from raftstore.node.node import Node
+from raftstore.store.node.node import Node
 from raftstore.types import Binding, OpId, Reason, Session, SessionState, Table
 
 BINDS = ("create", "revive", "reattach", "resume", "failover")

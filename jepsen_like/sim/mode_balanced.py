@@ -21,7 +21,7 @@ from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
 from raftstore.errors import RaftstoreError
 from raftstore.gateway.balanced import Balanced, Heard
-from raftstore.node.status import ready
+from raftstore.store.node.status import ready
 from raftstore.types import Session
 
 PROOF_NS = 10_000 * MS  # or two leases, if that is longer

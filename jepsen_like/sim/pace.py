@@ -12,7 +12,7 @@ from typing import Any
 
 from jepsen_like.sim.plan import Plan
 from jepsen_like.sim.virtual_time import MILLION, MS, Scheduler
-from raftstore.raft.seams import LEADER
+from raftstore.store.raft.seams import LEADER
 
 ROUNDED_MS = 2  # Clocks are rounded down to milliseconds.
 

@@ -31,11 +31,11 @@ from jepsen_like.sim.watch import Promise, Tracker
 from raftstore.config import ClusterConfig
 from raftstore.errors import CorruptionError, RaftstoreError
 from raftstore.members import LEVEL_MIN, ClusterMap
-from raftstore.node.environment import LOOKS_PER_STALL, Environment, Watchdog, local_identity
-from raftstore.node.node import Node
-from raftstore.ownership.events import Event
-from raftstore.raft.seams import LEADER
-from raftstore.transport.interfaces import LinkLimits
+from raftstore.store.node.environment import LOOKS_PER_STALL, Environment, Watchdog, local_identity
+from raftstore.store.node.node import Node
+from raftstore.store.ownership.events import Event
+from raftstore.store.raft.seams import LEADER
+from raftstore.store.transport.interfaces import LinkLimits
 from raftstore.types import OpId, Session
 
 BOOT_MAX_NS = 5_000 * MS  # the most that the monotonic clock shows right after a machine has started

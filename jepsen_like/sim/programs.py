@@ -21,7 +21,7 @@ from jepsen_like.sim.recipe import follow_recipe
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
 from raftstore.errors import RaftstoreError
-from raftstore.ownership import to_session
+from raftstore.store.ownership import to_session
 from raftstore.types import Session, Table
 
 CHANGES_S = (0, 0.001, 0.03)  # how long it takes to add or remove a peer

@@ -8,9 +8,9 @@ from __future__ import annotations
 from contextlib import AbstractContextManager
 
 from jepsen_like.sim.defects import patched
-from raftstore.codec import MessageCodec
 from raftstore.members import LEVEL_MAX
-from raftstore.raft import messages
+from raftstore.store.codec import MessageCodec
+from raftstore.store.raft import messages
 
 OLD, NEW = LEVEL_MAX, LEVEL_MAX + 1  # the highest level that a release speaks
 NEW_HEARTBEAT = 31  # the last number that Raft's messages can have

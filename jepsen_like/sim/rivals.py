@@ -14,7 +14,7 @@ from random import Random
 from jepsen_like.sim.load import Known, SimLoad
 from jepsen_like.sim.process import Process
 from jepsen_like.sim.virtual_time import MS
-from raftstore.raft.seams import LEADER
+from raftstore.store.raft.seams import LEADER
 from raftstore.types import SessionState
 
 TRIES_MAX = 90  # how often others try to take over one session

@@ -14,7 +14,7 @@ from jepsen_like.sim.releases import NEW, OLD
 from jepsen_like.sim.script import Schedule, ScriptedRun, quiet_plan
 from jepsen_like.sim.virtual_time import MS
 from raftstore.members import LEARNER, VOTER, ClusterMap, Member, Setting
-from raftstore.raft.seams import LEADER
+from raftstore.store.raft.seams import LEADER
 
 FAST: dict[str, Setting] = {"timing.election_timeout_min_ms": 300, "timing.election_timeout_max_ms": 600}
 SLOW_MS = 3_000

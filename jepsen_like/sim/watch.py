@@ -13,7 +13,7 @@ from typing import Any
 
 from jepsen_like.sim.virtual_time import Scheduler, SimClock
 from raftstore import IS_COMPILED
-from raftstore.core.lease import EPOCH_BITS, EPOCH_MASK
+from raftstore.store.core.lease import EPOCH_BITS, EPOCH_MASK
 
 READS = 4  # that one call of `owns()` makes: the lease, the list, the clock, and the lease once more
 SPANNED_CHANGES = 4  # how many changes may happen during one such call

@@ -28,8 +28,8 @@ from jepsen_like.sim.watch import Promise
 from raftstore import IS_COMPILED
 from raftstore.errors import RaftstoreError
 from raftstore.members import ClusterMap
-from raftstore.ownership.events import Event
-from raftstore.raft.seams import LEADER
+from raftstore.store.ownership.events import Event
+from raftstore.store.raft.seams import LEADER
 from raftstore.types import OpId, Session
 
 VIOLATIONS_MAX = 20

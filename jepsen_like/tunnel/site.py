@@ -12,7 +12,7 @@ import orjson
 from jepsen_like.tunnel.waiting import until
 from raftstore.config import Address, tables
 from raftstore.demo.network import PORT, SHARED, Network, Site
-from raftstore.node.gateway_reports import GATEWAYS
+from raftstore.store.node.gateway_reports import GATEWAYS
 from raftstore.types import Session, SessionState
 from raftstore.wireguard import clients
 

@@ -22,7 +22,7 @@ from jepsen_like.tunnel.waiting import until
 from jepsen_like.tunnel.watch import Watch, moves
 from raftstore.gateway import NOWHERE
 from raftstore.gateway.node_view import WELL_FOR_MS
-from raftstore.node.outages import WAIT_MAX_MS
+from raftstore.store.node.outages import WAIT_MAX_MS
 from raftstore.types import Session, SessionState
 
 FLOWING = 100  # So many answers mean that packets pass.

@@ -12,10 +12,6 @@ from typing import Any
 
 import click
 
-from raftstore.audit.addresses import quoted
-from raftstore.audit.files import archive_files
-from raftstore.audit.lines import GAP_EVENT
-from raftstore.audit.search import search
 from raftstore.cli.audit_owner import owner, who_asked
 from raftstore.cli.audit_verify import head, verify
 from raftstore.cli.exits import Failure
@@ -24,6 +20,10 @@ from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import Target, api_command, common_options
 from raftstore.client import NoAnswer
 from raftstore.manage.audit_trails import files_of
+from raftstore.store.audit.addresses import quoted
+from raftstore.store.audit.files import archive_files
+from raftstore.store.audit.lines import GAP_EVENT
+from raftstore.store.audit.search import search
 from raftstore.system.plurals import counted
 from raftstore.system.time_options import PastTime
 from raftstore.system.times import format_timestamp

@@ -28,7 +28,7 @@ from raftstore.manage.revocation import (
     share_revocations,
 )
 from raftstore.manage.rotation import rotate
-from raftstore.transport.certs import GATEWAY, READ, ROLES, Issued, client_uri, issue_client, revoked_path
+from raftstore.store.transport.certs import GATEWAY, READ, ROLES, Issued, client_uri, issue_client, revoked_path
 
 
 @click.group()

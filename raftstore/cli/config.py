@@ -28,11 +28,11 @@ from raftstore.manage.bundles import bundle_path, stale_bundles
 from raftstore.manage.certificate_hosts import missing_hosts
 from raftstore.manage.cluster_map import read_cluster_map
 from raftstore.manage.settings import change_settings, settings_of
-from raftstore.revoked_names import beyond, time_text
+from raftstore.members.revoked_names import beyond, time_text
+from raftstore.store.transport.revocations import read_revocations, revoked_path, told_names
+from raftstore.store.transport.tls import TlsFiles, check_files
 from raftstore.system.text_files import QUOTES, with_plain_spaces
 from raftstore.system.time_options import MILLISECONDS
-from raftstore.transport.revocations import read_revocations, revoked_path, told_names
-from raftstore.transport.tls import TlsFiles, check_files
 
 
 @click.group()

@@ -6,7 +6,7 @@ import json
 
 import click
 
-from raftstore.admin.openapi import document
+from raftstore.store.admin.openapi import document
 
 
 @click.command()

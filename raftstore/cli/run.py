@@ -20,10 +20,10 @@ from raftstore.gate import Gate
 from raftstore.gateway import Gateway
 from raftstore.hook import GatedPlace, Hook
 from raftstore.members import WITNESS
-from raftstore.node.node import Node
 from raftstore.service import GaveUpError, configure_logging, serve
 from raftstore.service.logs import LOG_FORMATS, LOG_LEVELS
 from raftstore.service.options import RunOptions
+from raftstore.store.node.node import Node
 
 
 def gate_option(text: str) -> Option:

@@ -17,8 +17,8 @@ from raftstore.errors import ConfigError, FormatError
 from raftstore.manage.backup import SavedState, load_backup, save_backup
 from raftstore.manage.recovery import CONFIRMATION, recover_cluster, restore_cluster
 from raftstore.ops import NUMBER_MAX
-from raftstore.ownership.records import STATE_NAMES
-from raftstore.storage.wal_format import digest16
+from raftstore.store.ownership.records import STATE_NAMES
+from raftstore.store.storage.wal_format import digest16
 
 
 @click.group()

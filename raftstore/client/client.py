@@ -464,7 +464,7 @@ class Client(SessionOps):
             case aiohttp.ClientConnectorCertificateError() | aiohttp.ClientSSLError():
                 return Unreachable(self.endpoint, f"the TLS handshake failed: {problem}")
             case aiohttp.ClientConnectorError():
-                from raftstore.transport.sockets import in_words  # Commands that reach their node do without it.
+                from raftstore.store.transport.sockets import in_words  # Commands that reach their node do without it.
 
                 return Unreachable(self.endpoint, in_words(problem.os_error))
             case aiohttp.ConnectionTimeoutError():
@@ -495,7 +495,7 @@ class _NodeConnector(aiohttp.TCPConnector):
 
     async def connect(self, *args: Any, **more: Any) -> Connection:
         """Return a connection, before anything is sent on it."""
-        from raftstore.transport import tls  # Whoever has made the TLS context has imported this already.
+        from raftstore.store.transport import tls  # Whoever has made the TLS context has imported this already.
 
         connection = await super().connect(*args, **more)
         transport = connection.transport

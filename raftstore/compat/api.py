@@ -14,16 +14,16 @@ from typing import Any, TypedDict
 from aiohttp import web
 from prometheus_client.metrics_core import GaugeMetricFamily, Metric
 
-from raftstore.admin import values
-from raftstore.admin.answers import Handler, answer, invalid
-from raftstore.admin.roles import Forbidden
-from raftstore.admin.routes import BAD_REQUEST, Answer, Route, Served
 from raftstore.compat.loopback import is_loopback_host
 from raftstore.compat.mapping import answer_of, refusal
 from raftstore.compat.notices import log_once
-from raftstore.node.node import Node
-from raftstore.transport.certs import OPERATOR, READ
-from raftstore.transport.tls import ApiUser
+from raftstore.store.admin import values
+from raftstore.store.admin.answers import Handler, answer, invalid
+from raftstore.store.admin.roles import Forbidden
+from raftstore.store.admin.routes import BAD_REQUEST, Answer, Route, Served
+from raftstore.store.node.node import Node
+from raftstore.store.transport.certs import OPERATOR, READ
+from raftstore.store.transport.tls import ApiUser
 
 PLAIN_USER = ApiUser("loopback:anybody", OPERATOR)
 

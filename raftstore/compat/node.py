@@ -10,8 +10,8 @@ from raftstore.compat.notices import log_once, warn
 
 if TYPE_CHECKING:
     from raftstore.config import ClusterConfig
-    from raftstore.node.environment import Environment
-    from raftstore.node.node import Node
+    from raftstore.store.node.environment import Environment
+    from raftstore.store.node.node import Node
 
 
 def log_deprecated_keys(config: ClusterConfig) -> None:

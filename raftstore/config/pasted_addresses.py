@@ -10,7 +10,7 @@ import re
 from ipaddress import ip_address
 
 from raftstore.config.addresses import Address
-from raftstore.public_addresses import PUBLIC_ADDRESS_CHARS_MAX
+from raftstore.members.public_addresses import PUBLIC_ADDRESS_CHARS_MAX
 from raftstore.system.text_files import with_plain_spaces
 
 ADDRESS_CHARS_MAX = 2_048  # room for the longest host name inside a URL

@@ -59,7 +59,7 @@ class NodeConfig:
     cert: Path
     key: Path
     weight: int  # how many new sessions should begin here, compared with the other nodes
-    role: str  # what the node is in a new cluster, see raftstore/members.py
+    role: str  # what the node is in a new cluster, see raftstore/members/__init__.py
     public_address: Address | None = None  # where the clients of the VPN reach the node
 
 

@@ -9,8 +9,8 @@ from datetime import UTC, datetime
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.doctor.report import AS_ROOT, Check, Verdict
 from raftstore.errors import TransportError
-from raftstore.transport.certs import read_revoked, revoked_path
-from raftstore.transport.tls import (
+from raftstore.store.transport.certs import read_revoked, revoked_path
+from raftstore.store.transport.tls import (
     RENEW_BEFORE,
     TlsFiles,
     certificates_in,

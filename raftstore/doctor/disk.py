@@ -10,7 +10,7 @@ from pathlib import Path
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.doctor.report import AS_ROOT, Check, Verdict
 from raftstore.errors import StorageError
-from raftstore.storage.identity import check_identity, read_identity
+from raftstore.store.storage.identity import check_identity, read_identity
 from raftstore.system.disk import OsDisk
 
 MOUNTS = Path("/proc/self/mounts")

@@ -21,7 +21,7 @@ from raftstore.doctor.ports import Port, check_port, probing_context
 from raftstore.doctor.report import AS_ROOT, Check, Job, Report, Verdict
 from raftstore.errors import RaftstoreError
 from raftstore.members import WITNESS
-from raftstore.transport.own_address import resolves_to_loopback
+from raftstore.store.transport.own_address import resolves_to_loopback
 
 TIMEOUT_S = 10.0
 NAMES_SHARE = 0.3  # The name server gets this part of the time at most, because all other checks wait for it.

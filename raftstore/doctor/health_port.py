@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from contextlib import closing
 from http.client import HTTPConnection, HTTPException
 
-from raftstore.admin.health_port import BODIES
 from raftstore.doctor.report import Check, Verdict
+from raftstore.store.admin.health_port import BODIES
 from raftstore.wireguard.inspection import is_port_in_use
 
 ANSWER_TIMEOUT_S = 2.0

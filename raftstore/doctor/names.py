@@ -8,8 +8,8 @@ from functools import partial
 from raftstore.config import Address, ClusterConfig, NodeConfig
 from raftstore.doctor.deadline import run_within
 from raftstore.doctor.report import Check, Verdict
-from raftstore.transport import own_address
-from raftstore.transport.sockets import Resolved, in_words, look_up
+from raftstore.store.transport import own_address
+from raftstore.store.transport.sockets import Resolved, in_words, look_up
 
 NAME = "address"
 

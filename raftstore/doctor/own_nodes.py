@@ -8,7 +8,7 @@ import socket
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.doctor.names import Names
 from raftstore.doctor.report import Check, Verdict
-from raftstore.transport.own_address import is_wildcard
+from raftstore.store.transport.own_address import is_wildcard
 
 NAME = "node"
 

@@ -22,8 +22,8 @@ from raftstore.doctor.certificates import check_certificate
 from raftstore.doctor.clock import check_offset
 from raftstore.doctor.report import Check, Verdict
 from raftstore.errors import TransportError
-from raftstore.transport.sockets import Resolved, in_words
-from raftstore.transport.tls import PeerName, TlsFiles, client_context, peer_node_id
+from raftstore.store.transport.sockets import Resolved, in_words
+from raftstore.store.transport.tls import PeerName, TlsFiles, client_context, peer_node_id
 
 NAME = "port"
 

@@ -10,7 +10,7 @@ from raftstore.gate import Gate
 from raftstore.gateway.deadline import GateChoice
 from raftstore.gateway.mode import Mode, ModeMaker
 from raftstore.gateway.parts import GatewayParts
-from raftstore.node.node import Node
+from raftstore.store.node.node import Node
 from raftstore.types import Session
 
 

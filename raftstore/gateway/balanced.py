@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 from raftstore.config.tables import BALANCED
 from raftstore.gateway.fetching import NETWORK_LEAVES_S, FetchingMode
 from raftstore.gateway_names import NOWHERE
-from raftstore.node.steering import Steering
+from raftstore.store.node.steering import Steering
 from raftstore.system.clock import SystemClock
 from raftstore.types import Binding, Session
 

@@ -16,11 +16,11 @@ from collections.abc import Iterable, Mapping
 from hashlib import blake2b
 from itertools import chain
 
-from raftstore.frozen_map import with_changes
 from raftstore.gateway.node_view import NodeView
-from raftstore.node.leases import Leases
-from raftstore.node.node import Node
-from raftstore.ownership.gateway_reports import GATEWAYS, GatewayReport, entries_without_gate
+from raftstore.store.frozen_map import with_changes
+from raftstore.store.node.leases import Leases
+from raftstore.store.node.node import Node
+from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport, entries_without_gate
 from raftstore.system.clock import SystemClock
 from raftstore.types import Table
 

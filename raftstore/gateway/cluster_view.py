@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from raftstore.gateway.node_view import NodeView
-from raftstore.node.node import Node
 from raftstore.routing import Placement
+from raftstore.store.node.node import Node
 
 LEASE = "timing.lease_ttl_ms"
 

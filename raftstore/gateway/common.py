@@ -10,7 +10,7 @@ from raftstore.gateway.loops import Loops, Work
 from raftstore.gateway.node_view import NodeView
 from raftstore.gateway.report import OwnReport
 from raftstore.gateway.sessions import Sessions
-from raftstore.node.node import Node
+from raftstore.store.node.node import Node
 
 
 class HealthChecks(Protocol):

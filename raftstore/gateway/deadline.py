@@ -28,7 +28,7 @@ from raftstore.gateway.departures import Departures
 from raftstore.gateway.node_view import NodeView
 from raftstore.gateway.report import OwnReport
 from raftstore.gateway.user_space import UserSpaceGate
-from raftstore.node.node import Node
+from raftstore.store.node.node import Node
 from raftstore.system.clock import SystemClock
 
 GateOpener = Callable[[str], Gate]

@@ -25,9 +25,9 @@ from raftstore.gateway.announcement import Announce, Announcement
 from raftstore.gateway.fetching import NETWORK_LEAVES_S, FetchingMode
 from raftstore.gateway.loops import GUARD_S
 from raftstore.gateway_names import ADDRESS, NOWHERE
-from raftstore.node.steering import Steering
 from raftstore.routing import Placement
 from raftstore.status import GatewayStatus
+from raftstore.store.node.steering import Steering
 from raftstore.system.clock import SystemClock
 from raftstore.types import Binding, Session
 

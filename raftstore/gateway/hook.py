@@ -37,7 +37,6 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, NamedTuple
 
-from raftstore.core.lease import LEASE_LAPSED
 from raftstore.errors import RaftstoreError
 from raftstore.gate import Gate
 from raftstore.gateway.common import CommonParts
@@ -45,7 +44,8 @@ from raftstore.gateway.deadline import Look
 from raftstore.gateway.hook_program import HookError, HookProgram
 from raftstore.gateway.loops import COMPARE_S, GUARD_S
 from raftstore.gateway.sessions import take_up
-from raftstore.node.node import Node
+from raftstore.store.core.lease import LEASE_LAPSED
+from raftstore.store.node.node import Node
 from raftstore.types import Session, SessionState
 
 PROGRAMS_AT_ONCE = 32  # of `acquire`, and as many of `release`. The other calls wait for their turn.

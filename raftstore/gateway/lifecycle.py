@@ -15,8 +15,8 @@ import logging
 from raftstore.errors import InvalidArgument, RaftstoreError
 from raftstore.gateway.deadline import GateDeadline
 from raftstore.gateway.loops import Loops, Work
-from raftstore.node.dispatch import RELEASE_MAX_S
-from raftstore.node.node import Node
+from raftstore.store.node.dispatch import RELEASE_MAX_S
+from raftstore.store.node.node import Node
 
 log = logging.getLogger("raftstore.gateway")
 

@@ -12,8 +12,8 @@ from raftstore.gateway.installed import DataPath, Installed
 from raftstore.gateway.loops import COMPARE_S, GUARD_S
 from raftstore.gateway.mode import ModeMaker
 from raftstore.gateway.reconciler import Reconciler
-from raftstore.node.node import Node
 from raftstore.status import ClientStatus, GatewayStatus
+from raftstore.store.node.node import Node
 
 SHOWN_MAX = 1_000  # how many clients the status names
 

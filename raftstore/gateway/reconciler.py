@@ -28,7 +28,6 @@ import asyncio
 import contextlib
 from functools import partial
 
-from raftstore.core.peer_exchange import HAND_OVERS_MAX
 from raftstore.errors import RaftstoreError
 from raftstore.gateway.agenda import Agenda
 from raftstore.gateway.client_table import ClientTable
@@ -41,7 +40,8 @@ from raftstore.gateway.loops import COMPARE_S, GUARD_S, log
 from raftstore.gateway.mode import Mode
 from raftstore.gateway.repairs import Repairs
 from raftstore.gateway.sessions import take_up
-from raftstore.node.dispatch import RELEASE_MAX_S
+from raftstore.store.core.peer_exchange import HAND_OVERS_MAX
+from raftstore.store.node.dispatch import RELEASE_MAX_S
 from raftstore.system.clock import SystemClock
 from raftstore.types import Binding, Session, SessionState, Table
 

@@ -1,14 +1,14 @@
 """Tells the other nodes whether this gateway is healthy, and whether it has a gate.
 
-The report is an entry of the shared table. `raftstore/node/gateway_reports.py` writes it.
+The report is an entry of the shared table. `raftstore/store/node/gateway_reports.py` writes it.
 """
 
 from __future__ import annotations
 
 from raftstore.errors import RaftstoreError
 from raftstore.gateway.node_view import NodeView
-from raftstore.node.gateway_reports import GatewayReport, Reporter
-from raftstore.node.node import Node
+from raftstore.store.node.gateway_reports import GatewayReport, Reporter
+from raftstore.store.node.node import Node
 
 REPORT_TRIES = 5  # how often a gateway tries to report about itself before it does something else
 

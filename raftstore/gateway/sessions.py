@@ -10,10 +10,10 @@ from weakref import WeakValueDictionary
 from raftstore.errors import Rejected, Unavailable
 from raftstore.gateway.node_view import NodeView
 from raftstore.gateway_names import NOWHERE
-from raftstore.node.attach import Attachment
-from raftstore.node.node import Node
 from raftstore.ops import BINDING_TEXT_CHARS_MAX, is_id
 from raftstore.routing import Placement
+from raftstore.store.node.attach import Attachment
+from raftstore.store.node.node import Node
 from raftstore.types import Binding, Session
 
 REFUSED_BY = "refused-by"  # begins the binding of a client that could not be served by the gateways named after it

@@ -23,10 +23,10 @@ from raftstore.manage.bundle_format import (
     SERVER_KEY,
     Bundle,
 )
+from raftstore.store.transport.revocations import REVOKED_BYTES_MAX, with_lines
 from raftstore.system.atomic_files import write_atomically
 from raftstore.system.steps import Step
 from raftstore.system.text_files import decode, read_bytes
-from raftstore.transport.revocations import REVOKED_BYTES_MAX, with_lines
 from raftstore.wireguard.clients import read_key
 
 PUBLIC = 0o644  # The scripts of a VPN may run as another user, and need these files.

@@ -12,7 +12,7 @@ from raftstore.install.machine import InstallError, Machine
 from raftstore.install.record import record_path
 from raftstore.manage.bundle_format import AUTHORITY, CERTIFICATE, KEY, REVOKED, SERVER_KEY
 from raftstore.members import WITNESS
-from raftstore.transport.revocations import revoked_path
+from raftstore.store.transport.revocations import revoked_path
 
 _OURS = ("var/lib/raftstore", "var/log/raftstore", "run/raftstore")  # beside /etc/raftstore
 

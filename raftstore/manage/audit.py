@@ -11,13 +11,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from raftstore.audit.agreement import Agreement, agreement_of
-from raftstore.audit.lines import first_of
-from raftstore.audit.read import Trail
-from raftstore.audit.verify import VerifyReport, unfilled, verify_files, verify_trail
 from raftstore.errors import ConfigError
 from raftstore.manage.audit_trails import Trails, open_trails
 from raftstore.manage.cluster import Cluster
+from raftstore.store.audit.agreement import Agreement, agreement_of
+from raftstore.store.audit.lines import first_of
+from raftstore.store.audit.read import Trail
+from raftstore.store.audit.verify import VerifyReport, unfilled, verify_files, verify_trail
 
 
 class AuditCheck(NamedTuple):
@@ -72,7 +72,7 @@ def verify_audit(
     """
     heads = []
     if against is not None:
-        from raftstore.audit.heads import read_heads  # The import is slow, and few need it.
+        from raftstore.store.audit.heads import read_heads  # The import is slow, and few need it.
 
         heads = read_heads(against, *_authority_files(cluster, ca))
     with open_trails(cluster, files, through_api) as trails:
@@ -84,7 +84,7 @@ def verify_audit(
             else:
                 report.problems.extend(missing)
         if heads:
-            from raftstore.audit.heads import contradictions
+            from raftstore.store.audit.heads import contradictions
 
             check.differences.extend(contradictions(heads, check.trails, check.are_separate))
     return check
@@ -96,8 +96,8 @@ def collect_audit_heads(cluster: Cluster, *, through_api: bool | None = None) ->
     `through_api` means the same as for `verify_audit`. A node that is asked signs by itself. Its signature is checked,
     its head is computed again, and the others must have the same head there, as far as they have come.
     """
-    from raftstore.audit.heads import SignedHead, contradictions, sign_head, signed_head  # The import is slow.
-    from raftstore.transport.pem import certificates_in
+    from raftstore.store.audit.heads import SignedHead, contradictions, sign_head, signed_head  # The import is slow.
+    from raftstore.store.transport.pem import certificates_in
 
     with open_trails(cluster, (), through_api, with_heads=True) as trails:
         if not trails.through_api:

@@ -11,15 +11,15 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
-from raftstore.audit.agreement import agreement_of
-from raftstore.audit.lines import GAP_EVENT, Line
-from raftstore.audit.read import Trail
-from raftstore.audit.search import OwnerFound, owner_at, relied_on, search, why_unproven
-from raftstore.audit.verify import VerifyReport, verify_trail
 from raftstore.manage.audit import is_sticky
 from raftstore.manage.audit_trails import Trails, open_trails
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
+from raftstore.store.audit.agreement import agreement_of
+from raftstore.store.audit.lines import GAP_EVENT, Line
+from raftstore.store.audit.read import Trail
+from raftstore.store.audit.search import OwnerFound, owner_at, relied_on, search, why_unproven
+from raftstore.store.audit.verify import VerifyReport, verify_trail
 
 STICKY_SAMPLE_EVENTS = 1_000  # Without a cluster.conf, so many events of each trail tell whether nodes are sticky.
 

@@ -16,13 +16,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, TypeVar
 
-from raftstore.audit.lines import first_of
-from raftstore.audit.read import PIECE_BYTES, DamagedFileError, Trail, list_files, with_archived
 from raftstore.config import ClusterConfig
 from raftstore.errors import InvalidArgument, RaftstoreError
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import NoNodeAnswersError, ProcedureError
 from raftstore.manage.views import Unanswered
+from raftstore.store.audit.lines import first_of
+from raftstore.store.audit.read import PIECE_BYTES, DamagedFileError, Trail, list_files, with_archived
 
 if TYPE_CHECKING:
     from raftstore.client import Client

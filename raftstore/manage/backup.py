@@ -8,22 +8,22 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
-from raftstore.audit.trail import AuditTrail
-from raftstore.converted import read_conversion
 from raftstore.errors import CorruptionError, FormatError
-from raftstore.formats import check_level
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import DamagedBackupError, ProcedureError
 from raftstore.members import LEVEL_MAX, ClusterMap
-from raftstore.ownership import Machine
-from raftstore.ownership.snapshot import restore
-from raftstore.raft.entries import check_entries
-from raftstore.raft.journal import NO_OP
-from raftstore.storage import identity as identities
-from raftstore.storage.snapshot_format import check_file, check_format, read_chunks
-from raftstore.storage.store import Store
-from raftstore.storage.values import REMEDY, Limits
-from raftstore.storage.wal_format import digest16
+from raftstore.store.audit.trail import AuditTrail
+from raftstore.store.converted import read_conversion
+from raftstore.store.formats import check_level
+from raftstore.store.ownership import Machine
+from raftstore.store.ownership.snapshot import restore
+from raftstore.store.raft.entries import check_entries
+from raftstore.store.raft.journal import NO_OP
+from raftstore.store.storage import identity as identities
+from raftstore.store.storage.snapshot_format import check_file, check_format, read_chunks
+from raftstore.store.storage.store import Store
+from raftstore.store.storage.values import REMEDY, Limits
+from raftstore.store.storage.wal_format import digest16
 from raftstore.system.disk import Disk, OsDisk
 
 DISK = OsDisk()

@@ -25,13 +25,13 @@ from raftstore.manage.bundle_format import (
 )
 from raftstore.manage.errors import ProcedureError
 from raftstore.members import WITNESS
+from raftstore.store.transport.certs import node_uri
+from raftstore.store.transport.pem import certificates_in, foreign_key, key_block_in, pem_of, signing_key
+from raftstore.store.transport.revocations import with_lines
+from raftstore.store.transport.signatures import belongs_to
+from raftstore.store.transport.tls import own_certificates, uris_in
 from raftstore.system.atomic_files import write_atomically
 from raftstore.system.text_files import expanded
-from raftstore.transport.certs import node_uri
-from raftstore.transport.pem import certificates_in, foreign_key, key_block_in, pem_of, signing_key
-from raftstore.transport.revocations import with_lines
-from raftstore.transport.signatures import belongs_to
-from raftstore.transport.tls import own_certificates, uris_in
 from raftstore.wireguard.clients import read_key
 
 ENDING = ".bundle"

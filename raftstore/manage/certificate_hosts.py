@@ -12,7 +12,7 @@ from cryptography import x509
 from raftstore.config import NodeConfig
 from raftstore.errors import TransportError
 from raftstore.manage.certificates import hosts_of
-from raftstore.transport.tls import certificates_in
+from raftstore.store.transport.tls import certificates_in
 
 
 def missing_hosts(node: NodeConfig) -> list[str]:

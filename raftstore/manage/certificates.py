@@ -12,10 +12,10 @@ from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.errors import TransportError
 from raftstore.manage.cluster import OPERATOR
 from raftstore.manage.progress import Progress, silent
-from raftstore.revoked_names import beyond
-from raftstore.transport import certs
-from raftstore.transport.certs import Issued, issue_client, issue_node
-from raftstore.transport.tls import RENEW_BEFORE
+from raftstore.members.revoked_names import beyond
+from raftstore.store.transport import certs
+from raftstore.store.transport.certs import Issued, issue_client, issue_node
+from raftstore.store.transport.tls import RENEW_BEFORE
 
 
 def read_ca(config: ClusterConfig, key: Path | None = None, *, progress: Progress = silent) -> Issued:

@@ -111,7 +111,7 @@ class Cluster:
             return Client(f"unix:{api.path}", timeout_s=timeout_s, node_id=node.id)
         if api.kind == PLAIN_TCP:
             return Client(f"http://{api.address}", timeout_s=timeout_s, node_id=node.id)
-        from raftstore.transport.certs import read_revoked  # a Unix socket does not need this import
+        from raftstore.store.transport.certs import read_revoked  # a Unix socket does not need this import
 
         revoked = read_revoked(self.config.ca_path)
         return Client(f"https://{api.address}", self._tls, timeout_s=timeout_s, node_id=node.id, revoked=revoked)
@@ -212,7 +212,7 @@ class Cluster:
     @functools.cached_property
     def _tls(self) -> ssl.SSLContext:
         # A Unix socket does not need this import.
-        from raftstore.transport.tls import TlsFiles, certificates_in, check_dates, client_context, renewal_of
+        from raftstore.store.transport.tls import TlsFiles, certificates_in, check_dates, client_context, renewal_of
 
         cert, key = self.identity
         for path in (cert, key):

@@ -20,9 +20,9 @@ from raftstore.manage.node_files import node_table
 from raftstore.manage.old_server import Host, check_is_enough, table_for
 from raftstore.manage.progress import Progress, silent
 from raftstore.members import WITNESS
-from raftstore.storage.start_mark import StartMark, is_unused, write_mark
+from raftstore.store.storage.start_mark import StartMark, is_unused, write_mark
+from raftstore.store.transport.certs import create_ca
 from raftstore.system.disk import OsDisk
-from raftstore.transport.certs import create_ca
 from raftstore.wireguard.clients import new_key, public_key
 from raftstore.wireguard.server_files.model import Server
 

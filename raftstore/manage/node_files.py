@@ -18,7 +18,7 @@ from raftstore.errors import ConfigError, RaftstoreError
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.progress import Progress, silent
 from raftstore.members import VOTER, WITNESS, Member
-from raftstore.revoked_names import NOBODY
+from raftstore.members.revoked_names import NOBODY
 from raftstore.system.text_files import expanded
 
 
@@ -67,7 +67,7 @@ def prepare(
     # These need a large library, and other procedures do not.
     from raftstore.manage.bundles import offer_bundle, refresh_bundles
     from raftstore.manage.certificates import after_revocations, certify, read_ca
-    from raftstore.transport.certs import revoked_path
+    from raftstore.store.transport.certs import revoked_path
 
     node_id = wanted.node_id
     peer = Address.parse(wanted.address)

@@ -6,7 +6,7 @@ and get their votes one by one.
 
 There must not be two restored clusters of which each has owners. So after `restore` the node leads only when all the
 others have connected with empty directories and have stored the new cluster id, as at a founding
-(raftstore/raft/election.py). After `recover` it leads at once, because somebody has said that the others are gone.
+(raftstore/store/raft/election.py). After `recover` it leads at once, because somebody has said that the others are gone.
 """
 
 import getpass
@@ -21,21 +21,21 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
-from raftstore.audit.read import read_events
-from raftstore.audit.trail import AuditTrail
 from raftstore.config import Address, ClusterConfig, NodeConfig
-from raftstore.converted import as_converted, is_converted
 from raftstore.errors import CorruptionError
-from raftstore.founding import write_founder
 from raftstore.manage.backup import DISK, SavedState, load_backup, stopped_node
 from raftstore.manage.errors import ProcedureError
 from raftstore.manage.progress import Progress, silent
 from raftstore.members import CLIENT_ADDRESSES, ClusterMap, Member, addressed, keeping_unsaid
 from raftstore.ops import NUMBER_MAX
-from raftstore.ownership import Machine
-from raftstore.ownership.recovery import begin_again
-from raftstore.storage import identity as identities
-from raftstore.storage.start_mark import is_unused, remove_mark
+from raftstore.store.audit.read import read_events
+from raftstore.store.audit.trail import AuditTrail
+from raftstore.store.converted import as_converted, is_converted
+from raftstore.store.founding import write_founder
+from raftstore.store.ownership import Machine
+from raftstore.store.ownership.recovery import begin_again
+from raftstore.store.storage import identity as identities
+from raftstore.store.storage.start_mark import is_unused, remove_mark
 from raftstore.system.disk import Disk
 
 CONFIRMATION = "the others are gone"  # what a person has to say before `recover_cluster` does anything

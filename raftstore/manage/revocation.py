@@ -22,10 +22,10 @@ from raftstore.manage.cluster_map import change_map
 from raftstore.manage.errors import ProcedureError, RefusedError
 from raftstore.manage.progress import Progress, silent
 from raftstore.members import REVOKED_LEVEL, ClusterMap, why_level_too_low
-from raftstore.revoked_names import REVOKED_AHEAD_MAX_S, REVOKED_NAMES_MAX, beyond
-from raftstore.transport import certs
-from raftstore.transport.revocations import read_revocations
-from raftstore.transport.tls import own_certificates, uris_in
+from raftstore.members.revoked_names import REVOKED_AHEAD_MAX_S, REVOKED_NAMES_MAX, beyond
+from raftstore.store.transport import certs
+from raftstore.store.transport.revocations import read_revocations
+from raftstore.store.transport.tls import own_certificates, uris_in
 from raftstore.types import Reason
 
 REVOKE_RETRY_MAX_S = 5.0  # how long a revocation is tried again while there is no leader, or the map changes

@@ -20,10 +20,10 @@ from raftstore.manage.cluster import OPERATOR, Cluster
 from raftstore.manage.errors import ProcedureError
 from raftstore.manage.revocation import revoked_for_issuing
 from raftstore.manage.views import NOT_IN_FILE, Unanswered
-from raftstore.transport.certs import Issued, create_ca, has_name_of_our_ca, issue_node, write_certificates
-from raftstore.transport.chains import chain_to
-from raftstore.transport.pem import certificates_in, pem_of
-from raftstore.transport.tls import short
+from raftstore.store.transport.certs import Issued, create_ca, has_name_of_our_ca, issue_node, write_certificates
+from raftstore.store.transport.chains import chain_to
+from raftstore.store.transport.pem import certificates_in, pem_of
+from raftstore.store.transport.tls import short
 
 
 def rotate(cluster: Cluster) -> str:

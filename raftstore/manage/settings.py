@@ -9,7 +9,7 @@ from raftstore.manage.cluster import Cluster
 from raftstore.manage.cluster_map import change_map
 from raftstore.manage.progress import Progress, silent
 from raftstore.members import LATER_SETTINGS, ClusterMap, addressed, known_at, plain_settings, settings_in_force
-from raftstore.public_addresses import PUBLIC_ADDRESSES_LEVEL
+from raftstore.members.public_addresses import PUBLIC_ADDRESSES_LEVEL
 
 
 def settings_of(cluster_map: ClusterMap) -> dict[str, int | str]:

@@ -17,8 +17,8 @@ from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, reporting, silent
 from raftstore.manage.wireguard import CHANGE_ATTEMPTS_MAX, gateways_of
 from raftstore.ops import FEW_CHANGES, TableChanges
+from raftstore.store.table_limits import greatest_change
 from raftstore.system.programs import CommandError
-from raftstore.table_limits import greatest_change
 from raftstore.types import Reason
 from raftstore.wireguard import clients
 from raftstore.wireguard.clients import CLIENTS, DISABLED, ClientEntry, clients_in

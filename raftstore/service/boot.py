@@ -2,7 +2,7 @@
 
 The node does not run meanwhile. It would hold a lease for clients that it cannot serve, so no other gateway could take
 them. Its own address and the name server are no matter for this module, because the node can work without them while
-its listener waits (`raftstore/transport/listener.py`).
+its listener waits (`raftstore/store/transport/listener.py`).
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from raftstore.errors import TransportError
-from raftstore.transport.tls import certificates_in
+from raftstore.store.transport.tls import certificates_in
 
 log = logging.getLogger("raftstore.cli.boot")  # Operators filter their logs by this name.
 

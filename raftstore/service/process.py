@@ -10,17 +10,17 @@ import signal
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 
-from raftstore.admin.health_port import HealthPort
-from raftstore.admin.server import DESCRIPTORS_MAX, AdminServer
 from raftstore.config import ClusterConfig
 from raftstore.errors import RaftstoreError
 from raftstore.gate import Gate
 from raftstore.gateway import Gateway
 from raftstore.hook import Hook, HookError, HookMissingError
-from raftstore.node.node import Node
 from raftstore.service.boot import Boot
 from raftstore.service.resumer import Resumer
 from raftstore.service.systemd import feed_watchdog, notify
+from raftstore.store.admin.health_port import HealthPort
+from raftstore.store.admin.server import DESCRIPTORS_MAX, AdminServer
+from raftstore.store.node.node import Node
 from raftstore.system.gc_tuning import calm_collector
 from raftstore.system.programs import NotReadyYet
 

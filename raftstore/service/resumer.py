@@ -10,7 +10,7 @@ import logging
 
 from raftstore.errors import RaftstoreError
 from raftstore.gateway import take_up
-from raftstore.node.node import Node
+from raftstore.store.node.node import Node
 from raftstore.types import Session, SessionState
 
 log = logging.getLogger("raftstore.cli.run")  # Operators filter their logs by this name.

@@ -1,8 +1,8 @@
 """The interfaces through which a node uses its disk: `File` and `Disk`.
 
 A real node gets `OsDisk`, which decides nothing. The simulator passes another one, so that it can lose the writes that
-were not synced, or let a sync fail, and can repeat every run exactly. That works only because `raftstore/core`,
-`raftstore/raft` and `raftstore/storage` open no file in any other way.
+were not synced, or let a sync fail, and can repeat every run exactly. That works only because `raftstore/store/core`,
+`raftstore/store/raft` and `raftstore/store/storage` open no file in any other way.
 
 Each method says what it promises about threads and about a crash. The proof that nothing acknowledged is lost rests on
 these promises, so every implementation must keep them.

@@ -4,7 +4,7 @@
 directory with `former_directory.py` and its snapshot with `former_state.py`. `replay.py` applies the rest of the log.
 `log_ends.py` chooses the log that counts. `trails.py` completes the audit files, `new_directory.py` makes the new
 files, and `exchange.py` puts them in the place of the former ones.
-`raftstore/converted.py` is what a node knows of all this afterwards.
+`raftstore/store/converted.py` is what a node knows of all this afterwards.
 """
 
 from raftstore.upgrade.convert import Outcome, upgrade

@@ -23,11 +23,11 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from raftstore.config import ClusterConfig, NodeConfig
-from raftstore.converted import Conversion, FormerMapping, read_conversion, write_conversion
 from raftstore.errors import InvalidArgument, StorageError
-from raftstore.formats import FIRST_DATA_FORMAT
-from raftstore.ownership.records import TERMINATED
-from raftstore.storage.identity import check_format, format_version
+from raftstore.store.converted import Conversion, FormerMapping, read_conversion, write_conversion
+from raftstore.store.formats import FIRST_DATA_FORMAT
+from raftstore.store.ownership.records import TERMINATED
+from raftstore.store.storage.identity import check_format, format_version
 from raftstore.system.disk import Disk, OsDisk
 from raftstore.upgrade import exchange
 from raftstore.upgrade.former_directory import FormerDirectory, check_identity, read_former

@@ -14,9 +14,9 @@ import os
 import shutil
 from pathlib import Path
 
-from raftstore import converted
 from raftstore.errors import StorageError
-from raftstore.storage.wal_reading import read_file
+from raftstore.store import converted
+from raftstore.store.storage.wal_reading import read_file
 from raftstore.system.disk import Disk, replace_file
 
 STAGE = "upgrading"

@@ -20,15 +20,15 @@ from typing import Any, NamedTuple
 import msgpack
 
 from raftstore import ops
-from raftstore.audit.layouts import DATA_FORMAT_1
-from raftstore.audit.lines import GAP_EVENT, Line, Stretch
-from raftstore.audit.read import read_events
 from raftstore.errors import StorageError
 from raftstore.ops import FIELDS_AT, NUMBER_AT, SEQ_AT, SESSION_ID_AT
-from raftstore.ownership.batches import BATCH_FORMAT, decode_batch
-from raftstore.ownership.events import Event, chain_next, pack_events
-from raftstore.ownership.records import Op
-from raftstore.raft.journal import REGULAR
+from raftstore.store.audit.layouts import DATA_FORMAT_1
+from raftstore.store.audit.lines import GAP_EVENT, Line, Stretch
+from raftstore.store.audit.read import read_events
+from raftstore.store.ownership.batches import BATCH_FORMAT, decode_batch
+from raftstore.store.ownership.events import Event, chain_next, pack_events
+from raftstore.store.ownership.records import Op
+from raftstore.store.raft.journal import REGULAR
 from raftstore.system.disk import Disk
 from raftstore.upgrade.former_directory import FormerDirectory
 from raftstore.upgrade.former_state import FormerState, load_state

@@ -10,13 +10,13 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from raftstore.audit.files import AuditFiles
-from raftstore.audit.layouts import DATA_FORMAT_1
-from raftstore.audit.lines import GAP_EVENT, Stretch, event_line, gap_line
-from raftstore.audit.read import list_files, read_events
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.ops import NUMBER_MAX
-from raftstore.ownership.events import Event, chain_next, pack_events
+from raftstore.store.audit.files import AuditFiles
+from raftstore.store.audit.layouts import DATA_FORMAT_1
+from raftstore.store.audit.lines import GAP_EVENT, Stretch, event_line, gap_line
+from raftstore.store.audit.read import list_files, read_events
+from raftstore.store.ownership.events import Event, chain_next, pack_events
 from raftstore.system.disk import Disk
 from raftstore.upgrade.exchange import give_to_owner
 

@@ -7,8 +7,8 @@ from collections.abc import Container, Mapping
 
 from raftstore.errors import Unavailable
 from raftstore.gateway.loops import Loops
-from raftstore.node.node import Node
 from raftstore.status import GatewayStatus
+from raftstore.store.node.node import Node
 from raftstore.wireguard.clients import DISABLED
 from raftstore.wireguard.device import Peer
 

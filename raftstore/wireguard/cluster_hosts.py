@@ -7,7 +7,7 @@ from ipaddress import ip_address
 
 from raftstore.config import Address, WireguardTable
 from raftstore.errors import Unavailable
-from raftstore.node.node import Node
+from raftstore.store.node.node import Node
 from raftstore.wireguard import kernel
 from raftstore.wireguard.names import Names
 

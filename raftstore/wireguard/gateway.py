@@ -23,7 +23,7 @@ from raftstore.gateway import NOWHERE, Gateway
 from raftstore.gateway.api import parts_of
 from raftstore.gateway.health import DATA_PATH
 from raftstore.gateway.loops import COMPARE_S
-from raftstore.node.node import Node
+from raftstore.store.node.node import Node
 from raftstore.system.programs import CommandError, run
 from raftstore.types import Session
 from raftstore.wireguard import inspection

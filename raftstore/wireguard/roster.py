@@ -10,7 +10,7 @@ from raftstore.config.addresses import Address
 from raftstore.errors import InvalidArgument
 from raftstore.members import ClusterMap, why_level_too_low
 from raftstore.ops import TABLE_VALUE_BYTES_MAX
-from raftstore.ownership.nodes import TABLE_ENTRIES_MAX
+from raftstore.store.ownership.nodes import TABLE_ENTRIES_MAX
 from raftstore.wireguard.client_networks import why_not_routable
 from raftstore.wireguard.clients import (
     DISABLED,

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from raftstore.admin import audit_stream
 from raftstore.errors import Unavailable
+from raftstore.store.admin import audit_stream
 from raftstore.types import OpId, Reason
 from tests.support.fake_node import FakeNode
 from tests.support.serving import Served, serving
@@ -54,7 +54,7 @@ def test_drain_failover_and_leader_transfer(tmp_path: Path) -> None:
 
 def test_one_caller_at_a_time_reads_a_snapshot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A snapshot that is being read costs the node memory. A refusal comes before the first byte."""
-    monkeypatch.setattr("raftstore.admin.server.SHUTDOWN_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("raftstore.store.admin.server.SHUTDOWN_TIMEOUT_S", 0.01)
 
     async def main() -> None:
         async with serving(tmp_path) as served:

@@ -12,16 +12,16 @@ import aiohttp
 import pytest
 from click.testing import CliRunner
 
-from raftstore.admin import components, openapi
-from raftstore.admin.schema import read_object
-from raftstore.admin.server import REQUEST_HEAD_BYTES_MAX
-from raftstore.audit.layouts import LEVEL_2
 from raftstore.cli.main import main as command
 from raftstore.errors import ChangeUnknown, OutcomeUnknown, Rejected, Unavailable
 from raftstore.local import LocalNode
 from raftstore.members import ClusterMap, Member, map_as_dict
-from raftstore.node.node import Node
-from raftstore.transport.certs import ROLES
+from raftstore.store.admin import components, openapi
+from raftstore.store.admin.schema import read_object
+from raftstore.store.admin.server import REQUEST_HEAD_BYTES_MAX
+from raftstore.store.audit.layouts import LEVEL_2
+from raftstore.store.node.node import Node
+from raftstore.store.transport.certs import ROLES
 from raftstore.types import OpId, Reason
 from tests.node.one_node import config_in
 from tests.support.serving import WAIT_S, Served, serving
@@ -256,8 +256,8 @@ def test_schemathesis_finds_no_answer_that_the_document_does_not_allow():
 
 
 PLANTED = """
-from raftstore.admin import session_routes
-from raftstore.node.node import Node
+from raftstore.store.admin import session_routes
+from raftstore.store.node.node import Node
 from tests.admin.fuzz_api import main
 
 Node.explain = lambda node, session_id: {"session": None, "owner": 7}

@@ -11,14 +11,14 @@ from typing import Any
 
 import pytest
 
-from raftstore.admin import audit_stream, server
 from raftstore.client import Client, Forbidden, NoAnswer
 from raftstore.config import Address, ApiEndpoint
 from raftstore.errors import Rejected, Unavailable
 from raftstore.ops import Operation
 from raftstore.session_ops import SESSION_OPS
-from raftstore.transport.certs import issue_node
-from raftstore.transport.tls import client_context
+from raftstore.store.admin import audit_stream, server
+from raftstore.store.transport.certs import issue_node
+from raftstore.store.transport.tls import client_context
 from raftstore.types import Binding
 from tests.support.fake_node import FakeNode
 from tests.support.serving import LOOPS, WAIT_S, Api, Pki, run_on, serving

@@ -15,12 +15,12 @@ from typing import Any
 import aiohttp
 import pytest
 
-from raftstore.admin import callers, server
 from raftstore.client import Client, NoAnswer, Unreachable
 from raftstore.config import Address, ApiEndpoint
 from raftstore.errors import TransportError
-from raftstore.transport import counters
-from raftstore.transport.tls import client_context
+from raftstore.store.admin import callers, server
+from raftstore.store.transport import counters
+from raftstore.store.transport.tls import client_context
 from tests.support.fake_node import FakeNode
 from tests.support.serving import LOOPS, WAIT_S, Api, Pki, Served, run_on, serving
 from tests.support.waiting import until

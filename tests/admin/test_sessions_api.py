@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from raftstore.admin import schema
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
+from raftstore.store.admin import schema
 from raftstore.types import Binding, OpId, Reason
 from tests.support.fake_node import FakeNode
 from tests.support.serving import Served, serving
@@ -302,7 +302,7 @@ def test_the_body_is_bounded_announced_or_not(tmp_path: Path) -> None:
 
 def test_a_body_announced_as_too_long_is_not_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The refusal comes before the first byte of the body."""
-    monkeypatch.setattr("raftstore.admin.server.SHUTDOWN_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("raftstore.store.admin.server.SHUTDOWN_TIMEOUT_S", 0.01)
 
     async def main() -> None:
         async with serving(tmp_path) as served:
@@ -315,7 +315,7 @@ def test_a_body_announced_as_too_long_is_not_read(tmp_path: Path, monkeypatch: p
 def test_a_body_that_does_not_come_is_not_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A caller that sends only half of its body gets 408."""
     monkeypatch.setattr(schema, "BODY_TIMEOUT_S", 0.01)
-    monkeypatch.setattr("raftstore.admin.server.SHUTDOWN_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("raftstore.store.admin.server.SHUTDOWN_TIMEOUT_S", 0.01)
 
     async def main() -> None:
         async with serving(tmp_path) as served:

@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from raftstore.audit.trail import Pace
+from raftstore.store.audit.trail import Pace
 from tests.audit.audit_rig import FaultyDisk, Rig, history
 
 

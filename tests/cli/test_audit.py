@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from raftstore.audit import search
-from raftstore.audit.lines import gap_line, parse_line
-from raftstore.audit.trail import AuditTrail, Pace
 from raftstore.config.tables import AuditTable
-from raftstore.ownership.events import EVENT_CODES, FIELDS, GENESIS_HEAD, chain_next, pack_events
-from raftstore.ownership.records import ATTACHED, FROZEN, RECOVERING, TERMINATED
+from raftstore.store.audit import search
+from raftstore.store.audit.lines import gap_line, parse_line
+from raftstore.store.audit.trail import AuditTrail, Pace
+from raftstore.store.ownership.events import EVENT_CODES, FIELDS, GENESIS_HEAD, chain_next, pack_events
+from raftstore.store.ownership.records import ATTACHED, FROZEN, RECOVERING, TERMINATED
 from raftstore.system.disk import OsDisk
 from tests.support.fake_cluster import CONFIG, cli
 

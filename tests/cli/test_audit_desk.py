@@ -9,13 +9,13 @@ from types import SimpleNamespace
 import pytest
 
 from raftstore import manage
-from raftstore.admin import audit_files
-from raftstore.audit.files import archive_files
-from raftstore.audit.read import list_files
 from raftstore.client import RequestFailed
 from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.manage import audit_trails
-from raftstore.ownership.records import ATTACHED
+from raftstore.store.admin import audit_files
+from raftstore.store.audit.files import archive_files
+from raftstore.store.audit.read import list_files
+from raftstore.store.ownership.records import ATTACHED
 from tests.cli.test_audit import EVENING_MS, FORGED, HISTORY, event, write
 from tests.support.fake_cluster import CONFIG, WAIT_S, cli
 

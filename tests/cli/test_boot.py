@@ -19,9 +19,9 @@ from raftstore.demo.namespace import Namespace
 from raftstore.errors import TransportError
 from raftstore.local import CONFIG_NAME, LocalProcesses, free_ports, python_environment
 from raftstore.service import boot
+from raftstore.store.transport.certs import BACKDATE, Issued, issue_node
 from raftstore.system import programs
 from raftstore.system.programs import which
-from raftstore.transport.certs import BACKDATE, Issued, issue_node
 from raftstore.wireguard.clients import new_key
 
 UNIT = Path(__file__).parents[2] / "deploy" / "raftstore@.service"

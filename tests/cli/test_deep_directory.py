@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
-from raftstore.admin.server import AdminServer
 from raftstore.client import Client, Unreachable
 from raftstore.config import ClusterConfig
 from raftstore.errors import TransportError
+from raftstore.store.admin.server import AdminServer
 from tests.support.fake_cluster import cli
 from tests.support.fake_node import FakeNode
 

@@ -21,7 +21,7 @@ from raftstore.manage import progress
 from raftstore.manage.node_files import forget, prepare
 from raftstore.members import LEARNER, VOTER, WITNESS, ClusterMap, Member
 from raftstore.service.process import _notify_when_ready
-from raftstore.transport.tls import TlsFiles, check_files
+from raftstore.store.transport.tls import TlsFiles, check_files
 from tests.support.fake_cluster import CONFIG, cli
 from tests.support.fake_node import first_map
 

@@ -15,9 +15,9 @@ import pytest
 
 from raftstore.client import Client, Forbidden
 from raftstore.config import Address, ApiEndpoint, ClusterConfig
+from raftstore.store.transport.certs import issue_node
+from raftstore.store.transport.tls import server_context
 from raftstore.system.times import format_timestamp
-from raftstore.transport.certs import issue_node
-from raftstore.transport.tls import server_context
 from raftstore.types import OpId
 from tests.support.fake_cluster import CONFIG, cli
 from tests.support.fake_node import FakeNode

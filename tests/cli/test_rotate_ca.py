@@ -13,9 +13,9 @@ import pytest
 
 from raftstore.cli.target import Target
 from raftstore.manage.node_files import forget
-from raftstore.transport import certs
-from raftstore.transport.certs import OPERATOR, Issued, create_ca, issue_client, issue_node
-from raftstore.transport.tls import TlsContexts, TlsFiles, certificates_in, short
+from raftstore.store.transport import certs
+from raftstore.store.transport.certs import OPERATOR, Issued, create_ca, issue_client, issue_node
+from raftstore.store.transport.tls import TlsContexts, TlsFiles, certificates_in, short
 from tests.support.fake_node import first_map
 
 if TYPE_CHECKING:

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from raftstore.admin import nodes
 from raftstore.client import Client, NoAnswer, Placed, RequestFailed, Unreachable
 from raftstore.client.reading import placed_from, session_from
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
 from raftstore.session_ops import PROMISE_MS
+from raftstore.store.admin import nodes
 from raftstore.types import Binding, OpId, Reason, Session, SessionState, Table
 from tests.support.fake_node import FakeNode
 from tests.support.serving import serving

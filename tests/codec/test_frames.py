@@ -8,7 +8,7 @@ import tracemalloc
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftstore.codec import (
+from raftstore.store.codec import (
     HEADER_BYTES,
     Frame,
     FrameDecoder,

@@ -15,7 +15,7 @@ import pytest
 from raftstore import BlockingNode, InvalidArgument, Node, Reason, SessionState
 from raftstore.client import Client, Forbidden
 from raftstore.local import LocalNode, dies_with_parent, free_ports, loopback_nodes, write_cluster, write_config
-from raftstore.node.environment import PRODUCTION
+from raftstore.store.node.environment import PRODUCTION
 from tests.support.fake_cluster import cli
 
 REFUSAL = "cannot be changed any more, so steer new sessions with the weights .* `raftstore drain`"

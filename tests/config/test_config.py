@@ -13,9 +13,9 @@ import pytest
 
 from raftstore.compat.config import SHORT_STALLS_MS
 from raftstore.config import ClusterConfig, WireguardTable
-from raftstore.core.core import TICK_NS
 from raftstore.errors import ConfigError
 from raftstore.members import CLIENT_ADDRESSES
+from raftstore.store.core.core import TICK_NS
 from tests.config.scenes import KeySpec, config, key_table, nodes_of, problem_of, three_nodes
 
 EXAMPLE = Path(__file__).parents[2] / "cluster.conf.example"

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Any
 
 from raftstore import ops
-from raftstore.core.proposals import Request, Requests
+from raftstore.store.core.proposals import Request, Requests
 
 
 class Asked:

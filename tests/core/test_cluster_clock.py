@@ -3,7 +3,7 @@
 import pytest
 
 from raftstore import ops
-from raftstore.core.lease import ClusterClock
+from raftstore.store.core.lease import ClusterClock
 from tests.support.node_parts import FakeClock, ReplicaRig
 from tests.support.virtual_cluster import MS, ready_world
 

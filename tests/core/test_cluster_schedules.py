@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 import pytest
 
-from raftstore.core.proposals import Request
-from raftstore.ownership.events import EVENT_NAMES, FIELDS
+from raftstore.store.core.proposals import Request
+from raftstore.store.ownership.events import EVENT_NAMES, FIELDS
 from tests.support.effort import some_of
 from tests.support.virtual_cluster import BINDING, Caller, VirtualNode, World, requests_of
 

@@ -3,8 +3,8 @@
 from types import SimpleNamespace
 from typing import Any
 
-from raftstore.core.lease import LEASE_LAPSED, REFUSED_MAX, LeaseKeeper, Owned
-from raftstore.core.proposals import Answer, Callback
+from raftstore.store.core.lease import LEASE_LAPSED, REFUSED_MAX, LeaseKeeper, Owned
+from raftstore.store.core.proposals import Answer, Callback
 from raftstore.types import Reason
 from tests.support.node_parts import MS, FakeClock
 

@@ -11,11 +11,11 @@ import pytest
 
 from jepsen_like.sim.releases import NEW, OLD, as_read_by, is_new_heartbeat, two_releases
 from raftstore import ops
-from raftstore.core.membership import BUSY
-from raftstore.core.proposals import error_of
 from raftstore.errors import Unavailable
 from raftstore.members import LEVEL_MIN, ClusterMap
-from raftstore.raft.journal import REGULAR
+from raftstore.store.core.membership import BUSY
+from raftstore.store.core.proposals import error_of
+from raftstore.store.raft.journal import REGULAR
 from raftstore.types import OpId
 from tests.support.virtual_cluster import MS, Caller, VirtualNode, World, asked, requests_of
 

@@ -4,7 +4,7 @@ import gc
 import sys
 from collections.abc import Callable
 
-from raftstore.core.lease import Owned
+from raftstore.store.core.lease import Owned
 from tests.support.node_parts import MS, FakeClock
 
 FAR_NS = 2**60

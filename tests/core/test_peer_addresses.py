@@ -3,7 +3,7 @@
 import pytest
 
 from raftstore.config import Address
-from raftstore.core.core import addresses_of
+from raftstore.store.core.core import addresses_of
 
 
 def test_an_address_is_tried_once_and_a_text_that_is_none_is_left_out(caplog: pytest.LogCaptureFixture) -> None:

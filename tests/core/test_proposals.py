@@ -3,9 +3,9 @@
 import pytest
 
 from raftstore import ops
-from raftstore.core import proposals as module
-from raftstore.core.proposals import Answer, Proposals, Request, Ticket
-from raftstore.ownership.batches import unpack
+from raftstore.store.core import proposals as module
+from raftstore.store.core.proposals import Answer, Proposals, Request, Ticket
+from raftstore.store.ownership.batches import unpack
 from raftstore.types import Reason
 from tests.support.node_parts import MS, FakeClock
 

@@ -3,7 +3,7 @@
 import pytest
 
 from raftstore import ops
-from raftstore.core.proposals import Answer, Request
+from raftstore.store.core.proposals import Answer, Request
 from raftstore.types import Reason, SessionState
 from tests.support.machines import pack
 from tests.support.node_parts import INCARNATION, ME, MEMBERS, MS, REQUESTS, ReplicaRig

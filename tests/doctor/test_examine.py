@@ -22,9 +22,9 @@ from raftstore import ClusterConfig, Node
 from raftstore.cli.main import main
 from raftstore.doctor import Check, Report, Verdict, clock, disk, examine, ports
 from raftstore.local import free_ports, temporary_directory, write_cluster
-from raftstore.storage.identity import Identity, write_identity
+from raftstore.store.storage.identity import Identity, write_identity
+from raftstore.store.transport.certs import LEAF_LIFE, Issued, issue_node
 from raftstore.system.disk import OsDisk
-from raftstore.transport.certs import LEAF_LIFE, Issued, issue_node
 from tests.support.waiting import until
 
 

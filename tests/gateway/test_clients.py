@@ -11,7 +11,7 @@ import pytest
 
 from raftstore import Binding, Reason, SessionState, Unavailable, local_cluster
 from raftstore.gateway import ASLEEP, NOWHERE, health, installed, node_view, parts, reconciler
-from raftstore.node import dispatch
+from raftstore.store.node import dispatch
 from tests.support.data_path import (
     PATIENCE_S,
     TIMING,

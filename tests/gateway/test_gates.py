@@ -12,8 +12,8 @@ import pytest
 from raftstore import InvalidArgument, Node, Unavailable, local_cluster
 from raftstore.gate import FOR_GOOD, Gate, GateError
 from raftstore.gateway import NOWHERE, lifecycle
-from raftstore.node import dispatch
-from raftstore.node.gateway_reports import GatewayReport
+from raftstore.store.node import dispatch
+from raftstore.store.node.gateway_reports import GatewayReport
 from tests.support.data_path import (
     TIMING,
     DataPath,
@@ -222,7 +222,7 @@ def test_a_gate_that_was_opened_for_good_shuts_when_a_gateway_needs_it() -> None
 
 def test_the_status_says_why_a_gateway_cannot_report(monkeypatch: pytest.MonkeyPatch) -> None:
     """It serves nobody before the others know it. Here the shared table is full."""
-    monkeypatch.setattr("raftstore.ownership.nodes.TABLE_ENTRIES_MAX", 0)
+    monkeypatch.setattr("raftstore.store.ownership.nodes.TABLE_ENTRIES_MAX", 0)
 
     async def main() -> None:
         async with local_cluster(1, timing=TIMING) as nodes:

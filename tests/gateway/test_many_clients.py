@@ -10,7 +10,7 @@ import pytest
 from raftstore.gateway import agenda, guard, repairs
 from raftstore.gateway.agenda import SWEEP_ROUNDS_MAX, Agenda
 from raftstore.gateway.repairs import Repairs
-from raftstore.ownership import table_journal
+from raftstore.store.ownership import table_journal
 from tests.support.data_path import change, end, gateways, serve
 from tests.support.waiting import until
 

@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from raftstore import Node, Reason, Unavailable, local_cluster
-from raftstore.core import proposals
 from raftstore.gateway import NOWHERE, node_view
+from raftstore.store.core import proposals
 from tests.support.data_path import carrier, cut_off, gateways, is_well, names_for, order_failover, serve, until_session
 from tests.support.waiting import until
 

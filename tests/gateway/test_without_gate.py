@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftstore import InvalidArgument, Node, Reason, Rejected, local_cluster
-from raftstore.node.gateway_reports import GATEWAYS, GatewayReport
+from raftstore.store.node.gateway_reports import GATEWAYS, GatewayReport
 from tests.support.data_path import end, gateways, order_failover, serve, write_reserved
 from tests.support.waiting import until
 from tests.test_hook import PHONE, Vpn

@@ -8,9 +8,9 @@ from typing import Any
 
 import msgpack
 
-from raftstore.raft.hardened import HardenedSyncObj
-from raftstore.raft.messages import decode, encode
-from raftstore.raft.seams import CANDIDATE, LEADER, RaftTiming
+from raftstore.store.raft.hardened import HardenedSyncObj
+from raftstore.store.raft.messages import decode, encode
+from raftstore.store.raft.seams import CANDIDATE, LEADER, RaftTiming
 from tests.hazards.hazard_links import OK, Links, Told
 from tests.support.raft_cluster import MS, Member, MemoryStorage, first_map
 

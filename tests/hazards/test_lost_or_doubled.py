@@ -3,7 +3,7 @@
 import pytest
 from pysyncobj.node import Node
 
-from raftstore.raft.seams import CANDIDATE, InvariantViolation
+from raftstore.store.raft.seams import CANDIDATE, InvariantViolation
 from tests.hazards.harness import Driver, Told, two_owners
 
 

@@ -27,9 +27,9 @@ from raftstore.manage.bundle_format import pack
 from raftstore.manage.certificates import read_ca
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.node_files import forget
-from raftstore.storage.identity import Identity, write_identity
+from raftstore.store.storage.identity import Identity, write_identity
+from raftstore.store.transport.certs import create_ca, issue_node
 from raftstore.system.disk import OsDisk
-from raftstore.transport.certs import create_ca, issue_node
 from raftstore.wireguard.clients import new_key
 from tests.install.scratch_machine import Desk, Host
 from tests.support.fake_cluster import cli

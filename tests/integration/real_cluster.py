@@ -18,12 +18,12 @@ from typing import Any, Self
 
 import aiohttp
 
-from raftstore.audit.lines import parse_line
-from raftstore.audit.read import list_files
-from raftstore.audit.verify import VerifyReport, compare, verify_files
 from raftstore.client import Client
 from raftstore.config import ClusterConfig
 from raftstore.local import LocalProcesses, loopback_nodes, write_config
+from raftstore.store.audit.lines import parse_line
+from raftstore.store.audit.read import list_files
+from raftstore.store.audit.verify import VerifyReport, compare, verify_files
 from tests.integration.real_waiting import WAIT_S, until
 from tests.support import prepared
 from tests.support.effort import SMALL_STORAGE

@@ -16,7 +16,7 @@ from jepsen_like.sim import commands, defects, mutants
 from jepsen_like.sim.commands import Hunt
 from jepsen_like.sim.run import Options, run_seed
 from raftstore import __version__
-from raftstore.node.dispatch import Dispatcher
+from raftstore.store.node.dispatch import Dispatcher
 
 
 def test_a_seed_that_passes_exits_with_0() -> None:

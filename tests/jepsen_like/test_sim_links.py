@@ -11,9 +11,9 @@ from jepsen_like.sim.links import SimLinks
 from jepsen_like.sim.network import SimNetwork
 from jepsen_like.sim.virtual_time import MS, Life, Scheduler, SimLoop
 from raftstore.members import KnownMap
-from raftstore.transport.counters import LinkEvent
-from raftstore.transport.hello import LocalIdentity
-from raftstore.transport.interfaces import Endpoint, LinkLimits
+from raftstore.store.transport.counters import LinkEvent
+from raftstore.store.transport.hello import LocalIdentity
+from raftstore.store.transport.interfaces import Endpoint, LinkLimits
 from tests.support.links import Recorder
 
 CLUSTER_ID = "ab" * 16

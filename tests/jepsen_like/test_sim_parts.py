@@ -17,7 +17,7 @@ from jepsen_like.sim.network import SimNetwork
 from jepsen_like.sim.plan import FAULT_KINDS, FOUNDING, RARE_FAULTS, RESTORE, REVOKE, UPGRADE, draw, shrink
 from jepsen_like.sim.virtual_time import MS, Life, Scheduler, SimClock, SimLoop, Spinning
 from jepsen_like.sim.watch import Held, Promise, Tracker
-from raftstore.core.lease import Owned
+from raftstore.store.core.lease import Owned
 
 
 def make_loop() -> tuple[Scheduler, SimLoop, list[str]]:

@@ -15,9 +15,9 @@ import pytest
 from jepsen_like.sim.bounds import CONSTANTS, RAFT_BOUNDS, small_bounds
 from jepsen_like.sim.plan import draw
 from jepsen_like.sim.run import Options, Result, plan_of, run_plan, run_seed
-from raftstore.ownership import sessions
-from raftstore.ownership.machine import Machine, Step
-from raftstore.ownership.sessions import Sessions
+from raftstore.store.ownership import sessions
+from raftstore.store.ownership.machine import Machine, Step
+from raftstore.store.ownership.sessions import Sessions
 from tests.support.effort import some_of
 
 ROOT = Path(__file__).resolve().parents[2]

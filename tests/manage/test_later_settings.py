@@ -10,10 +10,10 @@ from raftstore.local import local_cluster
 from raftstore.manage import recovery
 from raftstore.manage.backup import stopped_node
 from raftstore.members import CLIENT_ADDRESSES, Member
-from raftstore.ownership import Machine
-from raftstore.ownership.snapshot import FrozenState
-from raftstore.storage.snapshot_format import SnapshotHeader, encode_file
-from raftstore.storage.wal_format import digest16
+from raftstore.store.ownership import Machine
+from raftstore.store.ownership.snapshot import FrozenState
+from raftstore.store.storage.snapshot_format import SnapshotHeader, encode_file
+from raftstore.store.storage.wal_format import digest16
 from tests.support.fake_cluster import CONFIG, FakeCluster
 from tests.support.fake_node import first_map
 from tests.support.machines import encode_map

@@ -50,7 +50,7 @@ def test_commands_set_show_and_remove_them(run):
 
 
 def test_the_leader_refuses_addresses_that_help_no_client(monkeypatch):
-    monkeypatch.setattr("raftstore.node.cluster_changes.REFUSED_TIMES", 1)
+    monkeypatch.setattr("raftstore.store.node.cluster_changes.REFUSED_TIMES", 1)
 
     async def test():
         async with local_cluster({"a": {"public_address": FIRST}, "b": {"role": "learner"}}) as nodes:
@@ -69,7 +69,7 @@ def test_the_leader_refuses_addresses_that_help_no_client(monkeypatch):
 
 @pytest.mark.parametrize("strategy", ["shared", "sticky"])
 def test_at_level_2_the_cluster_serves_and_takes_them_when_the_level_is_raised(run, monkeypatch, caplog, strategy):
-    monkeypatch.setattr("raftstore.core.core.LEVEL_MAX", 2)
+    monkeypatch.setattr("raftstore.store.core.core.LEVEL_MAX", 2)
 
     async def test(site):
         node = site.nodes["vpn-1"]
@@ -84,7 +84,7 @@ def test_at_level_2_the_cluster_serves_and_takes_them_when_the_level_is_raised(r
             assert told.exit_code != 0 and "`raftstore config set level 3`" in told.stderr
             assert in_file(site) == {"vpn-1": FIRST}
 
-        monkeypatch.setattr("raftstore.core.core.LEVEL_MAX", 3)
+        monkeypatch.setattr("raftstore.store.core.core.LEVEL_MAX", 3)
         await site.stop("vpn-1")
         await site.start("vpn-1")
         await site.seated()

@@ -9,13 +9,13 @@ from dataclasses import replace
 import pytest
 
 from raftstore import manage
-from raftstore.admin import server
 from raftstore.client import Forbidden
 from raftstore.errors import ConfigError, RaftstoreError
 from raftstore.local import free_ports
 from raftstore.members import REVOKED, map_as_dict, map_from_dict
-from raftstore.revoked_names import REVOKED_NAMES_MAX
-from raftstore.transport.certs import read_revoked
+from raftstore.members.revoked_names import REVOKED_NAMES_MAX
+from raftstore.store.admin import server
+from raftstore.store.transport.certs import read_revoked
 from tests.support.site import Site
 from tests.support.waiting import until
 
@@ -235,7 +235,7 @@ def test_each_sticky_node_is_asked(run):
 
 
 def test_at_level_1_only_the_file_is_written(run, monkeypatch):
-    monkeypatch.setattr("raftstore.core.core.LEVEL_MAX", 1)
+    monkeypatch.setattr("raftstore.store.core.core.LEVEL_MAX", 1)
 
     async def test(site):
         done = await manage.revoke_certificates(site.cluster, ["alice"])

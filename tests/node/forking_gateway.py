@@ -15,11 +15,11 @@ import warnings
 from pathlib import Path
 from typing import Any
 
-from raftstore.admin.server import AdminServer
 from raftstore.config import ClusterConfig
 from raftstore.errors import Unavailable
-from raftstore.node import node as node_module
-from raftstore.node.blocking import BlockingNode
+from raftstore.store.admin.server import AdminServer
+from raftstore.store.node import node as node_module
+from raftstore.store.node.blocking import BlockingNode
 from raftstore.types import Binding
 
 PATIENCE_S = 30

@@ -2,9 +2,9 @@
 
 from types import SimpleNamespace
 
-from raftstore.core.proposals import Answer, Request, error_of
-from raftstore.node.steering import Steering
-from raftstore.ownership import Machine
+from raftstore.store.core.proposals import Answer, Request, error_of
+from raftstore.store.node.steering import Steering
+from raftstore.store.ownership import Machine
 from raftstore.types import OpId
 from tests.support.node_parts import INCARNATION, ME, REQUESTS, ReplicaRig
 from tests.support.virtual_cluster import BINDING

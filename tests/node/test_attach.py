@@ -10,10 +10,10 @@ import pytest
 
 from raftstore import Binding, Node, OpId, OutcomeUnknown, Reason, Rejected, Session, SessionState, local_cluster, ops
 from raftstore.client.reading import raise_outcome
-from raftstore.core import core
-from raftstore.core.peer_exchange import HandOverRequest
-from raftstore.node.hand_over import hand_over
 from raftstore.service.resumer import Resumer
+from raftstore.store.core import core
+from raftstore.store.core.peer_exchange import HandOverRequest
+from raftstore.store.node.hand_over import hand_over
 from tests import test_hook
 from tests.support import data_path
 from tests.support.waiting import until

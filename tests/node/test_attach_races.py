@@ -6,8 +6,8 @@ import pytest
 
 from raftstore import Binding, OutcomeUnknown, Reason, Rejected, Session, local_cluster
 from raftstore.client.reading import raise_outcome
-from raftstore.core.peer_exchange import HandOverRequest
-from raftstore.node.hand_over import hand_over
+from raftstore.store.core.peer_exchange import HandOverRequest
+from raftstore.store.node.hand_over import hand_over
 from tests.support.waiting import until
 
 PATIENCE_MS = 20_000

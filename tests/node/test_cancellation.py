@@ -14,12 +14,12 @@ from typing import Any
 import pytest
 
 from jepsen_like.bench.caller_process import CallerProcess
-from raftstore.node.bridge import Bridge
-from raftstore.node.listing import EventStream
-from raftstore.ownership.events import RecentEvents
+from raftstore.store.node.bridge import Bridge
+from raftstore.store.node.listing import EventStream
+from raftstore.store.ownership.events import RecentEvents
+from raftstore.store.transport.dialer import Dialer
+from raftstore.store.transport.interfaces import Endpoint, LinkLimits
 from raftstore.system.clock import SystemClock
-from raftstore.transport.dialer import Dialer
-from raftstore.transport.interfaces import Endpoint, LinkLimits
 
 TURNS = range(8)  # How many turns of the loop lie between the arrival and the cancellation.
 # The coroutine that waits, and a function that ends its waiting.

@@ -10,8 +10,8 @@ import pytest
 from raftstore.config import ClusterConfig
 from raftstore.local import LocalNode, free_ports
 from raftstore.members import ClusterMap
-from raftstore.node.node import Node
-from raftstore.node.runtime import Runtime
+from raftstore.store.node.node import Node
+from raftstore.store.node.runtime import Runtime
 from tests.support.virtual_cluster import BINDING, World, make_config, requests_of
 from tests.support.waiting import until
 

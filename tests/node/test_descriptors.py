@@ -16,8 +16,8 @@ import pytest
 from raftstore.config import ClusterConfig
 from raftstore.errors import OutcomeUnknown, StorageError
 from raftstore.local import LocalNode, free_ports
-from raftstore.node.node import Node
-from raftstore.storage.store import Store
+from raftstore.store.node.node import Node
+from raftstore.store.storage.store import Store
 from raftstore.system import descriptors
 from raftstore.system.disk import OsDisk
 from raftstore.types import Binding
@@ -96,7 +96,7 @@ def test_a_shortage_that_outlasts_the_reserve_is_waited_out(tmp_path: Path, monk
 
 def test_a_stop_does_not_wait_for_descriptors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Everything acknowledged is in the log, and the directory can be opened again."""
-    monkeypatch.setattr("raftstore.node.runtime.STOP_STEP_MS", 100)
+    monkeypatch.setattr("raftstore.store.node.runtime.STOP_STEP_MS", 100)
 
     async def main() -> None:
         monkeypatch.setattr(descriptors, "SPARES_MAX", 0)

@@ -16,8 +16,8 @@ from jepsen_like.sim.run import Simulation
 from jepsen_like.sim.world import World
 from raftstore.errors import StorageError
 from raftstore.local import LocalNode
-from raftstore.node.persistence import LOOKS_PER_S, STALLED_AFTER_S, DiskWatch
-from raftstore.storage.worker import BACKLOG_BYTES_MAX, Worker
+from raftstore.store.node.persistence import LOOKS_PER_S, STALLED_AFTER_S, DiskWatch
+from raftstore.store.storage.worker import BACKLOG_BYTES_MAX, Worker
 from raftstore.system.descriptors import RESERVE
 from tests.node.one_node import config_in
 
@@ -168,7 +168,7 @@ def test_a_snapshot_that_has_failed_is_not_tried_again_at_once(tmp_path: Path, m
             tick = node._runtime.persistence.tick
             tick(), tick()
             assert len(tries) == 1
-            monkeypatch.setattr("raftstore.node.persistence.SNAPSHOT_AGAIN_S", 0)
+            monkeypatch.setattr("raftstore.store.node.persistence.SNAPSHOT_AGAIN_S", 0)
             node._runtime.persistence._snapshot_again_ns = 0
             tick(), tick()
             assert len(tries) == 3

@@ -5,12 +5,12 @@ import asyncio
 import pytest
 
 from raftstore import ops
-from raftstore.core.proposals import Answer, Request
 from raftstore.errors import Rejected, Unavailable
-from raftstore.node import drain
-from raftstore.node.drain import Drain, StickyDrain
-from raftstore.node.migration import migrate
-from raftstore.node.session_lists import SESSIONS_AT_ONCE
+from raftstore.store.core.proposals import Answer, Request
+from raftstore.store.node import drain
+from raftstore.store.node.drain import Drain, StickyDrain
+from raftstore.store.node.migration import migrate
+from raftstore.store.node.session_lists import SESSIONS_AT_ONCE
 from raftstore.types import Reason
 from tests.node.stepped_node import SteppedNode
 from tests.support.node_parts import ME, REQUESTS

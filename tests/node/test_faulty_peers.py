@@ -14,17 +14,17 @@ from typing import Any
 import pytest
 
 from raftstore import ops
-from raftstore.codec import is_bool, is_bytes, is_entries
 from raftstore.local import LocalNode
 from raftstore.members import MapEntry, Member, Setting, pack_map_entry
-from raftstore.node.snapshot_keeper import SnapshotKeeper
-from raftstore.ownership import Machine
-from raftstore.ownership.snapshot import FrozenState, restore
-from raftstore.raft import messages
-from raftstore.raft.hardened import TERM_LEAP_MAX
-from raftstore.storage.store import Store
-from raftstore.storage.values import HardState, Limits, SnapshotInfo
-from raftstore.storage.worker import StorageWorker
+from raftstore.store.codec import is_bool, is_bytes, is_entries
+from raftstore.store.node.snapshot_keeper import SnapshotKeeper
+from raftstore.store.ownership import Machine
+from raftstore.store.ownership.snapshot import FrozenState, restore
+from raftstore.store.raft import messages
+from raftstore.store.raft.hardened import TERM_LEAP_MAX
+from raftstore.store.storage.store import Store
+from raftstore.store.storage.values import HardState, Limits, SnapshotInfo
+from raftstore.store.storage.worker import StorageWorker
 from raftstore.system.disk import OsDisk, OsFile
 from tests.node.one_node import config_in
 from tests.support.effort import SMALL_LOG

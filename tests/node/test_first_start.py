@@ -11,7 +11,7 @@ import pytest
 from raftstore import ClusterConfig, Node
 from raftstore.local import free_ports, local_cluster
 from raftstore.members import LEVEL_MAX
-from raftstore.storage.start_mark import FILE_NAME, read_mark
+from raftstore.store.storage.start_mark import FILE_NAME, read_mark
 from raftstore.system.disk import OsDisk
 from tests.support.fake_cluster import cli
 

@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 
-from raftstore.core.lease import Owned
 from raftstore.local import LocalNode, free_ports
+from raftstore.store.core.lease import Owned
 from tests.node.forking_gateway import config_in
 
 GATEWAY = Path(__file__).parent / "forking_gateway.py"

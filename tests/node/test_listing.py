@@ -12,11 +12,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftstore.errors import InvalidArgument, Unavailable
-from raftstore.node import listing
-from raftstore.node.listing import IDS_AT_ONCE, LISTINGS_MAX, RECORDS_AT_ONCE, Listings
-from raftstore.ownership import SessionRecord
-from raftstore.ownership import sessions as sessions_module
-from raftstore.ownership.sessions import Sessions
+from raftstore.store.node import listing
+from raftstore.store.node.listing import IDS_AT_ONCE, LISTINGS_MAX, RECORDS_AT_ONCE, Listings
+from raftstore.store.ownership import SessionRecord
+from raftstore.store.ownership import sessions as sessions_module
+from raftstore.store.ownership.sessions import Sessions
 from raftstore.types import Reason, Session, SessionState
 
 IDS = [f"{number:02d}" for number in range(24)]

@@ -6,7 +6,7 @@ import pytest
 
 from raftstore import ops
 from raftstore.errors import Rejected
-from raftstore.node.migration import migrate
+from raftstore.store.node.migration import migrate
 from raftstore.types import Reason, SessionState
 from tests.node.stepped_node import SteppedNode
 from tests.support.node_parts import ME

@@ -10,14 +10,14 @@ import pytest
 
 from raftstore import ops
 from raftstore.client import Client, Unreachable
-from raftstore.core.core import Core
-from raftstore.core.proposals import Ticket
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
 from raftstore.local import LocalNode
 from raftstore.members import LEVEL_MAX, LEVEL_MIN
-from raftstore.node.dispatch import Dispatcher
-from raftstore.node.environment import Environment
-from raftstore.node.node import Node
+from raftstore.store.core.core import Core
+from raftstore.store.core.proposals import Ticket
+from raftstore.store.node.dispatch import Dispatcher
+from raftstore.store.node.environment import Environment
+from raftstore.store.node.node import Node
 from raftstore.types import OpId, Reason, Session, SessionState
 from tests.node.one_node import PATIENCE_S, DiskThatFails, blocking_node, cancelled_create, config_in
 from tests.support.virtual_cluster import BINDING

@@ -10,8 +10,8 @@ import pytest
 
 from raftstore.errors import Unavailable
 from raftstore.local import LocalNode
-from raftstore.node.bridge import INBOX_MAX
-from raftstore.node.node import Node
+from raftstore.store.node.bridge import INBOX_MAX
+from raftstore.store.node.node import Node
 from raftstore.types import Reason, Session
 from tests.node.one_node import PATIENCE_S, config_in
 from tests.support.waiting import until
@@ -124,7 +124,7 @@ def test_a_call_does_not_wait_for_ever_for_a_node_that_stands_still(
 
     A TimeoutError of the called function itself is passed on.
     """
-    monkeypatch.setattr("raftstore.node.bridge.CALL_WAIT_S", 0.05)
+    monkeypatch.setattr("raftstore.store.node.bridge.CALL_WAIT_S", 0.05)
 
     async def main() -> None:
         def late() -> None:

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from raftstore import ops
-from raftstore.core.proposals import Proposals, Request, Ticket
 from raftstore.errors import InvalidArgument, Rejected
 from raftstore.local import LocalNode, local_cluster
-from raftstore.node.dispatch import Dispatcher
-from raftstore.ownership import nodes
+from raftstore.store.core.proposals import Proposals, Request, Ticket
+from raftstore.store.node.dispatch import Dispatcher
+from raftstore.store.ownership import nodes
 from raftstore.types import Reason, Table
 from tests.node.one_node import blocking_node, config_in
 from tests.support.waiting import until

@@ -12,14 +12,14 @@ from typing import Any
 import pytest
 
 from raftstore import ops
-from raftstore.audit.trail import AuditTrail
-from raftstore.core.proposals import Ticket
 from raftstore.errors import OutcomeUnknown, StorageError, Unavailable
 from raftstore.local import LocalNode
-from raftstore.node.environment import Environment
-from raftstore.node.persistence import Persistence
-from raftstore.ownership.events import RecentEvents
-from raftstore.storage import worker
+from raftstore.store.audit.trail import AuditTrail
+from raftstore.store.core.proposals import Ticket
+from raftstore.store.node.environment import Environment
+from raftstore.store.node.persistence import Persistence
+from raftstore.store.ownership.events import RecentEvents
+from raftstore.store.storage import worker
 from raftstore.types import Reason, SessionState
 from tests.node.one_node import PATIENCE_S, DiskThatFails, config_in
 from tests.support.virtual_cluster import BINDING
@@ -57,7 +57,7 @@ def test_a_node_does_not_leave_while_its_embedder_may_still_act(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If `on_fenced` cannot be called, the others must wait for the lease to lapse."""
-    monkeypatch.setattr("raftstore.node.runtime.STOP_STEP_MS", 50)
+    monkeypatch.setattr("raftstore.store.node.runtime.STOP_STEP_MS", 50)
 
     async def main() -> None:
         async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
@@ -243,7 +243,7 @@ def test_a_disk_that_hangs_during_a_stop_keeps_nobody_from_stopping(
 ) -> None:
     """The directory stays locked, because the write that hangs may still complete."""
     monkeypatch.setattr(worker, "CLOSE_MAX_S", 0.1)
-    monkeypatch.setattr("raftstore.node.runtime.STOP_STEP_MS", 100)
+    monkeypatch.setattr("raftstore.store.node.runtime.STOP_STEP_MS", 100)
     answers = threading.Event()
 
     async def main() -> None:

@@ -7,11 +7,11 @@ from typing import Literal, Union, get_args, get_origin, get_type_hints, is_type
 
 import pytest
 
-from raftstore.admin.metrics import ApiMetrics, describe_metrics
 from raftstore.client import Client
 from raftstore.config import ClusterConfig
 from raftstore.local import LocalNode, free_ports
 from raftstore.status import DrainAnswer, Explanation, GatewayStatus, Status, TransferAnswer
+from raftstore.store.admin.metrics import ApiMetrics, describe_metrics
 from raftstore.types import Binding, Session, SessionState
 from tests.support.effort import SMALL_STORAGE
 

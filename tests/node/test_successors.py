@@ -1,7 +1,7 @@
 """Which nodes get the sessions of another one."""
 
 from raftstore.members import Member
-from raftstore.node.successors import successors
+from raftstore.store.node.successors import successors
 from tests.node.stepped_node import SteppedNode
 
 

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from raftstore import Node, Reason, Rejected, Session, SessionState, local_cluster
-from raftstore.core.replica import Replica
 from raftstore.errors import InvalidArgument
-from raftstore.node.gateway_reports import GATEWAYS
-from raftstore.node.takeover import Takeovers
+from raftstore.store.core.replica import Replica
+from raftstore.store.node.gateway_reports import GATEWAYS
+from raftstore.store.node.takeover import Takeovers
 from tests.support.data_path import write_reserved
 from tests.support.virtual_cluster import BINDING
 from tests.support.waiting import until

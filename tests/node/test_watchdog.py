@@ -2,7 +2,7 @@
 
 import threading
 
-from raftstore.node.environment import Watchdog
+from raftstore.store.node.environment import Watchdog
 from tests.support.node_parts import MS, FakeClock
 
 

@@ -9,8 +9,8 @@ import pytest
 
 from raftstore import ops
 from raftstore.members import Member, Setting
-from raftstore.ownership.machine import Machine, Step
-from raftstore.ownership.records import SessionRecord
+from raftstore.store.ownership.machine import Machine, Step
+from raftstore.store.ownership.records import SessionRecord
 from tests.support.machines import check_change, check_state, drop_forgotten, encode_batch, encode_map, pack, records_of
 
 INCARNATIONS = {"a": 101, "b": 202, "c": 303}

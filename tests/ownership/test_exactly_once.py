@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftstore import ops
-from raftstore.ownership import Machine, records
+from raftstore.store.ownership import Machine, records
 from raftstore.types import Reason
 from tests.support.machines import pack, state_digest
 

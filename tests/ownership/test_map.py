@@ -10,10 +10,10 @@ import pytest
 from raftstore import ops
 from raftstore.config import ClusterConfig
 from raftstore.members import LEARNER, WITNESS, Member
-from raftstore.ownership.events import EVENT_CODES
-from raftstore.ownership.machine import HANDLERS, STAMP_LEAP_MAX_MS, Machine
-from raftstore.ownership.records import DEFAULTS
-from raftstore.ownership.snapshot import FrozenState, restore
+from raftstore.store.ownership.events import EVENT_CODES
+from raftstore.store.ownership.machine import HANDLERS, STAMP_LEAP_MAX_MS, Machine
+from raftstore.store.ownership.records import DEFAULTS
+from raftstore.store.ownership.snapshot import FrozenState, restore
 from raftstore.types import Reason
 from tests.support.machines import check_state, encode_map, outcome, state_digest
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftstore import ops
-from raftstore.ownership import nodes
+from raftstore.store.ownership import nodes
 
 B1 = ("t1", "udp", "198.51.100.7:51820")
 LEASE_MS = 3_030  # 3000 ms and one percent of drift

@@ -12,8 +12,8 @@ import pytest
 from raftstore import ops
 from raftstore.errors import InvalidArgument
 from raftstore.ops import is_well_formed
-from raftstore.ownership import batches
 from raftstore.session_ops import SESSION_OPS, SessionOps
+from raftstore.store.ownership import batches
 from raftstore.types import Binding
 from tests.support.machines import encode_batch, pack
 

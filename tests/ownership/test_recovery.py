@@ -6,8 +6,8 @@ import pytest
 
 from raftstore import ops
 from raftstore.members import MapEntry, Member, pack_map_entry, read_map_entry
-from raftstore.ownership.events import EVENT_NAMES, chain_next
-from raftstore.ownership.recovery import begin_again
+from raftstore.store.ownership.events import EVENT_NAMES, chain_next
+from raftstore.store.ownership.recovery import begin_again
 from tests.support.machines import check_state, encode_map
 
 B1 = ("t1", "udp", "198.51.100.7:51820")

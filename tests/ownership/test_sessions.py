@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftstore.ownership import sessions as module
-from raftstore.ownership.records import ATTACHED, FROZEN, SessionRecord
-from raftstore.ownership.sessions import ReplicaDiverged, Sessions
+from raftstore.store.ownership import sessions as module
+from raftstore.store.ownership.records import ATTACHED, FROZEN, SessionRecord
+from raftstore.store.ownership.sessions import ReplicaDiverged, Sessions
 
 IDS = ("a", "b" * 31, "c" * 32, "d" * 64, "e")
 

@@ -8,9 +8,9 @@ import msgpack
 import pytest
 
 from raftstore import ops
-from raftstore.ownership import batches
-from raftstore.ownership.records import SessionRecord
-from raftstore.ownership.snapshot import (
+from raftstore.store.ownership import batches
+from raftstore.store.ownership.records import SessionRecord
+from raftstore.store.ownership.snapshot import (
     HEADER,
     RESULTS,
     SESSIONS,
@@ -21,7 +21,7 @@ from raftstore.ownership.snapshot import (
     restore,
     state_sum,
 )
-from raftstore.storage.values import Limits
+from raftstore.store.storage.values import Limits
 from raftstore.types import Table
 from tests.support.machines import check_state, outcome, pack, records_of, state_digest
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from raftstore import ops
-from raftstore.ownership.records import to_binding, to_session
-from raftstore.ownership.snapshot import REASONS
-from raftstore.ownership.transitions import TABLE
+from raftstore.store.ownership.records import to_binding, to_session
+from raftstore.store.ownership.snapshot import REASONS
+from raftstore.store.ownership.transitions import TABLE
 from raftstore.types import Reason
 from tests.support.machines import pack
 

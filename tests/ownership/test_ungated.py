@@ -6,10 +6,10 @@ import pytest
 
 from raftstore import ops
 from raftstore.members import Member
-from raftstore.ownership.gateway_reports import GATEWAYS, GatewayReport
-from raftstore.ownership.recovery import begin_again
-from raftstore.ownership.sweep import DueIndex
-from raftstore.ownership.ungated import RELEASE_PATIENCE_MS, is_held, ungated_nodes
+from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport
+from raftstore.store.ownership.recovery import begin_again
+from raftstore.store.ownership.sweep import DueIndex
+from raftstore.store.ownership.ungated import RELEASE_PATIENCE_MS, is_held, ungated_nodes
 from raftstore.types import Table
 from tests.support.machines import encode_map
 

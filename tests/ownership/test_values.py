@@ -4,9 +4,9 @@ import msgpack
 import pytest
 
 from raftstore import ops
-from raftstore.ownership.events import event_as_dict
-from raftstore.ownership.recovery import begin_again
-from raftstore.ownership.snapshot import FrozenState, data_format, restore, state_sum
+from raftstore.store.ownership.events import event_as_dict
+from raftstore.store.ownership.recovery import begin_again
+from raftstore.store.ownership.snapshot import FrozenState, data_format, restore, state_sum
 from tests.support.machines import records_of
 
 BINDING = ("t1", "udp", "198.51.100.7:51820")

@@ -14,10 +14,10 @@ import pytest
 
 from raftstore import ops
 from raftstore.members import Member
-from raftstore.ownership import Machine
-from raftstore.ownership.records import ATTACHED, SessionRecord
-from raftstore.ownership.snapshot import FrozenState, restore
-from raftstore.ownership.sweep import DueIndex
+from raftstore.store.ownership import Machine
+from raftstore.store.ownership.records import ATTACHED, SessionRecord
+from raftstore.store.ownership.snapshot import FrozenState, restore
+from raftstore.store.ownership.sweep import DueIndex
 from tests.support.effort import some_of
 from tests.support.machines import check_state, encode_batch, encode_map, pack
 

@@ -13,11 +13,11 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from raftstore import ops
 from raftstore.members import ClusterMap, Member
-from raftstore.ownership import Machine
-from raftstore.ownership.records import SessionRecord, params_of, to_session
-from raftstore.ownership.recovery import begin_again
-from raftstore.ownership.snapshot import FrozenState, restore
-from raftstore.ownership.sweep import SLOT_MS, DueIndex, overdue
+from raftstore.store.ownership import Machine
+from raftstore.store.ownership.records import SessionRecord, params_of, to_session
+from raftstore.store.ownership.recovery import begin_again
+from raftstore.store.ownership.snapshot import FrozenState, restore
+from raftstore.store.ownership.sweep import SLOT_MS, DueIndex, overdue
 from tests.support.effort import some_of
 from tests.support.machines import check_change, check_state, encode_batch, pack, records_of, state_digest
 

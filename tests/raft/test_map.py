@@ -1,12 +1,12 @@
 """Cluster maps in the log: which one is in force, whose answers count, and how a cluster begins.
 
-Dissertation, chapter 4. In place of its servers there are data directories (raftstore/members.py).
+Dissertation, chapter 4. In place of its servers there are data directories (raftstore/members/__init__.py).
 """
 
 import pytest
 
 from raftstore.members import LEARNER, ClusterMap
-from raftstore.raft.seams import FOLLOWER, LEADER
+from raftstore.store.raft.seams import FOLLOWER, LEADER
 from tests.support.raft_cluster import ELECTION_MS, LEASED, MS, Cluster, MapMember, Member, first_map
 from tests.support.raft_messages import Alone, ack, append, chunks, entry, heartbeat, map_entry, request_vote, vote
 

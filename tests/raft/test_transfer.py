@@ -1,6 +1,6 @@
 """Leadership transfer: dissertation, section 3.10."""
 
-from raftstore.raft.seams import LEADER
+from raftstore.store.raft.seams import LEADER
 from tests.support.raft_cluster import MS, Cluster
 
 

@@ -10,12 +10,12 @@ from typing import NamedTuple
 import pytest
 
 from raftstore import ClusterConfig, StorageError
-from raftstore.audit.read import list_files, read_events
-from raftstore.audit.verify import compare, verify_files
 from raftstore.errors import FormatError
 from raftstore.manage.backup import stopped_node
-from raftstore.ownership import to_session
-from raftstore.storage.identity import read_identity
+from raftstore.store.audit.read import list_files, read_events
+from raftstore.store.audit.verify import compare, verify_files
+from raftstore.store.ownership import to_session
+from raftstore.store.storage.identity import read_identity
 from raftstore.system.disk import OsDisk
 from raftstore.upgrade import LogEnd, LogEndsMissing, upgrade
 from tests.released import audit_files

@@ -6,8 +6,8 @@ import random
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 
-from raftstore.storage.store import Store
-from raftstore.storage.values import Entry, HardState, Recovered, SnapshotInfo
+from raftstore.store.storage.store import Store
+from raftstore.store.storage.values import Entry, HardState, Recovered, SnapshotInfo
 from tests.storage.fake_disk import FakeDisk, PowerLoss
 from tests.storage.storage_scenes import entry, open_store
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from raftstore.errors import StorageError
-from raftstore.storage.values import Entry, HardState
+from raftstore.store.storage.values import Entry, HardState
 from tests.storage.fake_disk import FakeDisk, PowerLoss
 from tests.storage.storage_histories import (
     Expected,

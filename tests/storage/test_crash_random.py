@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftstore.storage.values import HardState
+from raftstore.store.storage.values import HardState
 from tests.storage import storage_histories as known
 from tests.storage.fake_disk import FakeDisk, PowerLoss
 from tests.storage.storage_scenes import entry, open_store

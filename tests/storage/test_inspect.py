@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from raftstore.storage.inspect import BAD, NOTE, OK, Finding, dump, verify
-from raftstore.storage.values import HardState
+from raftstore.store.storage.inspect import BAD, NOTE, OK, Finding, dump, verify
+from raftstore.store.storage.values import HardState
 from tests.storage.fake_disk import FakeDisk
 from tests.storage.storage_scenes import DATA, append, entries, open_store, ready_store
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from raftstore.errors import CorruptionError, StorageError
-from raftstore.storage.store import Store
-from raftstore.storage.values import REMEDY, HardState, Recovered, SnapshotInfo
+from raftstore.store.storage.store import Store
+from raftstore.store.storage.values import REMEDY, HardState, Recovered, SnapshotInfo
 from raftstore.system.disk import OsDisk
 from tests.storage.fake_disk import FakeDisk
 from tests.storage.storage_scenes import DATA, append, entries, open_store, ready_store

@@ -11,9 +11,9 @@ from queue import SimpleQueue
 import pytest
 
 from raftstore.errors import StorageError
-from raftstore.storage.store import Store
-from raftstore.storage.values import HardState, SnapshotInfo
-from raftstore.storage.worker import ASIDE_JOBS_MAX, JOB_BYTES, StorageWorker
+from raftstore.store.storage.store import Store
+from raftstore.store.storage.values import HardState, SnapshotInfo
+from raftstore.store.storage.worker import ASIDE_JOBS_MAX, JOB_BYTES, StorageWorker
 from tests.storage.fake_disk import FakeDisk
 from tests.storage.storage_scenes import SMALL, entries, open_store, ready_store
 

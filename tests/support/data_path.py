@@ -19,9 +19,9 @@ from raftstore.gate import Gate
 from raftstore.gateway import NOWHERE, Gateway, decision
 from raftstore.gateway.api import parts_of
 from raftstore.gateway.mode import Mode, ModeMaker
-from raftstore.node.gateway_reports import GATEWAYS, GatewayReport
 from raftstore.routing import Placement
 from raftstore.status import DrainProgress
+from raftstore.store.node.gateway_reports import GATEWAYS, GatewayReport
 from raftstore.system.clock import SystemClock
 from tests.support.waiting import until
 

@@ -2,7 +2,7 @@
 
 import os
 
-from raftstore.storage.values import Limits
+from raftstore.store.storage.values import Limits
 
 IS_THOROUGH = bool(os.environ.get("RAFTSTORE_THOROUGH"))
 

@@ -11,9 +11,9 @@ from typing import Any
 
 from click.testing import CliRunner, Result
 
-from raftstore.admin.server import AdminServer
 from raftstore.cli.main import main
 from raftstore.config import ClusterConfig
+from raftstore.store.admin.server import AdminServer
 from tests.support.fake_node import FakeNode
 
 WAIT_S = 30.0

@@ -14,11 +14,11 @@ import msgpack
 
 from raftstore.members import ClusterMap, MapEntry, Member, Setting, pack_map_entry
 from raftstore.ops import Flag, Operation
-from raftstore.ownership import records as r
-from raftstore.ownership.batches import join_batch, pack_group, pack_op
-from raftstore.ownership.machine import Machine, Step, Tally
-from raftstore.ownership.records import SessionRecord
-from raftstore.ownership.snapshot import FrozenState, _header
+from raftstore.store.ownership import records as r
+from raftstore.store.ownership.batches import join_batch, pack_group, pack_op
+from raftstore.store.ownership.machine import Machine, Step, Tally
+from raftstore.store.ownership.records import SessionRecord
+from raftstore.store.ownership.snapshot import FrozenState, _header
 
 
 def pack(op: Operation, seq: int, deadline_ms: int, *fields: Any) -> bytes:

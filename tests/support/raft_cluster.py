@@ -1,6 +1,6 @@
 """A whole Raft cluster in memory, with virtual time, seeded randomness, and disks and links that obey the test.
 
-It uses only the ports of `raftstore.raft` and the names that a node shows. Each message has the bytes that production
+It uses only the ports of `raftstore.store.raft` and the names that a node shows. Each message has the bytes that production
 sends and passes the same outbox. A crash loses everything that was not durable.
 """
 
@@ -21,11 +21,11 @@ from raftstore.members import (
     why_not_change,
 )
 from raftstore.members import Member as MapMember
-from raftstore.raft.hardened import HardenedSyncObj
-from raftstore.raft.journal import HardenedJournal
-from raftstore.raft.messages import Outbox, decode
-from raftstore.raft.seams import LEADER, RaftTiming
-from raftstore.storage.values import HardState, SnapshotInfo
+from raftstore.store.raft.hardened import HardenedSyncObj
+from raftstore.store.raft.journal import HardenedJournal
+from raftstore.store.raft.messages import Outbox, decode
+from raftstore.store.raft.seams import LEADER, RaftTiming
+from raftstore.store.storage.values import HardState, SnapshotInfo
 from tests.support.memory_storage import MS, MemoryStorage, VirtualClock
 
 TIMING = RaftTiming(

@@ -13,10 +13,10 @@ from typing import Any
 import aiohttp
 import uvloop
 
-from raftstore.admin.server import AdminServer
 from raftstore.config import ApiEndpoint, ClusterConfig
-from raftstore.transport.certs import GATEWAY, OPERATOR, READ, create_ca, issue_client, issue_node
-from raftstore.transport.tls import TlsContexts, TlsFiles
+from raftstore.store.admin.server import AdminServer
+from raftstore.store.transport.certs import GATEWAY, OPERATOR, READ, create_ca, issue_client, issue_node
+from raftstore.store.transport.tls import TlsContexts, TlsFiles
 from tests.support.fake_node import FakeNode
 
 WAIT_S = 30.0  # The longest that a test waits. It is generous, because machines are shared.

@@ -11,8 +11,8 @@ from raftstore.cli.main import main
 from raftstore.client import Forbidden
 from raftstore.config import ClusterConfig
 from raftstore.local import free_ports, write_cluster
-from raftstore.node.environment import Environment
-from raftstore.transport.certs import Issued, issue_client
+from raftstore.store.node.environment import Environment
+from raftstore.store.transport.certs import Issued, issue_client
 from tests.support.waiting import BUSY_TIMING, until
 
 HOLDERS = {"operator": ("operator",), "alice": ("operator",), "radius": ("gateway", "vpn-1")}

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftstore.members import Hello, KnownMap
-from raftstore.transport.hello import (
+from raftstore.store.transport.hello import (
     LocalIdentity,
     Origin,
     Refusal,
@@ -25,7 +25,7 @@ from raftstore.transport.hello import (
     judge,
     replaces,
 )
-from raftstore.transport.tls import PeerName
+from raftstore.store.transport.tls import PeerName
 
 OURS, THEIRS = "ab" * 16, "cd" * 16
 LOCAL = LocalIdentity("test", "vpn-2", 22, 2)

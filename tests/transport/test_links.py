@@ -11,14 +11,14 @@ from typing import Any
 
 import pytest
 
-from raftstore.codec import FrameType
 from raftstore.errors import TransportError
 from raftstore.members import KnownMap
-from raftstore.transport.certs import issue_node
-from raftstore.transport.counters import LinkEvent
-from raftstore.transport.dialer import Dialer
-from raftstore.transport.interfaces import Endpoint, LinkLimits
-from raftstore.transport.tls import TlsContexts
+from raftstore.store.codec import FrameType
+from raftstore.store.transport.certs import issue_node
+from raftstore.store.transport.counters import LinkEvent
+from raftstore.store.transport.dialer import Dialer
+from raftstore.store.transport.interfaces import Endpoint, LinkLimits
+from raftstore.store.transport.tls import TlsContexts
 from tests.support.links import ANY_PORT, CLUSTER, CLUSTER_ID, QUICK, Pki, Stranger, introduce, linked, make, running
 from tests.support.waiting import until
 

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from raftstore.codec import FrameType, encode_frame
 from raftstore.members import KnownMap
-from raftstore.transport.counters import LinkEvent
+from raftstore.store.codec import FrameType, encode_frame
+from raftstore.store.transport.counters import LinkEvent
 from tests.support.links import CLUSTER_ID, NOWHERE, QUICK, Pki, Stranger, linked, make, running
 from tests.support.waiting import until
 

@@ -9,8 +9,8 @@ import socket
 import pytest
 
 from raftstore.demo.namespace import Namespace
+from raftstore.store.transport.interfaces import Endpoint
 from raftstore.system import programs
-from raftstore.transport.interfaces import Endpoint
 from tests.support.links import QUICK, Pki, make, running
 from tests.support.waiting import until
 

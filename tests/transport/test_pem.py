@@ -10,10 +10,10 @@ import pytest
 from cryptography.hazmat.primitives import serialization as forms
 
 from raftstore.errors import TransportError
-from raftstore.transport import loading
-from raftstore.transport.certs import Issued, create_ca
-from raftstore.transport.pem import PEM_BYTES_MAX, Block, certificates_in, pem_of
-from raftstore.transport.tls import TlsFiles, check_files, client_context, server_context, why_refused
+from raftstore.store.transport import loading
+from raftstore.store.transport.certs import Issued, create_ca
+from raftstore.store.transport.pem import PEM_BYTES_MAX, Block, certificates_in, pem_of
+from raftstore.store.transport.tls import TlsFiles, check_files, client_context, server_context, why_refused
 from tests.support.edits import edited
 from tests.support.links import CLUSTER, Pki
 

@@ -7,10 +7,10 @@ from contextlib import suppress
 
 import pytest
 
+from raftstore.store.transport.counters import LinkEvent
+from raftstore.store.transport.dialer import QUIET_BACKOFFS
+from raftstore.store.transport.interfaces import Endpoint
 from raftstore.system.clock import SystemClock
-from raftstore.transport.counters import LinkEvent
-from raftstore.transport.dialer import QUIET_BACKOFFS
-from raftstore.transport.interfaces import Endpoint
 from tests.support.links import NOWHERE, QUICK, make, running
 from tests.support.waiting import until
 

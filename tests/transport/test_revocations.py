@@ -7,9 +7,9 @@ import time
 import pytest
 
 from raftstore.errors import TransportError
+from raftstore.store.transport import revocations
+from raftstore.store.transport.revocations import read_revocations, with_lines
 from raftstore.system.times import format_time
-from raftstore.transport import revocations
-from raftstore.transport.revocations import read_revocations, with_lines
 
 CLEAN = ["alice", "bob 2026-12-22T10:00:00Z"]
 MEANS = {"alice": math.inf, "bob": 1_797_933_600}

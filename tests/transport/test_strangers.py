@@ -17,12 +17,12 @@ from typing import Any
 import msgpack
 import pytest
 
-from raftstore.codec import FrameType, frame_header
 from raftstore.members import KnownMap
-from raftstore.transport.certs import OPERATOR, Issued, issue_client, issue_node, revoked_path
-from raftstore.transport.counters import LinkEvent
-from raftstore.transport.hello import NEEDS_UPGRADE, RefusalReason
-from raftstore.transport.interfaces import Endpoint
+from raftstore.store.codec import FrameType, frame_header
+from raftstore.store.transport.certs import OPERATOR, Issued, issue_client, issue_node, revoked_path
+from raftstore.store.transport.counters import LinkEvent
+from raftstore.store.transport.hello import NEEDS_UPGRADE, RefusalReason
+from raftstore.store.transport.interfaces import Endpoint
 from tests.support.links import CLUSTER, CLUSTER_ID, QUICK, Peer, Pki, Stranger, context, linked, make, running
 from tests.support.waiting import until
 

@@ -21,9 +21,9 @@ from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
 from cryptography.hazmat.primitives.serialization import load_pem_private_key as load_key
 
 from raftstore.errors import TransportError
-from raftstore.transport import revocations
-from raftstore.transport.certs import OPERATOR, READ, Issued, create_ca, issue_client, issue_node, read_revoked
-from raftstore.transport.tls import TlsContexts, TlsFiles, check_files, client_context, renewal_of, server_context
+from raftstore.store.transport import revocations
+from raftstore.store.transport.certs import OPERATOR, READ, Issued, create_ca, issue_client, issue_node, read_revoked
+from raftstore.store.transport.tls import TlsContexts, TlsFiles, check_files, client_context, renewal_of, server_context
 from tests.support.links import CLUSTER, Pki
 from tests.support.waiting import PATIENCE_S, POLL_S
 
@@ -172,7 +172,7 @@ def test_files_that_cannot_be_used_yet_are_tried_again(pki: Pki, monkeypatch: py
         def now(cls, tz: Any = None) -> Later:
             return cls.fromtimestamp((now + 2 * soon).timestamp(), tz)
 
-    monkeypatch.setattr("raftstore.transport.tls.datetime", Later)
+    monkeypatch.setattr("raftstore.store.transport.tls.datetime", Later)
     monkeypatch.setattr(time, "time", lambda: (now + 2 * soon).timestamp())
     assert contexts.server() is not first
 

@@ -7,8 +7,8 @@ import subprocess
 import threading
 
 from jepsen_like.tunnel.user import SERVER, received, udp, wait_until
-from raftstore.admin.metrics import ApiMetrics
 from raftstore.demo.network import SERVER_KEY
+from raftstore.store.admin.metrics import ApiMetrics
 from raftstore.system.programs import CommandError
 from raftstore.types import Table
 from raftstore.wireguard import clients

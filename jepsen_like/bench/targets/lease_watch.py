@@ -15,7 +15,7 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from raftstore.node.node import Node
+from raftstore.store.node.node import Node
 from raftstore.system.clock import SystemClock
 
 LOOK_EVERY_S = 0.005

@@ -1,9 +1,0 @@
-"""The ownership machine: it decides from the log alone which node owns which session.
-
-Begin with `transitions.py`, which has the rules. `machine.py` applies the entries of the log to them.
-"""
-
-from raftstore.ownership.machine import Machine
-from raftstore.ownership.records import ATTACHED, TERMINATED, SessionRecord, to_session
-
-__all__ = ["ATTACHED", "TERMINATED", "Machine", "SessionRecord", "to_session"]

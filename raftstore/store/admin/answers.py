@@ -1,0 +1,114 @@
+"""Turns what became of a request into an HTTP answer with a status and a JSON object.
+
+`routes.py` says what each status means, and `bodies.py` has the types of the objects.
+
+Each session is shown with `preferred_owner`, the node where it had better be. If the session does not exist, the answer
+itself has that field, so that the caller learns where to begin the session.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from typing import TypedDict
+
+from aiohttp import web
+
+from raftstore.store.admin.bodies import ErrorAnswer, ForbiddenAnswer, InvalidAnswer, UnknownAnswer
+from raftstore.store.admin.roles import Forbidden
+from raftstore.errors import ChangeUnknown, InvalidArgument, OutcomeUnknown, Rejected, Unavailable
+from raftstore.status import SessionJson
+from raftstore.types import Reason
+
+log = logging.getLogger("raftstore.admin.answers")
+
+CALLER_GONE = 499  # the caller has left and reads no answer; the metrics count the request with this status
+
+Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+
+class _AboutSession(TypedDict):
+    session: SessionJson | None
+
+
+def answer(body: Mapping[str, object], status: int = 200) -> web.Response:
+    """A JSON object as an answer of one line."""
+    text = json.dumps(body, separators=(",", ":")) + "\n"
+    return web.Response(text=text, status=status, content_type="application/json")
+
+
+def with_preference(body: _AboutSession, preferred_owner: str | None) -> dict[str, object]:
+    """Add the preferred owner to an answer about one session.
+
+    It becomes a field of the session, or of the answer itself if there is no session.
+    """
+    session = body["session"]
+    if session is None:
+        return {**body, "preferred_owner": preferred_owner}
+    return {**body, "session": {**session, "preferred_owner": preferred_owner}}
+
+
+def invalid(field: str, problem: str, status: int = 400) -> web.Response:
+    """The answer to a request with a mistake in `field`, which `problem` explains."""
+    return answer(InvalidAnswer(outcome="invalid", field=field, problem=problem), status)
+
+
+def rejected(outcome: Rejected, session: SessionJson | None = None) -> web.Response:
+    """The answer to a request that the cluster has rejected. `session` may show more than the error itself does."""
+    body = outcome.as_dict() if session is None else {**outcome.as_dict(), "session": session}
+    return answer(body, 404 if outcome.reason is Reason.SESSION_NOT_FOUND else 409)
+
+
+@web.middleware
+async def outcomes(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Turn everything with which a handler can end into an answer."""
+    try:
+        return await handler(request)
+    except InvalidArgument as problem:
+        return invalid(problem.field, problem.problem)
+    except Rejected as outcome:
+        return rejected(outcome)
+    except Unavailable as outcome:
+        response = answer(outcome.as_dict(), 503)
+        if outcome.reason is Reason.OVERLOADED:
+            response.headers["Retry-After"] = "1"
+        return response
+    except OutcomeUnknown as outcome:
+        return answer(outcome.as_dict(), 504)
+    except Forbidden as problem:
+        return answer(ForbiddenAnswer(outcome="forbidden", problem=str(problem)), 403)
+    except ChangeUnknown as outcome:
+        return answer(UnknownAnswer(outcome="unknown", op_id=None, detail=str(outcome)), 504)
+    except web.HTTPException as error:
+        return _http_problem(request, error)
+    except ConnectionError:
+        return web.Response(status=CALLER_GONE)  # the caller has left; its operation goes on
+    except Exception:
+        log.exception("%s %s failed", request.method, request.path)
+        return answer(ErrorAnswer(outcome="error", problem="internal error, and the node's log says more"), 500)
+
+
+def _http_problem(request: web.Request, error: web.HTTPException) -> web.Response:
+    match error:
+        case web.HTTPRequestEntityTooLarge():
+            return invalid("body", "is longer than limits.api_body_bytes_max of cluster.conf allows", 413)
+        case web.HTTPMethodNotAllowed():
+            response = invalid("method", f"use {', '.join(sorted(error.allowed_methods))}{_slashes(request)}", 405)
+            response.headers["Allow"] = error.headers["Allow"]
+            return response
+        case web.HTTPNotFound():
+            return invalid("path", f"does not exist{_slashes(request)}; GET /v1/openapi.json lists all paths", 404)
+        case _:
+            return invalid("request", error.reason, error.status)
+
+
+def _slashes(request: web.Request) -> str:
+    """Name the slashes that may have led a request astray. None is forgiven, because an id may end in one."""
+    path = request.rel_url.raw_path
+    hints = []
+    if path.endswith("/") and path != "/":
+        hints.append("; leave out the trailing slash")
+    if path.startswith("/v1/sessions/") and "/" in path.removeprefix("/v1/sessions/"):
+        hints.append("; write %2F for each '/' in the id of a session")
+    return "".join(hints)

@@ -1,0 +1,159 @@
+"""Serves the audit files of a node as they are on its disk, and signs the chain head at their end.
+
+An auditor does not believe a node's verdict. So the node only hands out bytes, and the caller parses and hashes them.
+That also keeps the interpreter free for the node's event loop. One thread does the work here, a small job at a time,
+and spends most of it in system calls.
+
+A request names a file, and never a directory. Only regular files with the name of an audit file are served. Links are
+not followed, because whoever can write to a shared archive could otherwise read the node's key.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import heapq
+import os
+import stat
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+
+import orjson
+from aiohttp import web
+
+from raftstore.store.admin import node_routes
+from raftstore.store.admin.answers import answer, invalid
+from raftstore.store.admin.bodies import AuditFiles, ErrorAnswer, SignedHead
+from raftstore.store.admin.roles import caller_of
+from raftstore.store.admin.routes import Served
+from raftstore.store.audit.heads import sign_head
+from raftstore.store.audit.lines import FILE_NAME, TIME_ENDS, layout_of, parse_line, position_of
+from raftstore.store.audit.read import PIECE_BYTES
+from raftstore.store.audit.verify import VerifyReport
+from raftstore.errors import RaftstoreError, Unavailable
+from raftstore.store.node.node import Node
+from raftstore.types import Reason
+
+FILES_LISTED_MAX = 20_000  # of a directory. Older ones are left out.
+FILE_JOBS_MAX = 16  # requests that wait for the disk. A further one is refused with OVERLOADED.
+FILE_JOBS_OF_ONE_MAX = 4  # the same for one certificate or local user
+FILE_JOB_TIMEOUT_S = 10.0
+JOB_PAUSE_S = 0.001  # after each job, so that callers cannot keep the event loop busy with pieces
+ENDS_TRIED_MAX = 16  # so many lines at the end of a file are parsed to find a chain head
+
+
+class AuditFileHandlers:
+    """Answers the requests for the audit files of one node."""
+
+    def __init__(self, node: Node) -> None:
+        self._config = node.config
+        self._own = node.config.node(node.node_id)
+        self._archive = node.config.archive_of(node.node_id)
+        self._worker = ThreadPoolExecutor(1, "raftstore-audit-files")  # If the disk hangs, only these requests wait.
+        self._jobs: Counter[str] = Counter()  # by the names of the callers
+
+    def routes(self) -> list[Served]:
+        """The requests that this class answers."""
+        return [
+            Served(node_routes.AUDIT_FILES, self.files),
+            Served(node_routes.AUDIT_PIECE, self.piece),
+            Served(node_routes.AUDIT_HEAD, self.head),
+        ]
+
+    def close(self) -> None:
+        """Let the thread end."""
+        self._worker.shutdown(wait=False)
+
+    async def files(self, request: web.Request) -> web.Response:
+        """The name and the length of each file, archived ones too."""
+
+        def job() -> web.Response:
+            files = _sizes(self._archive, ".gz") | _sizes(self._own.audit_dir, ".jsonl")
+            return web.Response(body=orjson.dumps(AuditFiles(files=files)) + b"\n", content_type="application/json")
+
+        return await self._do(request, job)
+
+    async def piece(self, request: web.Request, name: str, offset: int) -> web.Response:
+        """Up to PIECE_BYTES of a file."""
+        path = (self._archive if name.endswith(".gz") else self._own.audit_dir) / name
+
+        def job() -> web.Response:
+            try:
+                return web.Response(body=_read(path, offset), content_type=node_routes.BYTES)
+            except FileNotFoundError:
+                return invalid("name", f"{name} is not here; it may have been archived or deleted just now", 404)
+
+        return await self._do(request, job)
+
+    async def head(self, request: web.Request) -> web.Response:
+        """The newest chain head in the files, signed. The caller has no say in what is signed."""
+        return await self._do(request, lambda: answer(SignedHead(signed=sign_head(self._end(), self._own))))
+
+    async def _do(self, request: web.Request, job: Callable[[], web.Response]) -> web.Response:
+        user = caller_of(request).user.name
+        if self._jobs.total() >= FILE_JOBS_MAX or self._jobs[user] >= FILE_JOBS_OF_ONE_MAX:
+            problem = f"{self._jobs[user]} requests of {user} wait for audit files, and {self._jobs.total()} in all"
+            raise Unavailable(Reason.OVERLOADED, f"{problem}, so try again later")
+        self._jobs += Counter([user])
+        running = asyncio.get_running_loop().run_in_executor(self._worker, _paced, job)
+        running.add_done_callback(lambda _: self._forget(user))  # A job keeps its place as long as the disk hangs.
+        await asyncio.wait({running}, timeout=FILE_JOB_TIMEOUT_S)
+        if not running.done():
+            raise Unavailable(Reason.OVERLOADED, f"the audit files were not read within {FILE_JOB_TIMEOUT_S:g} s")
+        return running.result()
+
+    def _forget(self, user: str) -> None:
+        self._jobs -= Counter([user])
+
+    def _end(self) -> VerifyReport:
+        """Where the trail ends. The newest file may have no whole batch yet, and then the one before it tells."""
+        for name, size in islice(_sizes(self._own.audit_dir, ".jsonl").items(), 2):
+            path = self._own.audit_dir / name
+            layout = layout_of(path, _read(path, 0).partition(b"\n")[0] + b"\n")
+            if layout is None:
+                continue
+            lines = _read(path, max(0, size - PIECE_BYTES)).splitlines(keepends=True)
+            for line in islice((line for line in reversed(lines) if not line.endswith(TIME_ENDS)), ENDS_TRIED_MAX):
+                if end := position_of(parse_line(line, layout) or {}):
+                    return VerifyReport([path], self._own.id, self._config.cluster, last=end.number, head=end.head)
+        raise FileNotFoundError(errno.ENOENT, "no audit file here ends with a chain head", str(self._own.audit_dir))
+
+
+def _paced(job: Callable[[], web.Response]) -> web.Response:
+    """Do a job and pause. Trouble with the node's files or its key becomes an answer that names it."""
+    try:
+        return job()
+    except (OSError, RaftstoreError) as problem:
+        return answer(ErrorAnswer(outcome="error", problem=str(problem)), 500)
+    finally:
+        time.sleep(JOB_PAUSE_S)
+
+
+def _sizes(directory: Path, ending: str) -> dict[str, int]:
+    """The audit files of a directory with their lengths, newest first."""
+
+    def found() -> Iterator[tuple[str, int]]:
+        with suppress(FileNotFoundError), os.scandir(directory) as entries:
+            for entry in entries:
+                if entry.name.endswith(ending) and FILE_NAME.fullmatch(entry.name):
+                    with suppress(FileNotFoundError):  # It was archived or deleted just now.
+                        status = entry.stat(follow_symlinks=False)
+                        if stat.S_ISREG(status.st_mode):
+                            yield entry.name, status.st_size
+
+    return dict(heapq.nlargest(FILES_LISTED_MAX, found()))
+
+
+def _read(path: Path, offset: int) -> bytes:
+    descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)  # To open a pipe would block otherwise.
+    try:
+        if not stat.S_ISREG(os.fstat(descriptor).st_mode):
+            raise OSError(errno.EINVAL, "this is no regular file", str(path))
+        return os.pread(descriptor, PIECE_BYTES, offset)
+    finally:
+        os.close(descriptor)

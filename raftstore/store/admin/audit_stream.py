@@ -1,0 +1,83 @@
+"""`GET /v1/audit` sends audit events as JSON lines, up to the present or for as long as the caller stays.
+
+The server takes the next event from the node only when the caller's connection has taken the one before. So a slow
+reader costs a small write buffer and one of READERS_MAX places, but no growing memory. A reader that takes nothing for
+a while is cut off. It can come back and go on after the last number that it has.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+from aiohttp import web
+
+from raftstore.store.admin import node_routes
+from raftstore.store.admin.callers import ApiConnection
+from raftstore.store.admin.roles import caller_of
+from raftstore.store.admin.routes import Served
+from raftstore.errors import Unavailable
+from raftstore.store.node.node import Node
+from raftstore.types import Reason
+
+READERS_MAX = 32  # streams at once; a further one is refused with OVERLOADED
+READERS_OF_ONE_MAX = 8  # the same for one certificate or local user
+READER_STALL_MAX_S = 30.0  # the stream ends if the caller takes nothing for so long
+QUIET_MAX_S = 5.0  # without `follow`, wait so long for events that the node has counted but not yet written to its disk
+
+
+class AuditStream:
+    """Serves the audit streams of one node, and bounds how many there are."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._readers: set[ApiConnection] = set()
+
+    def routes(self) -> list[Served]:
+        """The request that this class answers."""
+        return [Served(node_routes.AUDIT_STREAM, self.stream)]
+
+    def stop(self) -> None:
+        """End every stream, because the server closes."""
+        for reader in self._readers:
+            reader.left.cancel()
+
+    async def stream(self, request: web.Request, after: int, follow: bool) -> web.StreamResponse:
+        """Send the events after number `after`."""
+        reader = caller_of(request)
+        user = reader.user.name
+        of_one = sum(other.user.name == user for other in self._readers)
+        if len(self._readers) >= READERS_MAX or of_one >= READERS_OF_ONE_MAX:
+            problem = f"{of_one} audit streams are open for {user}, and {len(self._readers)} in all"
+            raise Unavailable(Reason.OVERLOADED, f"{problem}, so try again later")
+        last = None if follow else self._node.audit_end()
+        response = web.StreamResponse(headers={"Content-Type": node_routes.JSON_LINES, "X-Accel-Buffering": "no"})
+        self._readers.add(reader)
+        try:
+            await response.prepare(request)
+            if last is None or after < last:
+                await self._copy(reader, response, after, last)
+        except (ConnectionError, TimeoutError, Unavailable):  # The caller has left or hangs, or the node has stopped.
+            response.force_close()  # The caller knows the last number that it got.
+        finally:
+            self._readers.remove(reader)
+        return response
+
+    async def _copy(self, reader: ApiConnection, response: web.StreamResponse, after: int, last: int | None) -> None:
+        """Send events until number `last`. If that is None, send them until the caller leaves or the server stops."""
+        events = self._node.events(after)
+        while True:
+            coming = asyncio.ensure_future(anext(events))
+            quiet_max_s = None if last is None else QUIET_MAX_S
+            try:
+                await asyncio.wait({coming, reader.left}, timeout=quiet_max_s, return_when=asyncio.FIRST_COMPLETED)
+                if not coming.done():
+                    return
+            finally:
+                coming.cancel()
+            event = coming.result()
+            line = json.dumps(event, separators=(",", ":")) + "\n"
+            async with asyncio.timeout(READER_STALL_MAX_S):
+                await response.write(line.encode())
+            if last is not None and event["number"] >= last:
+                return

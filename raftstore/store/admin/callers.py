@@ -1,0 +1,208 @@
+"""Decides which callers of the API get a slot, and answers the others.
+
+A node serves only so many callers at once. A caller gets a slot when the head of its first request has arrived, and
+keeps it until it leaves or is idle for too long:
+
+    accepted -> TLS -> head of the first request -> a slot is free: the caller is served
+                                                 -> none is free: a health check is answered, others get 503
+
+- A caller that sends nothing, or sends slowly, holds no slot. Until it has one it counts as a stranger, and the
+  listener closes the oldest strangers if there are too many.
+- A health check always gets its answer, even if no slot is free, because a supervisor restarts a node that does not
+  answer. Such a check is answered once and in bounded time. If there are too many of them, a new one replaces the
+  oldest.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections import Counter
+from collections.abc import Callable
+from typing import Any, cast
+
+from raftstore.store.transport.interfaces import Accepted
+from raftstore.store.transport.tls import ApiUser
+
+HEAD_TIMEOUT_S = 5.0  # after TLS, the head of the first request must arrive within this time
+HEAD_BYTES_MAX = 16_384
+ANSWER_TIMEOUT_S = 3.0  # a caller without a slot gets so much time for its answer
+CHECKS_MAX = 64  # so many health checks are answered at once when no slot is free
+
+_HEALTH_CHECK = re.compile(rb"(GET|HEAD) /(livez|readyz|metrics|v1/status)[ ?]")
+
+
+def _refusal(head: str, body: str) -> bytes:
+    fixed = "Content-Type: application/json\r\nConnection: close"
+    return f"HTTP/1.1 {head}\r\n{fixed}\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode()
+
+
+REVOKED = _refusal("403 Forbidden", '{"outcome":"forbidden","problem":"this certificate is revoked"}\n')
+OVERLOADED = _refusal("503 Service Unavailable\r\nRetry-After: 1", '{"outcome":"unavailable","reason":"OVERLOADED"}\n')
+HEAD_TOO_LONG = _refusal(
+    "431 Request Header Fields Too Large",
+    f'{{"outcome":"invalid","field":"headers","problem":"longer than {HEAD_BYTES_MAX} bytes"}}\n',
+)
+
+ExtraInfo = Callable[[str], Any]  # the `get_extra_info` of a transport, whose result depends on the name
+
+
+class ConnectionSlots:
+    """The callers that are served now, and the health checks beyond them.
+
+    At most `slots_max` callers are served, and `slots_of_one_max` of the same user. `identify` says who has opened a
+    connection, or returns None if nobody may serve this caller. `serve` makes a new HTTP protocol for a caller.
+    `refused` is called for each caller that gets no slot.
+    """
+
+    def __init__(
+        self,
+        slots_max: int,
+        slots_of_one_max: int,
+        identify: Callable[[ExtraInfo], ApiUser | None],
+        serve: Callable[[], asyncio.Protocol],
+        refused: Callable[[], None],
+    ) -> None:
+        self.identify = identify
+        self.serve = serve
+        self.refused = refused
+        self.taken: set[ApiConnection] = set()
+        self._by_user: Counter[str] = Counter()  # how many slots each user has
+        self.checks: dict[asyncio.BaseProtocol, ApiConnection] = {}  # by HTTP protocol; the oldest comes first
+        self._slots_max = slots_max
+        self._slots_of_one_max = slots_of_one_max
+
+    def take(self, caller: ApiConnection) -> bool:
+        """Give the caller a slot if one is free, and return whether it has one."""
+        user = caller.user.name
+        if len(self.taken) >= self._slots_max or self._by_user[user] >= self._slots_of_one_max:
+            return False
+        self.taken.add(caller)
+        self._by_user[user] += 1
+        return True
+
+    def leave(self, caller: ApiConnection) -> None:
+        """Take the caller's slot back, if it has one."""
+        if caller in self.taken:
+            self.taken.remove(caller)
+            self._by_user -= Counter([caller.user.name])
+
+    def identify_again(self) -> None:
+        """Hang up on all callers who may not be served any more."""
+        for connection in (*self.taken, *self.checks.values()):
+            if not connection.identify():
+                connection.hang_up()
+
+
+class ApiConnection(Accepted):
+    """One connection to the API.
+
+    It reads the head of the first request by itself. If the caller is served, it passes that head and everything after
+    it to aiohttp's HTTP protocol.
+    """
+
+    user: ApiUser  # set when the head of the first request is here
+
+    def __init__(self, slots: ConnectionSlots) -> None:
+        super().__init__()
+        self.left = asyncio.get_running_loop().create_future()  # cancelled when the caller has gone away
+        self._slots = slots
+        self._head = b""
+        self._http: asyncio.Protocol | None = None  # set when the caller is served
+        self._is_refused = False
+
+    # --- asyncio's side
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)  # uvloop's class does not derive from asyncio's
+        self._deadline = asyncio.get_running_loop().call_later(HEAD_TIMEOUT_S, self.hang_up)
+
+    def data_received(self, data: bytes) -> None:
+        if self._http is not None:
+            self._http.data_received(data)
+        elif not self._is_refused:
+            self._read_head(data)
+
+    def eof_received(self) -> bool | None:
+        return None if self._http is None else self._http.eof_received()
+
+    def pause_writing(self) -> None:
+        if self._http is not None:
+            self._http.pause_writing()
+
+    def resume_writing(self) -> None:
+        if self._http is not None:
+            self._http.resume_writing()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._slots.leave(self)
+        self.left.cancel()
+        self.end_greeting()
+        if self._http is not None:
+            self._slots.checks.pop(self._http, None)
+            self._http.connection_lost(exc)
+
+    # --- the first request
+
+    def _read_head(self, data: bytes) -> None:
+        self._head = (self._head + data).lstrip(b"\r\n")  # HTTP allows blank lines before a request
+        news = self._head[-len(data) - 3 :]  # the end of the head can begin in the bytes that came before
+        if b"\n\r\n" in news or b"\n\n" in news:
+            self._decide()
+        elif len(self._head) > HEAD_BYTES_MAX:
+            self._refuse(HEAD_TOO_LONG)
+
+    def _decide(self) -> None:
+        """The head is complete. Serve the caller, answer its health check, or refuse it."""
+        slots = self._slots
+        if not self.identify():
+            self._refuse(REVOKED)
+        elif slots.take(self):
+            self.end_greeting()
+            self._serve(slots.serve())
+        elif _HEALTH_CHECK.match(self._head):
+            if len(slots.checks) >= CHECKS_MAX:
+                next(iter(slots.checks.values())).hang_up()
+            self._end_within(ANSWER_TIMEOUT_S)
+            http = slots.serve()
+            slots.checks[http] = self
+            self._serve(http)
+        else:
+            slots.refused()
+            self._refuse(OVERLOADED)
+
+    def identify(self) -> bool:
+        """Find out who the caller is. Returns False if this caller may not be served."""
+        user = self._slots.identify(self._transport.get_extra_info)
+        if user is not None:
+            self.user = user
+        return user is not None
+
+    def _serve(self, http: asyncio.Protocol) -> None:
+        self._http = http
+        http.connection_made(self._transport)
+        http.data_received(self._head)
+        self._head = b""
+
+    def _refuse(self, answer: bytes) -> None:
+        self._is_refused = True
+        self._end_within(ANSWER_TIMEOUT_S)
+        self._transport.write(answer)
+        if self._transport.can_write_eof():
+            # The caller has to close. If this side closed while the caller's bytes are unread, the kernel would reset
+            # the connection, and the caller could lose the answer.
+            self._transport.write_eof()
+        else:
+            self._transport.close()
+
+    # --- the end
+
+    def hang_up(self) -> None:
+        """End the connection now. If it is a health check, the next one can take its turn at once."""
+        if self._http is not None:
+            self._slots.checks.pop(self._http, None)
+        self._transport.abort()
+
+    def _end_within(self, seconds: float) -> None:
+        self._deadline.cancel()
+        self._deadline = asyncio.get_running_loop().call_later(seconds, self.hang_up)

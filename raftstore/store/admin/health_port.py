@@ -1,0 +1,116 @@
+"""Answers `GET /readyz` by plain HTTP, for load balancers whose health checks cannot show a certificate.
+
+Anybody who reaches the port may ask. So the answer says only whether the gateway is ready, and no caller gets further
+than to one request: each one stays a stranger to the `Listener`, which bounds their number and their rate.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import socket
+from collections.abc import Callable
+from functools import partial
+from http import HTTPStatus
+from typing import cast
+
+from raftstore.config import ClusterConfig
+from raftstore.errors import RaftstoreError
+from raftstore.members import WITNESS
+from raftstore.store.node.node import Node
+from raftstore.store.transport.counters import Notices
+from raftstore.store.transport.interfaces import Accepted, AcceptLimits, Endpoint
+from raftstore.store.transport.listener import Listener
+
+PROBES_AT_ONCE_MAX = 64
+PROBE_BYTES_MAX = 4_096
+PROBE_TIMEOUT_S = 3.0
+BODIES = {HTTPStatus.OK: "ok\n", HTTPStatus.SERVICE_UNAVAILABLE: "not ok\n"}
+
+_READYZ = re.compile(rb"GET /readyz(\?\S*)? HTTP/1\.[01]\r?\n")
+_END_OF_HEAD = re.compile(rb"\n\r?\n")
+
+log = logging.getLogger("raftstore.admin")
+
+
+class HealthPort:
+    """The port that `wireguard.health_port` names, on all addresses. Without that key, or at a witness, there is none.
+
+    It says "not ready" until `node` is set.
+    """
+
+    def __init__(self, config: ClusterConfig, node_id: str) -> None:
+        self.node: Node | None = None
+        self._listener: Listener | None = None
+        if config.wireguard is not None and config.wireguard.health_port and config.node(node_id).role != WITNESS:
+            self._listener = Listener(
+                f"the health port of {node_id}",
+                "wireguard.health_port",
+                Endpoint(_every_address(), config.wireguard.health_port),
+                partial(_Probe, self._is_ready),
+                tls=None,
+                limits=AcceptLimits(strangers_max=PROBES_AT_ONCE_MAX),
+                count=lambda event: None,
+                notices=Notices(log),
+                stranger_notices=Notices(log),
+            )
+
+    async def open(self) -> None:
+        """Begin to answer. Raises TransportError if the port is in use."""
+        if self._listener is not None:
+            await self._listener.start()
+
+    async def close(self) -> None:
+        """Answer no more."""
+        if self._listener is not None:
+            await self._listener.close()
+
+    def _is_ready(self) -> bool:
+        try:
+            return self.node is not None and all(is_good for _, is_good, _ in self.node.ready())
+        except RaftstoreError:  # The node has stopped.
+            return False
+
+
+class _Probe(Accepted):
+    """One connection, which ends with its first answer."""
+
+    def __init__(self, is_ready: Callable[[], bool]) -> None:
+        super().__init__()
+        self._is_ready = is_ready
+        self._head = b""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        self._deadline = asyncio.get_running_loop().call_later(PROBE_TIMEOUT_S, self._transport.abort)
+
+    def data_received(self, data: bytes) -> None:
+        self._head += data[: PROBE_BYTES_MAX - len(self._head)]
+        if _END_OF_HEAD.search(self._head):
+            self._answer(self._status())
+        elif len(self._head) == PROBE_BYTES_MAX:
+            self._answer(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)
+
+    def _status(self) -> HTTPStatus:
+        if not _READYZ.match(self._head):
+            return HTTPStatus.NOT_FOUND
+        return HTTPStatus.OK if self._is_ready() else HTTPStatus.SERVICE_UNAVAILABLE
+
+    def _answer(self, status: HTTPStatus) -> None:
+        body = BODIES.get(status, "this port answers only GET /readyz\n")
+        fields = f"Content-Type: text/plain\r\nContent-Length: {len(body)}\r\nConnection: close"
+        self._transport.write(f"HTTP/1.1 {status.value} {status.phrase}\r\n{fields}\r\n\r\n{body}".encode())
+        self._transport.close()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.end_greeting()
+
+
+def _every_address() -> str:
+    """Return "::", which includes IPv4, unless the kernel has no IPv6."""
+    try:
+        socket.socket(socket.AF_INET6).close()
+    except OSError:
+        return "0.0.0.0"
+    return "::"

@@ -1,0 +1,81 @@
+"""Who uses the API, and what each role may do there.
+
+On a TCP port the caller's certificate has the role (see `raftstore/store/transport/certs.py`). Whoever may open the node's
+Unix socket may do everything, because that is the user who runs the node.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import pwd
+import socket
+import struct
+from typing import Final, cast
+
+from aiohttp import web
+
+from raftstore.store.admin.callers import ApiConnection, ExtraInfo
+from raftstore.store.node.node import Node
+from raftstore.ops import is_id
+from raftstore.store.transport.certs import GATEWAY, OPERATOR, ROLES
+from raftstore.store.transport.tls import ApiUser, TlsContexts
+
+log = logging.getLogger("raftstore.admin.roles")
+
+
+def _name_of(uid: int) -> str:
+    try:
+        name = pwd.getpwuid(uid).pw_name
+    except KeyError:
+        return str(uid)
+    return name if is_id(f"local:{name}") else str(uid)
+
+
+# Nobody else can open the Unix socket. The names are looked up only once, because a directory service can be slow.
+_LOCAL_USERS: Final = {uid: _name_of(uid) for uid in (0, os.geteuid())}
+
+
+class Forbidden(Exception):  # noqa: N818 - an outcome, not a failure
+    """The caller's role does not allow the request. Its text says which role is needed."""
+
+
+def identify(info: ExtraInfo, tls: TlsContexts | None, node: Node) -> ApiUser | None:
+    """Return who has opened a connection, or None if the certificate is revoked."""
+    if tls is not None:
+        return tls.user(info("ssl_object"), is_converted=node.is_converted)
+    credentials = info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
+    _, uid, _ = struct.unpack("3i", credentials)
+    return ApiUser(f"local:{_LOCAL_USERS.get(uid, uid)}", OPERATOR)
+
+
+def caller_of(request: web.Request) -> ApiConnection:
+    """Return the connection on which the request has come. It knows the user."""
+    if request.transport is None:
+        raise ConnectionResetError  # The caller has left.
+    return cast("ApiConnection", request.transport.get_protocol())
+
+
+def asked(node: Node, request: web.Request) -> Node:
+    """Return the node for the changes that this request asks for. The audit trail names the caller beside them."""
+    return node.asked_by(caller_of(request).user.name)
+
+
+def may_see_values(request: web.Request, node_id: str) -> bool:
+    """Return whether the caller may steer the sessions of this node. Nobody else is shown their values."""
+    user = caller_of(request).user
+    return user.role == OPERATOR or (user.role == GATEWAY and user.node_id == node_id)
+
+
+def check_role(request: web.Request, node_id: str, needed: str) -> None:
+    """Raise Forbidden unless the caller has the needed role at this node.
+
+    The log names everybody who does what only operators may do.
+    """
+    user = caller_of(request).user
+    if ROLES.index(user.role) < ROLES.index(needed):
+        raise Forbidden(f"this needs a certificate with the role {needed}, and {user.name} has the role {user.role}")
+    if user.role == needed == GATEWAY and user.node_id != node_id:
+        raise Forbidden(f"{user.name} may steer the sessions of {user.node_id} only, and this is {node_id}")
+    if needed == OPERATOR:
+        log.info("%s asks %s for %s %s", user.name, node_id, request.method, request.rel_url.raw_path)

@@ -1,0 +1,238 @@
+"""The HTTP API of one node: its routes, who may call it, and how much callers can make the node do.
+
+The API runs on the node's own event loop, so no request may hold up the loop for long. The kind of the endpoint decides
+who may call:
+
+- A Unix socket can be opened only by the user that runs the node.
+- A TCP port serves only callers with a client certificate from the cluster's CA. Its role says what it may do.
+- A TCP port without TLS is deprecated. `raftstore/compat/api.py` says what its callers may do.
+
+Requests that a web page sends are refused everywhere.
+
+If a caller hangs up, its operation goes on and ends by its deadline. Whether an operation is accepted is decided by the
+node and not here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import resource
+import time
+from dataclasses import replace
+from functools import partial
+from typing import Any, Self
+
+import orjson
+from aiohttp import web
+from aiohttp.http import HttpProcessingError
+
+from raftstore.store.admin import node_routes, openapi
+from raftstore.store.admin.answers import Handler, invalid, outcomes
+from raftstore.store.admin.audit_files import AuditFileHandlers
+from raftstore.store.admin.audit_stream import AuditStream
+from raftstore.store.admin.callers import ApiConnection, ConnectionSlots
+from raftstore.store.admin.metrics import ApiMetrics
+from raftstore.store.admin.nodes import NodeHandlers
+from raftstore.store.admin.roles import identify
+from raftstore.store.admin.routes import Served
+from raftstore.store.admin.sessions import SessionHandlers
+from raftstore.compat import api as compat
+from raftstore.compat.config import PLAIN_TCP
+from raftstore.store.node.listing import Turns
+from raftstore.store.node.node import Node
+from raftstore.store.transport.counters import Notices
+from raftstore.store.transport.interfaces import AcceptLimits
+from raftstore.store.transport.listener import Listener
+from raftstore.store.transport.tls import TlsContexts
+
+SHUTDOWN_TIMEOUT_S = 3.0  # when the server stops, it waits so long for requests in progress and then cuts them off
+IDLE_TIMEOUT_S = 30.0  # after an answer, the head of the caller's next request must arrive within this time
+REVOKED_LOOK_S = 1.0  # how often the API looks whether more certificates are revoked
+REQUEST_HEAD_BYTES_MAX = 8_190
+ONE_IN = 4  # One certificate gets at most one in so many connections, so that others find room too.
+METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+DESCRIPTORS_MAX = 65_536  # as many as `raftstore run` asks for
+
+# These limits are for callers that have not sent a request yet. With TLS each of them costs about 100 KB, and its
+# handshake nearly a millisecond. So TLS allows fewer of them, and at most 1,000 new ones in a second. That leaves the
+# node enough time to lead the cluster.
+LOCAL_LIMITS = AcceptLimits(strangers_max=16_384, accept_interval_ms=0, backlog=4_096)
+TLS_LIMITS = AcceptLimits(strangers_max=512, accept_interval_ms=1, backlog=1_024)
+
+log = logging.getLogger("raftstore.admin")
+
+
+class BadRequestLog(logging.Logger):
+    """The log of aiohttp, with one line instead of a traceback for a request that is not valid HTTP.
+
+    Such a request is the caller's fault, and `notices` bounds how many of these lines there are.
+    """
+
+    def __init__(self, notices: Notices) -> None:
+        super().__init__(log.name)
+        self.parent = log
+        self._notices = notices
+
+    def exception(self, msg: object, *args: object, exc_info: Any = True, **more: Any) -> None:
+        if isinstance(exc_info, HttpProcessingError):
+            source = args[0] if args and args[0] else "this machine"
+            self._notices.say(f"request from {source}", f"is not valid HTTP ({type(exc_info).__name__})")
+        else:
+            super().exception(msg, *args, exc_info=exc_info, **more)
+
+
+class AdminServer:
+    """The HTTP API of a node, at the address in cluster.conf. `async with AdminServer(node):` serves it meanwhile.
+
+    With `debug_faults` callers may cut the node off from others, for tests. With `wait_for_address` it is no error if
+    this machine does not have the address of the API yet.
+    """
+
+    def __init__(self, node: Node, *, debug_faults: bool = False, wait_for_address: bool = False) -> None:
+        config = node.config
+        endpoint = node.config.node(node.node_id).api
+        bind = endpoint.path or endpoint.address
+        assert bind is not None
+        # Callers that are served may use a quarter of the descriptors, and callers that have not sent a request yet may
+        # use half of them. So a quarter always remains for the log and the other nodes.
+        descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        if descriptors == resource.RLIM_INFINITY:
+            descriptors = DESCRIPTORS_MAX
+        slots_max = min(config.limits.api_connections_max, descriptors // 4)
+        if endpoint.kind == "tcp":
+            self._tls: TlsContexts | None = node.certificates
+            limits = TLS_LIMITS
+            slots_of_one_max = -(-slots_max // ONE_IN)
+        else:
+            self._tls = None
+            limits = LOCAL_LIMITS
+            slots_of_one_max = slots_max
+        self._node = node
+        self._rights = (0, False)  # what the rights of callers depend on: `TlsContexts.look_again`, `Node.is_converted`
+        self._timer: asyncio.TimerHandle | None = None
+        self._metrics = ApiMetrics(node.status)
+        self._stranger_notices = Notices(log)
+        user_of = compat.plain_user if endpoint.kind == PLAIN_TCP else partial(identify, tls=self._tls, node=node)
+        self._slots = ConnectionSlots(slots_max, slots_of_one_max, user_of, self._serve, self._metrics.refused.inc)
+        self._listener = Listener(
+            "the API",
+            "api",
+            bind,
+            partial(ApiConnection, self._slots),
+            tls=None if self._tls is None else self._tls.server,
+            limits=replace(limits, strangers_max=min(descriptors // 2, limits.strangers_max)),
+            count=lambda event: self._metrics.strangers.labels(event).inc(),
+            notices=Notices(log),
+            stranger_notices=self._stranger_notices,
+            wait_for_address=wait_for_address,
+        )
+        self._turns = Turns()
+        self._description = b""  # made when the first caller asks for it
+        self._describing = asyncio.Lock()
+        self._audit = AuditStream(node)
+        self._audit_files = AuditFileHandlers(node)
+        middlewares = [self._count, outcomes, self._guard]
+        body_bytes_max = config.limits.api_body_bytes_max
+        app = web.Application(middlewares=middlewares, client_max_size=body_bytes_max)
+        routes = [
+            *SessionHandlers(node, self._turns).routes(),
+            *NodeHandlers(node, self._turns, debug_faults=debug_faults).routes(),
+            *self._audit.routes(),
+            *self._audit_files.routes(),
+            Served(node_routes.METRICS, self._metrics_page),
+            Served(node_routes.DESCRIPTION, self._description_page),
+            *compat.old_routes(node),
+        ]
+        if endpoint.kind == PLAIN_TCP:
+            app.middlewares.append(compat.loopback_hosts_only)
+            routes = compat.plain_routes(routes)
+        app.add_routes(served.on(node.node_id) for served in routes)
+        self._runner = web.AppRunner(
+            app,
+            access_log=None,
+            logger=BadRequestLog(self._stranger_notices),
+            shutdown_timeout=SHUTDOWN_TIMEOUT_S,
+            keepalive_timeout=IDLE_TIMEOUT_S,
+            auto_decompress=False,  # a small compressed body could become a huge one in memory
+            max_line_size=REQUEST_HEAD_BYTES_MAX,
+            max_field_size=REQUEST_HEAD_BYTES_MAX,
+        )
+
+    async def start(self) -> None:
+        """Open the endpoint and begin to serve. Raises TransportError if the endpoint cannot be opened."""
+        await self._runner.setup()
+        await self._listener.start()
+        self._look_for_revoked()
+
+    async def stop(self) -> None:
+        """Stop listening, wait a moment for requests in progress, and close. You may call it twice."""
+        self._audit.stop()
+        if self._timer is not None:
+            self._timer.cancel()
+        await self._listener.close()
+        await self._runner.cleanup()
+        self._audit_files.close()
+
+    async def __aenter__(self) -> Self:
+        try:
+            await self.start()
+        except BaseException:
+            await self.stop()
+            raise
+        return self
+
+    async def __aexit__(self, *exc: object) -> None:
+        await self.stop()
+
+    def _serve(self) -> web.RequestHandler:
+        assert self._runner.server is not None
+        return self._runner.server()
+
+    def _look_for_revoked(self) -> None:
+        if self._tls is not None:
+            if self._rights != (seen := (self._tls.look_again(), self._node.is_converted)):
+                self._rights = seen
+                self._slots.identify_again()
+            self._timer = asyncio.get_running_loop().call_later(REVOKED_LOOK_S, self._look_for_revoked)
+
+    # ---- around every request
+
+    @web.middleware
+    async def _count(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Measure the request for `/metrics`."""
+        begun_ns = time.monotonic_ns()
+        response = await handler(request)
+        if request.protocol in self._slots.checks:
+            response.force_close()  # this health check has no slot, so it gets one answer only
+        resource = request.match_info.route.resource
+        route = "none" if resource is None else resource.canonical
+        self._metrics.requests.labels(route, str(response.status)).inc()
+        self._metrics.seconds.observe((time.monotonic_ns() - begun_ns) / 1e9)
+        return response
+
+    @web.middleware
+    async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Refuse whatever a web page sends.
+
+        A page in the browser of an operator could send requests to a node, and the browser would add the operator's
+        certificate. Browsers mark such requests with the headers Origin and Sec-Fetch-Site.
+        """
+        if "Origin" in request.headers:
+            return invalid("Origin", "must be absent, because this API does not serve web pages", 403)
+        if request.headers.get("Sec-Fetch-Site", "none") != "none":  # "none" means that a person typed the address.
+            return invalid("Sec-Fetch-Site", "must be absent, because this API does not serve web pages", 403)
+        return await handler(request)
+
+    async def _metrics_page(self, request: web.Request) -> web.Response:
+        """The page for Prometheus. It waits for its turn, because writing it takes a while."""
+        await self._turns.next()
+        return web.Response(body=self._metrics.page(), headers={"Content-Type": METRICS_TYPE})
+
+    async def _description_page(self, request: web.Request) -> web.Response:
+        """The OpenAPI document. Another thread makes it, once, because that reads files and takes a while."""
+        async with self._describing:
+            if not self._description:
+                self._description = orjson.dumps(await asyncio.to_thread(openapi.document)) + b"\n"
+        await self._turns.next()
+        return web.Response(body=self._description, content_type="application/json")

@@ -1,0 +1,209 @@
+"""The kinds of values that callers of the API may send. Each kind checks a value, and has the schema that describes it.
+
+Nothing is guessed or converted. A number in quotes, and `true` in place of 1, raise InvalidArgument, which names the
+argument. The schemas are in the dialect of OpenAPI 3.0.
+"""
+
+from __future__ import annotations
+
+import re
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+from urllib.parse import unquote
+
+from raftstore import ops
+from raftstore.store.admin.bodies import ClusterMapJson
+from raftstore.store.audit.lines import FILE_NAME
+from raftstore.config import NODE_ID as NODE_ID_FORM
+from raftstore.errors import InvalidArgument
+from raftstore.members import ClusterMap, map_from_dict
+from raftstore.store.node.listing import STATE, state_of
+from raftstore.types import OP_ID_FORM, OpId
+
+ISOLATED_PEERS_MAX = 16
+
+_DIGITS = re.compile(r"[0-9]{1,16}\Z")
+_BROKEN_ESCAPE = re.compile(r"%(?![0-9A-Fa-f]{2})")
+
+Schema = dict[str, Any]
+
+
+class Parts(NamedTuple):
+    """An object that holds these arguments and no others. The description of the API knows it by this name."""
+
+    name: str
+    arguments: Arguments
+
+
+class Kind(NamedTuple):
+    """What an argument may hold."""
+
+    read: Callable[[str, Any], object]  # gets the name and the value; returns it checked, or raises InvalidArgument
+    shape: Schema | Parts | type  # The type is a TypedDict that answers hold too.
+
+
+class Argument(NamedTuple):
+    """One argument in a path, a query or a body. If it is `nullable`, null means the same as leaving it out."""
+
+    kind: Kind
+    description: str
+    required: bool = False
+    nullable: bool = False
+    default: object = None  # what the handler gets if the argument is left out. With None it gets nothing.
+    example: object = None
+
+
+Arguments = Mapping[str, Argument]
+
+
+def checked(field: ops.Field) -> Kind:
+    """The values that this field of an operation may hold."""
+
+    def read(_name: str, value: object) -> object:
+        field.validate(value)
+        return value
+
+    return Kind(read, _schema_of(field))
+
+
+def _schema_of(field: Any) -> Schema:
+    kinds = type(field).__mro__  # In the compiled build, `isinstance` errs about the subclasses of an abstract class.
+    if ops.Number in kinds:
+        return {"type": "integer", "format": "int64", "minimum": field.low, "maximum": field.high}
+    if ops.Word in kinds:
+        return {"type": "string", "minLength": 1, "maxLength": ops.ID_CHARS_MAX, "pattern": "^[!-~]+$"}
+    if ops.Text in kinds:
+        return {"type": "string", "minLength": 1, "maxLength": ops.BINDING_TEXT_CHARS_MAX, "pattern": "^[ -~]+$"}
+    if ops.Choice in kinds:
+        return {"type": "string", "enum": list(field.choices)}
+    if ops.Flag in kinds:
+        return {"type": "boolean"}
+    raise TypeError(f"the API cannot take the field {field.name}, because it has no schema for its kind")
+
+
+def _matching(form: re.Pattern[str]) -> Schema:
+    """The schema of the texts that this expression matches as a whole."""
+    return {"type": "string", "pattern": "^" + form.pattern.removesuffix(r"\Z") + "$"}
+
+
+def _node_id(name: str, value: object) -> str:
+    if isinstance(value, str) and NODE_ID_FORM.match(value):
+        return value
+    raise InvalidArgument(name, "must be a node id: 1 to 32 of a-z, 0-9 and '-'")
+
+
+def _node_ids(name: str, value: object) -> list[str]:
+    if not isinstance(value, list) or len(value) > ISOLATED_PEERS_MAX:
+        raise InvalidArgument(name, f"must be a list of at most {ISOLATED_PEERS_MAX} node ids")
+    return [_node_id(f"{name}[{i}]", item) for i, item in enumerate(value)]
+
+
+def _cluster_map(name: str, value: object) -> ClusterMap:
+    found = map_from_dict(value)
+    if found is None:
+        raise InvalidArgument(name, "must be a cluster map, in the form in which GET /v1/map shows it")
+    return found
+
+
+def _table_changes(name: str, value: Any) -> dict[str, bytes | None]:
+    """The node checks the bounds, because they depend on the cluster map. The schema has the widest ones."""
+    try:
+        return {key: None if text is None else b64decode(text, validate=True) for key, text in value.items()}
+    except (AttributeError, TypeError, ValueError):
+        raise InvalidArgument(name, "must be an object with a Base64 text, or null, for each name") from None
+
+
+def _session_value(name: str, value: Any) -> bytes:
+    """The node checks the length."""
+    try:
+        return b64decode(value, validate=True)
+    except (TypeError, ValueError):
+        raise InvalidArgument(name, "must be a Base64 text") from None
+
+
+SESSION_VALUE = Kind(
+    _session_value,
+    {"type": "string", "format": "byte", "maxLength": len(b64encode(bytes(ops.SESSION_VALUE_BYTES_MAX)))},
+)
+NODE_ID = Kind(_node_id, _matching(NODE_ID_FORM))
+NODE_IDS = Kind(_node_ids, {"type": "array", "items": NODE_ID.shape, "maxItems": ISOLATED_PEERS_MAX})
+CLUSTER_MAP = Kind(_cluster_map, ClusterMapJson)
+TABLE_CHANGES = Kind(
+    _table_changes,
+    {
+        "type": "object",
+        "minProperties": 1,
+        "maxProperties": ops.BULK_CHANGES_MAX,
+        "additionalProperties": {"type": "string", "format": "byte", "nullable": True},
+    },
+)
+ANYTHING = Kind(lambda _name, value: value, {"nullable": True})
+
+
+# ---- queries, in which every value arrives as text
+
+
+def number_text(low: int, high: int = ops.NUMBER_MAX) -> Kind:
+    """The integers from `low` to `high`, written in digits."""
+
+    def read(name: str, value: str) -> int:
+        if _DIGITS.match(value) and low <= int(value) <= high:
+            return int(value)
+        raise InvalidArgument(name, f"must be an integer from {low} to {high}")
+
+    return Kind(read, _schema_of(ops.Number("", low, high)))
+
+
+def _id_text(name: str, value: str) -> str:
+    """In a query a "+" stands for a space, and keys in Base64 have many."""
+    if " " in value:
+        raise InvalidArgument(name, "has a space or a '+'; no id has a space, and a '+' is written as %2B in a query")
+    ops.Word(name).validate(value)
+    return value
+
+
+def _flag_text(name: str, value: str) -> bool:
+    """True for `?follow`, `?follow=1` and `?follow=true`. False for 0 and false."""
+    if value in ("", "1", "true"):
+        return True
+    if value in ("0", "false"):
+        return False
+    raise InvalidArgument(name, "must be 1 or 0")
+
+
+ID_TEXT = Kind(_id_text, _schema_of(ops.SESSION_ID))
+FLAG_TEXT = Kind(_flag_text, {"type": "boolean"})
+STATE_TEXT = Kind(lambda _name, value: state_of(value.upper()), _schema_of(STATE))
+ANY_TEXT = Kind(lambda _name, value: value, {"type": "string"})
+
+
+# ---- parts of a path, which arrive as the caller has sent them, with their percent signs
+
+
+def _session_id(name: str, quoted: str) -> str:
+    if not quoted:
+        raise InvalidArgument(name, "must be given; in a path, leave out a trailing slash, and write %2F for '/'")
+    if _BROKEN_ESCAPE.search(quoted):
+        raise InvalidArgument(name, "has a '%' without two hexadecimal digits behind it; write %25 for '%'")
+    session_id = unquote(quoted, errors="replace")
+    ops.SESSION_ID.validate(session_id)
+    return session_id
+
+
+def _op_id(name: str, quoted: str) -> OpId:
+    try:
+        return OpId.parse(unquote(quoted))
+    except ValueError as problem:
+        raise InvalidArgument(name, str(problem)) from None
+
+
+def _audit_file(name: str, quoted: str) -> str:
+    if not FILE_NAME.fullmatch(file_name := unquote(quoted)):
+        raise InvalidArgument(name, "must be a name that GET /v1/audit/files lists")
+    return file_name
+
+
+SESSION_ID_PART = Kind(_session_id, _schema_of(ops.SESSION_ID))
+OP_ID_PART = Kind(_op_id, _matching(OP_ID_FORM))
+AUDIT_FILE_PART = Kind(_audit_file, _matching(FILE_NAME))

@@ -1,0 +1,35 @@
+"""Puts into words what an event says about the address of a client. `raftstore/store/ownership/addresses.py` defines that."""
+
+from __future__ import annotations
+
+import json
+import re
+
+from raftstore.store.audit.lines import Line
+from raftstore.members import CLIENT_ADDRESSES
+from raftstore.store.ownership.addresses import OMITTED
+
+_PLAIN = re.compile(r"[A-Za-z0-9_.:%\[\]-]+")
+
+
+def quoted(remote: object) -> str:
+    """Return an address for people. Programs can name any text as one, and it must not pass for words of ours."""
+    return remote if isinstance(remote, str) and _PLAIN.fullmatch(remote) else json.dumps(remote)
+
+
+def about_address(last: Line) -> str:
+    """Return a sentence, without its full stop, about the client's address after this change of its session.
+
+    It says "last known", because a gateway that takes a session over keeps the address before it hears the client.
+    """
+    if last["to_state"] != "ATTACHED":
+        why = "the session had no binding"
+    elif "remote" not in last:
+        why = f"event {last['number']} was written before protocol level 2"
+    elif last["remote"] == OMITTED:
+        why = f'{CLIENT_ADDRESSES} was "omit"'
+    elif last["remote"] is None:
+        why = "its gateway did not hear the client"
+    else:
+        return f"The last known address of its client was {quoted(last['remote'])} (event {last['number']})"
+    return f"No address of its client is recorded for that moment, because {why}"

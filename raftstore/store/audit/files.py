@@ -1,0 +1,282 @@
+"""The audit files on disk: append whole batches, know how much is durable, and repair what a failure leaves.
+
+A file holds a header and whole batches, and is named after its first event: `audit-<number>.jsonl`. Only the newest
+file is ever written, and it is durable before the next one begins. So after a crash only the newest file can end in a
+torn line or an unfinished batch. Nobody was told that this end is durable, so `open` cuts it off. It never
+destroys bytes that it does not understand: a file of another format is refused, and damaged lines are kept beside.
+
+After a failed write, the file is cut back to its durable length. After a failed sync it is cut back too, and the same
+lines go into a new file, because nobody knows which bytes the system has given up. No event is ever durable twice, so
+no line is there twice.
+
+The trail does the queueing, the retries and the reports. Only one thread at a time may use this. Errors are OSError
+unless a docstring says otherwise.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import gzip
+import itertools
+from collections.abc import Sequence
+from enum import Enum
+from pathlib import Path
+
+from raftstore.store.audit.ending import Ending, Rest, read_ending
+from raftstore.store.audit.layouts import DATA_FORMAT_1, LEVEL_1, Layout, layout_of_batch
+from raftstore.store.audit.lines import LINE_BYTES_MAX, Position, Stretch, file_name, header_line, layout_of, parse_line
+from raftstore.store.audit.read import OS_DISK, list_files, open_lines
+from raftstore.config.tables import AuditTable
+from raftstore.errors import FormatError, StorageError
+from raftstore.store.ownership.events import GENESIS_HEAD
+from raftstore.system.disk import Disk, File, replace_file
+
+BLOCK_BYTES = 1 << 20  # When a file is opened, it is written again in blocks of this size.
+
+NOT_CONVERTED = (
+    "this audit file is of data format 1, but the data directory of the node was not converted from that format; put "
+    "the former data directory back and type `raftstore upgrade`, or move the audit files to another directory"
+)
+
+Trouble = tuple[str, str]
+_TROUBLES = {Rest.UNFINISHED: "AUDIT_TORN_LINE", Rest.HOLED: "AUDIT_TORN_LINE", Rest.DAMAGED: "AUDIT_DAMAGED"}
+
+
+class _Mend(Enum):
+    """What the newest file needs before it, or its successor, may be written."""
+
+    NOTHING = 0
+    CUT = 1  # A write failed. Cut the file back to its durable length, and go on in it.
+    CUT_AND_LEAVE = 2  # A sync failed. Cut the file back to its durable length, and begin a new one.
+
+
+class AuditFiles:
+    """The files of one node. What `store` was given is durable when it returns. If it raises, nothing of it counts."""
+
+    def __init__(
+        self, directory: Path, *, cluster: str, node_id: str, bounds: AuditTable, disk: Disk, layout: Layout = LEVEL_1
+    ) -> None:
+        self.directory = directory
+        self._layout = layout  # of the newest file, or of a new one that begins with a gap
+        self._cluster = cluster
+        self._node_id = node_id
+        self._bounds = bounds
+        self._disk = disk
+        self._path: Path | None = None  # the newest file, or None if the next batch begins a new one
+        self._file: File | None = None
+        self._durable_bytes = 0
+        self._mend = _Mend.NOTHING
+
+    def open(self, *, may_follow_format_1: bool = False) -> tuple[Position, list[Trouble]]:
+        """Find where the trail goes on, and cut off what a crash left unfinished.
+
+        Raises StorageError if the directory cannot be used, or belongs to another cluster or node. Raises FormatError,
+        and changes nothing, if a file has an unknown format.
+
+        Only a converted node goes on behind events of data format 1, because only its log knows them. Any other node
+        would count from 1 again, and the trail would take its events for some that it has already.
+        """
+        try:
+            self._disk.makedirs(str(self.directory))
+            for path in self._paths():
+                self._check_header(path)
+            return self._find_end(may_follow_format_1)
+        except OSError as error:
+            raise StorageError(f"{self.directory}: the audit directory cannot be used: {error}") from error
+
+    def store(self, stretches: Sequence[Stretch], prev_head: bytes) -> int:
+        """Make at least one of `stretches` durable, and as many more as fit the same file. Returns how many.
+
+        `prev_head` is the chain head before the first of them. After an OSError, call this again with the same ones.
+        """
+        self._put_right()
+        layout = self._layout_of(stretches[0])
+        is_full = self._durable_bytes + len(stretches[0].data) > self._bounds.file_bytes_max
+        if is_full or layout is not self._layout:  # All lines of a file have the columns that its header names.
+            self.close()
+        self._layout = layout
+        if self._file is None:
+            header = header_line(self._cluster, self._node_id, stretches[0].first, prev_head, self._layout)
+            count = self._fitting(stretches, len(header))
+            self._open_file(stretches[0].first)
+            self._append(header + b"".join(stretch.data for stretch in stretches[:count]), is_new=True)
+            self._remove_oldest()
+        else:
+            count = self._fitting(stretches, self._durable_bytes)
+            self._append(b"".join(stretch.data for stretch in stretches[:count]), is_new=False)
+        return count
+
+    def close(self) -> None:
+        """Close the newest file. Never raises, because everything that counts is durable already."""
+        if self._file is not None:
+            with contextlib.suppress(OSError):
+                self._file.close()
+        self._file = self._path = None
+        self._durable_bytes = 0
+
+    # -- writing
+
+    def _layout_of(self, stretch: Stretch) -> Layout:
+        """The events of a batch have one layout, because the protocol level is one. A gap fits into any file."""
+        return layout_of_batch(stretch.events, self._layout) if stretch.events else self._layout
+
+    def _fitting(self, stretches: Sequence[Stretch], used_bytes: int) -> int:
+        count = 0
+        for stretch in stretches:
+            used_bytes += len(stretch.data)
+            if count and (used_bytes > self._bounds.file_bytes_max or self._layout_of(stretch) is not self._layout):
+                break
+            count += 1
+        return count
+
+    def _open_file(self, first: int) -> None:
+        path = self.directory / file_name(first)
+        if self._disk.exists(str(path)):
+            raise FileExistsError(errno.EEXIST, "another process writes audit files here", str(path))
+        self._file = self._disk.open(str(path), create=True)
+        self._path = path
+        self._durable_bytes = 0
+
+    def _append(self, data: bytes, *, is_new: bool) -> None:
+        assert self._file is not None
+        self._mend = _Mend.CUT
+        self._file.pwrite(data, self._durable_bytes)
+        self._mend = _Mend.CUT_AND_LEAVE
+        self._file.datasync()
+        if is_new:
+            self._disk.sync_dir(str(self.directory))
+        self._mend = _Mend.NOTHING
+        self._durable_bytes += len(data)
+
+    def _put_right(self) -> None:
+        """Undo what a failed `store` has left. Afterwards the files hold what is durable, and nothing else."""
+        if self._mend is _Mend.NOTHING or self._path is None:
+            return
+        if self._durable_bytes == 0:  # the file never became durable, so it begins anew under the same name
+            with contextlib.suppress(FileNotFoundError):  # somebody may have removed it to make room on the disk
+                self._disk.unlink(str(self._path))
+            self.close()
+        else:
+            if self._file is not None:
+                stale, self._file = self._file, None
+                with contextlib.suppress(OSError):
+                    stale.close()
+            self._file = self._disk.open(str(self._path))
+            self._file.truncate(self._durable_bytes)
+            self._file.datasync()  # else a crash could bring back the lines that are written again
+            if self._mend is _Mend.CUT_AND_LEAVE:
+                self.close()
+        self._mend = _Mend.NOTHING
+
+    def _remove_oldest(self) -> None:
+        with contextlib.suppress(OSError):  # the next new file tries again
+            for path in self._paths()[: -self._bounds.files_max]:
+                self._disk.unlink(str(path))
+
+    # -- opening
+
+    def _paths(self) -> list[Path]:
+        return list_files(self.directory, self._disk)
+
+    def _check_header(self, path: Path) -> None:
+        """Raise StorageError if a file belongs to somebody else, or has a format that this release does not know."""
+        with open_lines(path, self._disk) as file:
+            header = file.readline(LINE_BYTES_MAX)
+        fields = parse_line(header)
+        if layout_of(path, header) is None or fields is None:
+            return
+        if (fields.get("cluster"), fields.get("node")) != (self._cluster, self._node_id):
+            raise StorageError(
+                f"{path}: audit of node {fields.get('node')!r} in cluster {fields.get('cluster')!r}, not of "
+                f"{self._node_id!r} in {self._cluster!r}; give this node a directory of its own"
+            )
+
+    def _find_end(self, may_follow_format_1: bool) -> tuple[Position, list[Trouble]]:
+        troubles: list[Trouble] = []
+        for path in reversed(self._paths()):
+            ending = read_ending(path, self._disk)
+            if ending.layout is DATA_FORMAT_1 and not may_follow_format_1:
+                raise FormatError(str(path), 1, NOT_CONVERTED)
+            if ending.position is None:
+                troubles += self._take_away(path, ending)
+                continue
+            troubles += self._keep_rest(path, ending)
+            self._resume(path, ending.offset)
+            if ending.layout is not None and (ending.layout is DATA_FORMAT_1) == (self._layout is DATA_FORMAT_1):
+                self._layout = ending.layout
+            else:
+                self.close()  # After a conversion, not even a gap goes into a file of the former release.
+            return ending.position, troubles
+        self._disk.sync_dir(str(self.directory))
+        return Position(0, 0, GENESIS_HEAD), troubles
+
+    def _take_away(self, path: Path, ending: Ending) -> list[Trouble]:
+        """Make room for a file without a whole batch. It is deleted only if all of it is understood."""
+        if ending.rest in (Rest.NOTHING, Rest.UNFINISHED):
+            self._disk.unlink(str(path))
+            return self._keep_rest(path, ending)
+        aside = self._free_name(path)
+        self._disk.rename(str(path), str(aside))
+        return [(_TROUBLES[ending.rest], f"{path}: no batch in this file can be read; kept as {aside.name}")]
+
+    def _keep_rest(self, path: Path, ending: Ending) -> list[Trouble]:
+        """Say what is about to be cut off. What is not understood goes into a file of its own first."""
+        if ending.rest is Rest.NOTHING:
+            return []
+        detail = f"{path}: {ending.size - ending.offset} bytes after offset {ending.offset} were cut"
+        if ending.rest is not Rest.UNFINISHED:
+            aside = self._free_name(path)
+            with (
+                contextlib.closing(self._disk.open(str(path), read_only=True)) as source,
+                contextlib.closing(self._disk.open(str(aside), create=True)) as copy,
+            ):
+                for offset in range(ending.offset, ending.size, BLOCK_BYTES):
+                    copy.pwrite(source.pread(BLOCK_BYTES, offset), offset - ending.offset)
+                copy.datasync()
+            self._disk.sync_dir(str(self.directory))
+            detail += f", and kept as {aside.name}"
+        return [(_TROUBLES[ending.rest], detail)]
+
+    def _free_name(self, path: Path) -> Path:
+        """Return a name for what is kept of a damaged file, which does not replace what was kept earlier."""
+        endings = (".damaged" if count == 1 else f".damaged-{count}" for count in itertools.count(1))
+        names = (path.with_name(path.name + ending) for ending in endings)
+        return next(name for name in names if not self._disk.exists(str(name)))
+
+    def _resume(self, path: Path, size: int) -> None:
+        """Go on in `path`, once everything in it is durable.
+
+        If a sync of the former process failed, the system still shows the bytes, but has given up writing them to the
+        disk. Another sync would succeed without writing them either. Therefore everything is written again.
+        """
+        self._file = self._disk.open(str(path))
+        self._path = path
+        self._durable_bytes = size
+        self._file.truncate(size)
+        for offset in range(0, size, BLOCK_BYTES):
+            self._file.pwrite(self._file.pread(min(BLOCK_BYTES, size - offset), offset), offset)
+        self._file.datasync()
+        self._disk.sync_dir(str(self.directory))
+
+
+def archive_files(source: Path, archive: Path) -> int:
+    """Compress the files of a node into the directory `archive`, and remove them. Returns how many there were.
+
+    The two newest stay, because a node that crashes may go on in either. One file at a time is in memory. After an
+    interruption, call this again. Raises OSError if the archive cannot be used, or holds other content under the same
+    name.
+    """
+    OS_DISK.makedirs(str(archive))
+    paths = list_files(source)[:-2]
+    for path in paths:
+        content = path.read_bytes()
+        target = archive / f"{path.name}.gz"
+        if target.exists():  # An interrupted call may have left it.
+            with open_lines(target) as archived:
+                if archived.read(len(content) + 1) != content:
+                    problem = "this archive is of an earlier data directory of the node; rename its directory"
+                    raise FileExistsError(errno.EEXIST, problem, str(target))
+        replace_file(OS_DISK, str(target), gzip.compress(content, 6))
+        path.unlink()
+    return len(paths)

@@ -1,0 +1,121 @@
+"""The columns that the events in an audit file have. The header of each file names them, and readers go by that.
+
+    layout         version in the header
+    DATA_FORMAT_1  2    It lacks `asked_by` and `remote`, and some kinds and operations have other names.
+    LEVEL_1        2    It lacks `remote`. A cluster writes this for as long as it uses protocol level 1.
+    LEVEL_2        3
+    LEVEL_3        4    It has the same columns, and the kinds and operations of protocol level 3. A reader of version 3
+                        would call those damaged. A node writes this from its first such event on.
+
+The hash chain covers an event as its writer had it. So older events stay as they are for ever, and one chain leads from
+them to the present ones. All events of a file have one layout. An event of another one begins a new file.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from types import NoneType
+from typing import Any
+
+from raftstore.ops import BY_NUMBER, OP_NAMES
+from raftstore.store.ownership.events import EVENT_CODES, EVENT_NAMES, FIELDS, REMOTE_AT, Event, time_of
+from raftstore.store.ownership.records import STATE_NAMES
+
+_STATE_CODES = {name: code for code, name in enumerate(STATE_NAMES)}
+_KIND_AT = FIELDS.index("event")
+_OP_AT = FIELDS.index("op")
+_LAST_KIND_OF_LEVEL_2 = EVENT_CODES["TableChanged"]
+_OPS_OF_LEVEL_3 = frozenset(number for number, op in BY_NUMBER.items() if op.level >= 3)
+
+
+class Layout:
+    """The fields of an event, and the names that stand in a file for the numbers of kinds and operations."""
+
+    def __init__(
+        self, version: int, fields: tuple[str, ...], event_names: tuple[str, ...], op_names: Mapping[int, str]
+    ) -> None:
+        self.version = version
+        self.fields = fields
+        self.columns = (*fields, "time", "head")  # Only the last line of a batch has a head.
+        self._event_names = event_names
+        self._event_codes = {name: code for code, name in enumerate(event_names) if code}
+        self._op_names = op_names
+        self._op_codes: dict[str | None, int] = {None: 0, **{name: code for code, name in op_names.items()}}
+
+    def row_of(self, event: Event) -> tuple[object, ...]:
+        """Return the columns of an event up to its time, with names in the place of numbers."""
+        values = dict(zip(self.fields, event, strict=True))
+        values["event"] = self._event_names[values["event"]]
+        values["op"] = self._op_names.get(values["op"])
+        values["incarnation"] = f"{values['incarnation']:016x}"
+        values["from_state"] = STATE_NAMES[values["from_state"]]
+        values["to_state"] = STATE_NAMES[values["to_state"]]
+        return (*values.values(), time_of(values["wall_ms"]))
+
+    def event_of(self, shown: Mapping[str, Any]) -> Event | None:
+        """Return the event that a line shows, in the form that the hash chain covers, or None if it shows none.
+
+        A wrong number or text still makes an event. Only the hash chain can tell that.
+        """
+        try:
+            values = {name: shown[name] for name in self.fields}
+            values["event"] = self._event_codes[values["event"]]
+            values["op"] = self._op_codes[values["op"]]
+            values["incarnation"] = int(values["incarnation"][:16], 16)
+            values["from_state"] = _STATE_CODES[values["from_state"]]
+            values["to_state"] = _STATE_CODES[values["to_state"]]
+        except (KeyError, TypeError, ValueError):
+            return None
+        event = tuple(values.values())
+        return event if all(type(value) in (int, str, NoneType) for value in event) else None
+
+
+LEVEL_3 = Layout(4, FIELDS, EVENT_NAMES, OP_NAMES)
+LEVEL_2 = Layout(3, FIELDS, EVENT_NAMES, OP_NAMES)
+LEVEL_1 = Layout(2, FIELDS[:REMOTE_AT], EVENT_NAMES, OP_NAMES)
+
+# These are written out, because they must not follow any change of the present ones.
+DATA_FORMAT_1 = Layout(
+    2,
+    (
+        "number", "index", "at_ms", "wall_ms", "event", "session_id", "node", "op", "incarnation", "seq", "from_state",
+        "to_state", "owner", "epoch", "state_version", "reason", "detail",
+    ),
+    (
+        "", "SessionCreated", "Reattached", "Detached", "Renewed", "Frozen", "OwnerChanged", "Resumed", "Thawed",
+        "Terminated", "Expired", "Refused", "NodeJoined", "NodeDraining", "NodeLeft", "Configured", "ClockResumed",
+        "MalformedBatch", "MappingAdopted", "MappingConfirmed", "MappingSettled", "MappingClosed", "SessionAdmitted",
+        "SessionHandedOver",
+    ),
+    {
+        1: "configure", 2: "join", 3: "renew_lease", 4: "drain", 5: "leave", 10: "create", 11: "reattach", 12: "detach",
+        13: "renew", 14: "freeze", 15: "transfer", 16: "resume", 17: "thaw", 18: "failover", 19: "terminate",
+        20: "sweep", 30: "adopt", 31: "confirm", 32: "settle", 33: "close", 40: "create_mapped", 41: "admit",
+        42: "forget", 43: "reclaim",
+    },
+)  # fmt: skip
+
+LAYOUTS = (LEVEL_3, LEVEL_2, LEVEL_1, DATA_FORMAT_1)
+VERSIONS = sorted({layout.version for layout in LAYOUTS})
+BY_FIELD_COUNT = {len(layout.fields): layout for layout in LAYOUTS}  # the oldest layout with so many fields
+
+
+def layout_of_batch(events: Sequence[Event], present: Layout) -> Layout:
+    """Return the layout of the file for a batch, if the newest file has the layout `present`.
+
+    No event tells the protocol level 3 by its fields. So only the first event that needs that layout begins it. It then
+    stays, because otherwise each change between the two would begin a file.
+    """
+    layout = BY_FIELD_COUNT.get(len(events[0]), present)
+    if layout is LEVEL_2 and (present is LEVEL_3 or any(map(_needs_level_3, events))):
+        return LEVEL_3
+    return layout
+
+
+def _needs_level_3(event: Event) -> bool:
+    return event[_KIND_AT] > _LAST_KIND_OF_LEVEL_2 or event[_OP_AT] in _OPS_OF_LEVEL_3
+
+
+def layout_of_shown(shown: Mapping[str, Any]) -> Layout:
+    """Return the newest layout whose last field an event has."""
+    return next((layout for layout in LAYOUTS if layout.fields[-1] in shown), DATA_FORMAT_1)

@@ -1,0 +1,330 @@
+"""The audit trail of one node: every event of the replicated log as a JSON line, none missing and none twice.
+
+The trail is derived from the log. The ownership machine numbers its events when it applies an entry. After a crash the
+node applies the log again, and the trail takes those events that its files do not hold yet. The files hold whole
+batches, so the trail goes on behind the last line with a chain head.
+
+The event loop only queues events. One writer thread turns them into lines, writes them and syncs the file, many at a
+time. The node wakes the writer twice a second (`write_soon`) and not for every event, because waking a thread and
+syncing a file takes longer than a transition. So a disk that fails, hangs or is full delays the trail, and never a
+transition. Events that the bounded queue cannot hold are left out. The trail then names the gap and the chain head
+behind it, so that even a hole is explained.
+
+Whoever cuts the log must first wait until the events in it are durable here (`wait_durable`). Otherwise a crash leaves
+a gap. `docs/trouble.md` explains the troubles that the trail reports. Their names begin with AUDIT_.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from raftstore.store.audit.files import AuditFiles, Trouble
+from raftstore.store.audit.lines import RENDER_SLICE_EVENTS, Line, Stretch, batch_lines, gap_line
+from raftstore.store.audit.read import OS_DISK, read_events
+from raftstore.config.tables import AuditTable
+from raftstore.store.ownership.events import GENESIS_HEAD, Event
+from raftstore.system.disk import Disk
+from raftstore.system.plurals import counted
+
+GROUP_EVENTS_MAX = 8192  # how many events the writer turns into lines at a time, and keeps until they are on disk
+GROUP_EVENTS = 2048  # When so many are queued, the writer begins without waiting for `write_soon`.
+SLOW_WRITE_S = 1.0  # a group that takes longer is reported
+
+
+class Pace(NamedTuple):
+    """How long the writer pauses, in seconds."""
+
+    slice_s: float = 0.0001  # after each RENDER_SLICE_EVENTS events, so that the event loop gets the interpreter
+    retry_first_s: float = 0.2  # after the first failure of the disk. The pause doubles with each further failure.
+    retry_last_s: float = 5.0  # the longest pause after a failure
+
+
+class AuditTrail:
+    """Writes the audit trail of one node. The event loop appends events. Any thread may call `read` and `wait_durable`.
+
+    `on_trouble(kind, detail)` hears what an operator should know. The event loop and the writer's thread call it,
+    perhaps at the same moment. It must be quick and must not raise.
+
+    Anybody may read these attributes. `last_number` is the newest event that was queued, and `durable_number` the
+    newest one on disk. Everything up to the log index `durable_index` is on disk. `backlog` counts the queued events.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        cluster: str,
+        node_id: str,
+        bounds: AuditTable,
+        on_trouble: Callable[[str, str], None],
+        disk: Disk = OS_DISK,
+        pace: Pace | None = None,
+        monotonic: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._directory = directory
+        self._disk = disk
+        self._files = AuditFiles(directory, cluster=cluster, node_id=node_id, bounds=bounds, disk=disk)
+        self._backlog_events_max = bounds.backlog_events_max
+        self._group_events = min(GROUP_EVENTS, bounds.backlog_events_max // 2)
+        self._on_trouble = on_trouble
+        self._pace = pace or Pace()
+        self._monotonic = monotonic
+        self.last_number = self.durable_number = self.durable_index = self.backlog = 0
+        self._changed = threading.Condition(threading.Lock())
+        self._thread: threading.Thread | None = None
+        # Both threads use these, and only while they hold the lock of `_changed`.
+        self._queue: deque[Stretch] = deque()
+        self._last_index = 0  # the newest log entry, even if it had no events
+        self._last_head = GENESIS_HEAD
+        self._leaving_out = False  # The backlog was full. New events are left out until it is half empty.
+        self._is_woken = False  # whether the writer has been told to take what is queued
+        self._closing = True  # also before `open`
+        # Only the writer uses these.
+        self._rendered: list[Stretch] = []  # lines that are not durable yet
+        self._durable_head = GENESIS_HEAD
+        self._failures = 0
+        self._was_slow = False
+        self._rendered_since_pause = 0
+
+    # -- what the node calls
+
+    def open(self, *, start_writer: bool = True, is_converted: bool = False) -> None:
+        """Find where the files end, cut off what a crash left unfinished, and start the writer. Waits for the disk.
+
+        Raises StorageError if the directory cannot be used, or belongs to another node. Without `start_writer` nothing
+        is written until somebody calls `turn`. Tests and the simulator do that. `is_converted` says that
+        `raftstore upgrade` has made the node's data directory, so that the trail may end with events of data format 1.
+        """
+        position, troubles = self._files.open(may_follow_format_1=is_converted)
+        self.last_number = self.durable_number = position.number
+        self._last_index = self.durable_index = position.log_index
+        self._last_head = self._durable_head = position.head
+        self._closing = False
+        self._tell(troubles)
+        if start_writer:
+            self._thread = threading.Thread(target=self._run, name="raftstore-audit", daemon=True)
+            self._thread.start()
+
+    def append(self, index: int, first_number: int, events: list[Event], head: bytes) -> None:
+        """Queue the events of one applied log entry. They are numbered from `first_number`, and `head` follows them.
+
+        Never waits for the disk and never raises. After a start the node applies entries again, and events that the
+        trail has already are ignored. Call this for entries without events too, because they move `durable_index`.
+        """
+        last = first_number + len(events) - 1
+        troubles: list[Trouble] = []
+        with self._changed:
+            if self._closing:
+                return
+            if last <= self.last_number:
+                self._pass_over(index, last, head, troubles)
+            elif first_number != self.last_number + 1:
+                detail = f"events {self.last_number + 1} to {last} did not arrive one by one (log index {index})"
+                troubles.append(("AUDIT_GAP", detail))
+                self._leave_out(index, last, head)
+            elif self._has_room(len(events), troubles):
+                self._queue.append(Stretch(first_number, last, index, head, events))
+                self.backlog += len(events)
+                self._advance(index, last, head)
+            else:
+                self._leave_out(index, last, head)
+        if troubles:
+            self._tell(troubles)
+
+    def skip_to(self, number: int, index: int, head: bytes) -> None:
+        """Go on after event `number` and log index `index`, because the node has installed a snapshot of that moment.
+
+        The trail names the events that it never saw as a gap. Never waits for the disk and never raises.
+        """
+        self.append(index, number + 1, [], head)
+
+    def write_soon(self) -> None:
+        """Let the writer begin with what is queued. Any thread may call this."""
+        with self._changed:
+            self._wake()
+
+    def wait_durable(self, number: int, timeout_s: float) -> bool:
+        """Wait until event `number` is on disk, or named as a gap there. Returns False if the time runs out before."""
+        with self._changed:
+            self._wake()
+            self._changed.wait_for(lambda: self.durable_number >= number or self._closing, timeout_s)
+            return self.durable_number >= number
+
+    def read(self, after: int) -> Iterator[Line]:
+        """Iterate over the events on disk with numbers above `after`. This waits for the disk. Any thread may call it.
+
+        Where events are missing, there is one `{"event": "AuditGap", "from", "to", "number"}` for them, also if their
+        file was deleted because of its age. `number` is that of the last missing event, so that a reader can go on.
+        """
+        return read_events(self._directory, after, self.durable_number, self._disk)
+
+    def close(self, timeout_s: float) -> None:
+        """Write what is queued, and stop. Gives up if the disk fails or after `timeout_s` seconds.
+
+        Events that are not on disk then come again from the log at the next start.
+        """
+        with self._changed:
+            self._closing = True
+            self._changed.notify_all()
+        if self._thread is not None:
+            self._thread.join(timeout_s)
+            self._thread = None
+        else:
+            self._finish()
+
+    # -- the queue. The caller holds the lock.
+
+    def _pass_over(self, index: int, last: int, head: bytes, troubles: list[Trouble]) -> None:
+        if last == self.last_number and head != self._last_head:
+            detail = f"the files hold another history than the log: chain heads differ after event {last}"
+            troubles.append(("AUDIT_MISMATCH", detail))
+            self._last_head = head  # so that this is reported only once
+        self._last_index = max(self._last_index, index)
+        if self.durable_number == self.last_number:
+            self.durable_index = self._last_index
+
+    def _has_room(self, count: int, troubles: list[Trouble]) -> bool:
+        if self._leaving_out and self.backlog <= self._backlog_events_max // 2:
+            self._leaving_out = False
+            troubles.append(("AUDIT_BACKLOG_RECOVERED", f"{counted(self.backlog, 'event')} queued"))
+        elif not self._leaving_out and self.backlog + count > self._backlog_events_max:
+            self._leaving_out = True
+            detail = f"{self.backlog} events wait for the disk; those from {self.last_number + 1} on are left out"
+            troubles.append(("AUDIT_BACKLOG", detail))
+        return not self._leaving_out
+
+    def _leave_out(self, index: int, last: int, head: bytes) -> None:
+        first = self.last_number + 1
+        if self._queue and self._queue[-1].events is None:  # Let the last gap grow, however long the trouble lasts.
+            first = self._queue.pop().first
+        self._queue.append(Stretch(first, last, index, head, None))
+        self._advance(index, last, head)
+
+    def _advance(self, index: int, last: int, head: bytes) -> None:
+        self.last_number = last
+        self._last_head = head
+        self._last_index = max(self._last_index, index)
+        if self.backlog >= self._group_events:
+            self._wake()
+
+    def _wake(self) -> None:
+        if self._queue and not self._is_woken:
+            self._is_woken = True
+            self._changed.notify_all()
+
+    def _tell(self, troubles: list[Trouble]) -> None:
+        for kind, detail in troubles:
+            self._on_trouble(kind, detail)
+
+    # -- the writer
+
+    def turn(self) -> float | None:
+        """Write one group of events. Returns how many seconds to wait before the next call.
+
+        None means to wait until somebody wakes the writer. The writer's thread calls this, or whoever has opened the
+        trail without one.
+        """
+        if not self._rendered:
+            self._rendered = [self._render(item) for item in self._take()]
+        if not self._rendered:
+            return None
+        began = self._monotonic()
+        try:
+            count = self._files.store(self._rendered, self._durable_head)
+        except OSError as error:
+            return self._failed(error)
+        self._stored(count)
+        self._judge_speed(self._monotonic() - began)
+        return 0.0 if self._rendered else None
+
+    def _run(self) -> None:
+        try:
+            wait_s: float | None = None
+            while not self._closing:
+                self._sleep(wait_s)
+                wait_s = self.turn()
+            self._finish()
+        except Exception as error:  # There is a bug or no memory. The node must hear of it, and goes on.
+            self._on_trouble("AUDIT_WRITER_DIED", f"no audit events are written until a restart: {error!r}")
+
+    def _finish(self) -> None:
+        self._write_all()
+        self._files.close()
+
+    def _write_all(self) -> None:
+        """Write everything that is queued, unless the disk fails."""
+        self.turn()
+        while (self._queue or self._rendered) and not self._failures:
+            self.turn()
+
+    def _sleep(self, wait_s: float | None) -> None:
+        with self._changed:
+            if wait_s is None:
+                self._changed.wait_for(lambda: self._is_woken or self._closing)
+            elif wait_s > 0:
+                self._changed.wait_for(lambda: self._closing, wait_s)
+
+    def _take(self) -> list[Stretch]:
+        taken: list[Stretch] = []
+        count = 0
+        with self._changed:
+            while self._queue and count < GROUP_EVENTS_MAX:
+                item = self._queue.popleft()
+                taken.append(item)
+                count += len(item.events) if item.events else 1
+            self._is_woken = bool(self._queue)
+        return taken
+
+    def _render(self, item: Stretch) -> Stretch:
+        data = None
+        if item.events is not None:
+            try:
+                data = batch_lines(item.events, item.head, self._pause_briefly)
+            except (ValueError, TypeError, LookupError) as error:  # A bug here must not end the trail.
+                detail = f"events {item.first} to {item.last} (log index {item.log_index}): {error!r}"
+                self._on_trouble("AUDIT_UNREADABLE_EVENT", detail)
+            self._rendered_since_pause += len(item.events)
+            if self._rendered_since_pause >= RENDER_SLICE_EVENTS:  # Many small batches take long, too.
+                self._pause_briefly()
+        if data is None:
+            data = gap_line(item.first, item.last, item.log_index, item.head)
+        return item._replace(data=data)
+
+    def _pause_briefly(self) -> None:
+        self._rendered_since_pause = 0
+        if self._pace.slice_s > 0:
+            time.sleep(self._pace.slice_s)
+
+    def _stored(self, count: int) -> None:
+        done = self._rendered[:count]
+        self._rendered = self._rendered[count:]
+        newest = done[-1]
+        self._durable_head = newest.head
+        with self._changed:
+            self.backlog -= sum(len(stretch.events or ()) for stretch in done)
+            self.durable_number = newest.last
+            has_all = self.durable_number == self.last_number
+            self.durable_index = self._last_index if has_all else newest.log_index
+            self._changed.notify_all()
+        if self._failures:
+            self._failures = 0
+            self._on_trouble("AUDIT_DISK_RECOVERED", f"durable up to event {newest.last}")
+
+    def _failed(self, error: OSError) -> float:
+        self._failures += 1
+        if self._failures == 1:
+            detail = f"{self._directory}: {error}; durable up to event {self.durable_number}, trying again"
+            self._on_trouble("AUDIT_DISK", detail)
+        doublings = min(self._failures - 1, 16)
+        return min(self._pace.retry_first_s * (1 << doublings), self._pace.retry_last_s)
+
+    def _judge_speed(self, took_s: float) -> None:
+        is_slow = took_s > SLOW_WRITE_S
+        if is_slow and not self._was_slow:
+            self._on_trouble("AUDIT_SLOW", f"{self._directory}: a group took {took_s * 1000:.0f} ms")
+        self._was_slow = is_slow

@@ -1,0 +1,111 @@
+"""Finds replicas whose state is wrong, because the memory, the disk or the code of their node has failed.
+
+All replicas apply the same entries, so after each entry their states must be equal. After some entries each node takes
+a sum over its whole state (`state_sum`) and tells it to the others. These are the same entries on all nodes, see
+`Replica.apply`. **The majority of the seats decides who is wrong, and never the leader alone.** A node whose state
+differs from that of a majority stops for good, whether it leads or not.
+
+**Copies have one voice together.** A node that was far behind has got its state as a snapshot from the leader. If that
+state is wrong, so is the copy, and the two must not outvote a node that is right. So each state names its *origin*, the
+data directory whose node has computed it. When a majority of the origins agrees with a copy, or when all seats are of
+one mind, the copy counts as computed here.
+
+**Without an agreement a node does not act.** It needs one after each start, so a node whose disk holds a wrong state
+never gets a lease. It also needs a new one when it hears of a different state. If no majority can form then, all leases
+end soon, and nobody owns a session. None of this takes long in a healthy cluster, because each join is one of the
+entries after which nodes compare their states, and a node that lacks an agreement joins again.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Set
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftstore.store.ownership import Machine
+from raftstore.store.ownership.sessions import ReplicaDiverged
+from raftstore.store.ownership.snapshot import state_sum
+
+if TYPE_CHECKING:
+    from raftstore.store.core.core import Core
+
+SUMS_KEPT = 64  # for so many entries the sums of all nodes are remembered, so that slow nodes can still be compared
+
+
+class StateSum(NamedTuple):
+    """What a node tells about its state after an entry."""
+
+    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
+    total: int
+    origin: int
+
+
+class Agreement:
+    """Compares the state of this node with those of the others. Only the node's event loop uses it."""
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self._told: dict[int, dict[str, tuple[int, StateSum]]] = {}  # by entry and node: its data directory, its sum
+        self._agreed = 0  # the newest entry after which a majority had the state of this node
+        self._needed = 0  # After this entry or a later one a majority must have it, so that this node may act.
+        self._differing: set[str] = set()  # seats with other states, while no majority has decided who is wrong
+        self.agreeing: set[tuple[str, int]] = set()  # (node, store id) of all that agreed with this node last
+        self.newest: StateSum | None = None  # the last one of this node
+
+    @property
+    def is_reached(self) -> bool:
+        """Whether a majority agrees with the state of this node, so that the node may act."""
+        return self._agreed >= self._needed and not self._differing
+
+    def loaded(self, machine: Machine) -> None:
+        """Take note that this node goes on from a state that came from a snapshot."""
+        self._machine = machine
+        machine.origin = machine.origin or self._core.store_id
+        self._needed = machine.index + 1
+
+    def compare(self) -> None:
+        """Take the sum of the present state, and tell it to all. Raises ReplicaDiverged if the state is wrong."""
+        machine = self._machine
+        self.newest = StateSum(machine.index, state_sum(machine), machine.origin)
+        self.note(self._core.node_id, self._core.store_id, self.newest)
+        self._core.exchange.tell_sum(self.newest)
+
+    def note(self, node_id: str, store_id: int, its_sum: StateSum) -> None:
+        """Take a sum of a node. Raises ReplicaDiverged if the state of this node is wrong."""
+        index = its_sum.index
+        told = self._told.setdefault(index, {})
+        told[node_id] = store_id, its_sum
+        if len(self._told) > SUMS_KEPT:
+            del self._told[min(self._told)]
+        if self._core.node_id not in told:
+            return  # This node has not applied the entry yet, or has loaded a snapshot that covers it.
+        own = told[self._core.node_id][1].total
+        seats = self._core.raft.seats
+        votes = {node: vote for node, (store, vote) in told.items() if seats.get(node) == store}
+        nodes = Counter(vote.total for vote in votes.values())
+        origins = Counter(total for _, total, _ in set(votes.values()))
+        right = [total for total in nodes if 2 * origins[total] > len(seats) or nodes[total] == len(seats)]
+        if right and right != [own]:
+            raise ReplicaDiverged(
+                f"after entry {index} the state of this node differs from that of a majority, so it is wrong; keep a "
+                "copy of its data directory for an inquiry, then delete the directory and start the node again"
+            )
+        if right:
+            self._machine.origin = self._core.store_id
+            self._differing.clear()
+        else:
+            self._note_differing(index, {node for node, vote in votes.items() if vote.total != own}, votes.keys())
+        if 2 * nodes[own] > len(seats) and not self._differing and index >= self._agreed:
+            self._agreed = index
+            self.agreeing = {(node, store) for node, (store, vote) in told.items() if vote.total == own}
+
+    def _note_differing(self, index: int, differing: Set[str], heard: Set[str]) -> None:
+        new = differing - self._differing
+        # Who has once differed does so until it says something else, even if it is down by now.
+        self._differing = (self._differing - heard | differing) & self._core.raft.seats.keys()
+        if new:
+            self._core.observer.report(
+                "STATES_DIFFER",
+                f"after entry {index} the state of this node differs from that of {', '.join(sorted(new))}; a majority "
+                "decides who is wrong, and until then this node does not renew its lease",
+            )

@@ -1,0 +1,581 @@
+"""Puts the parts of a node together that decide something. They need no sockets, threads or files.
+
+`Core` owns the Raft node, the replica of the ownership machine, the lease, and the operations on their way. It runs on
+one event loop. Four things reach it: messages of other nodes, the news that something is on disk, operations of
+callers, and time. Each of them only notes what has happened and asks for a step. When everything that arrived together
+has been noted, one step does the work for all of it (`_run_step`):
+
+1. Do the house-keeping, if it is time: renew the lease, look for sessions that are due.
+2. If this node leads, write the operations that wait into the log.
+3. Let Raft work. It applies committed entries, which answers callers.
+4. Send the operations and reads of this node's callers to the leader.
+5. Send every message whose promise is already on disk. The others leave when the disk has it (`on_durable`).
+6. Answer the callers that have waited long enough, and set the timer for the next step.
+
+If anything fails in a way that nobody expected, the node stops for good and owns nothing from then on. After a bug, no
+decision of this process can be trusted.
+
+The simulator and the tests run this very class with their own clock, connections and disk.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable
+from random import Random
+from typing import Final
+
+from raftstore.store.codec import MalformedMessage
+from raftstore.config import Address, ClusterConfig
+from raftstore.store.core.agreement import Agreement
+from raftstore.store.core.leader import LeaderDuties
+from raftstore.store.core.lease import ClusterClock, LeaseKeeper, Owned
+from raftstore.store.core.membership import Membership
+from raftstore.store.core.peer_exchange import Links, PeerExchange, ReadRequests, Waiter, is_node_message
+from raftstore.store.core.proposals import Answer, Proposals, Ticket, why_refused, why_unread
+from raftstore.store.core.replica import Observer, Replica
+from raftstore.errors import StorageError, Unavailable
+from raftstore.members import LEVEL_MAX, LEVEL_MIN, ClusterMap, Hello, KnownMap, why_level_too_low
+from raftstore.store.ownership import Machine, SessionRecord
+from raftstore.store.ownership.sessions import ReplicaDiverged
+from raftstore.store.raft import messages as raft_messages
+from raftstore.store.raft.entries import unknown_entry_format
+from raftstore.store.raft.hardened import HardenedSyncObj
+from raftstore.store.raft.journal import HardenedJournal
+from raftstore.store.raft.messages import Outbox
+from raftstore.store.raft.seams import InvariantViolation, RaftTiming
+from raftstore.store.raft.snapshots import SnapshotStore
+from raftstore.system.clock import Clock
+from raftstore.types import Reason
+
+log = logging.getLogger("raftstore.node")
+
+TICK_NS = 100_000_000  # the longest time between two rounds of house-keeping
+# House-keeping may come so much too early if a step runs anyway. Waking the process up costs more than the work.
+TICK_EARLY_NS = 55_000_000
+PATIENCE_GRACE_MS = 150  # A caller waits so long after the deadline, because the entry that decides may still arrive.
+TIMER_EARLY_NS = 20_000_000  # The timer may fire so much too early, because setting it at each step would cost more.
+STAYS_MS = 5_000  # so long a session stays at a new owner if only the place of its client speaks for another one
+INCARNATION_BITS = 62
+
+
+class ReleaseTooOld(Exception):  # noqa: N818 - names what happened
+    """The next entries of the log are written for a release that knows another protocol level or entry format."""
+
+
+# Reasons to stop that explain themselves, so that nobody needs a traceback.
+FATAL: Final[dict[type[Exception], str]] = {
+    InvariantViolation: "INVARIANT_VIOLATION",
+    ReplicaDiverged: "STATE_DIVERGENCE",
+    StorageError: "STORAGE_FAILED",
+    ReleaseTooOld: "RELEASE_TOO_OLD",
+}
+
+
+class Core:
+    """Everything that one node decides.
+
+    Only the node's event loop uses it, with four exceptions. Any thread may call `owned.owns` and `may_read_now`, and
+    may read `known_refusal` and `last_pulse_ns`.
+    """
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        node_id: str,
+        incarnation: int,
+        *,
+        loop: asyncio.AbstractEventLoop,
+        clock: Clock,
+        rng: Random,
+        journal: HardenedJournal,
+        machine: Machine,
+        snapshots: SnapshotStore,
+        make_links: Callable[[Core], Links],
+        observer: Observer,
+        store_id: int,
+    ) -> None:
+        self.file_config = config  # what cluster.conf says
+        self.config = config  # the same with the settings of the newest cluster map in the log
+        self.is_witness = False  # whether that map lets this node only vote, and own no sessions
+        # The nodes that begin a cluster together. In the sticky strategy each node decides alone.
+        self.founders = (node_id,) if config.is_sticky else config.node_ids
+        self.store_id = store_id
+        # The lowest and highest protocol level that this node speaks, and each other one that is connected.
+        self.levels = {node_id: (LEVEL_MIN, LEVEL_MAX)}
+        self.rng = rng
+        self.node_id = node_id
+        self.incarnation = incarnation
+        self.clock = clock
+        self.journal = journal
+        self.observer = observer
+        self.stopped: str | None = None  # why this node has stopped serving, or None while it serves
+        self.is_stopping = False  # whether callers' operations are refused because the node is about to leave
+        self.why_storage_refuses: Callable[[], str | None] = lambda: None
+        self._loop = loop
+        self._links = links = make_links(self)
+        self.cluster_clock = ClusterClock(clock, machine.clock_ms)
+        self.owned = Owned(clock)
+        self.proposals = Proposals(config.limits.pending_ops_max)
+        self.reads = ReadRequests(incarnation)
+        self.outbox = Outbox(journal, links.send, links.flush)
+        self.agreement = Agreement(self)
+        self.replica = Replica(self, machine)
+        self.raft = HardenedSyncObj(
+            node_id,
+            store_id,
+            clock=clock,
+            rng=rng,
+            journal=journal,
+            transport=self.outbox,
+            snapshots=snapshots,
+            apply=self.replica.apply,
+            timing_of=self._use_settings,
+            before_applying=self._before_applying,
+            cluster_ms=self.cluster_clock.witnessed_ms,
+        )
+        self.lease = LeaseKeeper(self)
+        self.leader = LeaderDuties(self)
+        self.exchange = PeerExchange(self, links)
+        self.membership = Membership(self)
+        self.removed_by = self.membership.removed_by
+        self._followed: ClusterMap | None = None  # the cluster map whose members the links connect to
+        self._told_cluster_id = self.known_map().cluster_id  # what this node says in its hellos
+        self._step_asked = False
+        self._timer = StepTimer(loop, clock, self._step)
+        self._tick_due_ns = clock.now_ns()
+        self._takes_ops = False  # whether `why_not_taken` has found since the last step that operations are taken
+        self.known_refusal: tuple[Reason, str] | None = None  # why every operation is refused until the next step
+        self._seen = deque([(clock.now_ns(), 0)])  # when this node had applied how much, in the last STAYS_MS
+        self.last_pulse_ns = clock.now_ns()  # when the event loop last did the house-keeping
+
+    # --- inputs ----------------------------------------------------------------------------------------------
+    def start(self) -> None:
+        """Begin to work. A sticky node begins its cluster of one by itself, because nobody else can be part of it."""
+        if self.config.is_sticky and not self.raft.cluster_id:
+            self.membership.bootstrap("the node itself")
+        if self.journal.map is not None:
+            self._follow_members(self.journal.map)
+        self.ask_step()
+
+    def peer_connected(self, peer_id: str, hello: Hello) -> None:
+        """Take note of a new connection, and of what the other node has said about itself."""
+        self.known_refusal = None  # This connection may be the one that was missing for a majority.
+        self.levels[peer_id] = hello.level_min, hello.level_max
+        self.exchange.link_up(peer_id, hello.incarnation)
+        self.membership.greeted(hello.map_version)
+        self.raft.peer_connected(peer_id, hello.store_id, hello.cluster_id)
+        self.ask_step()
+
+    def peer_disconnected(self, peer_id: str, _reason: str) -> None:
+        """Take note that the connection to a member has ended."""
+        self._takes_ops = False
+        self.levels.pop(peer_id, None)
+        self.exchange.link_down(peer_id)
+        self.outbox.drop_peer(peer_id)
+        self.raft.peer_disconnected(peer_id)
+        self.ask_step()
+
+    def receive(self, peer_id: str, payload: bytes) -> None:
+        """Take one message of a member. Call `end_of_inputs` after the last message of those that arrived together.
+
+        If the bytes are no valid message, the connection is closed.
+        """
+        self._guard(self._take_message, peer_id, payload)
+
+    def _take_message(self, peer_id: str, payload: bytes) -> None:
+        try:
+            if is_node_message(payload):
+                self.exchange.receive(peer_id, payload)
+            else:
+                self.raft.receive(peer_id, raft_messages.decode(payload))
+                if not self.raft.has_work() and self.clock.now_ns() < self._tick_due_ns - TICK_EARLY_NS:
+                    return  # No step is needed. The answer to the message leaves with `end_of_inputs`.
+        except MalformedMessage as problem:
+            self.observer.report("MALFORMED_MESSAGE", f"{peer_id}: {problem}")
+            self._links.drop(peer_id)
+        self._step_asked = True
+
+    def on_durable(self, job: int) -> None:
+        """Take note that everything up to this job is on disk. This releases the messages that promise it."""
+        self.raft.on_durable(job)
+        self.outbox.on_durable(job)
+        self._links.flush()
+        if not self._told_cluster_id:
+            # Greet all others anew as soon as this node belongs to a cluster, because its former hellos named none.
+            self._told_cluster_id = self.known_map().cluster_id
+            if self._told_cluster_id:
+                self._links.greet_again()
+        if self.raft.last_applied < self.raft.commit_index:  # A majority lacked only this node's own disk.
+            self.ask_step()
+            self.end_of_inputs()
+
+    # --- the cluster map -----------------------------------------------------------------------------------------
+    def known_map(self) -> KnownMap:
+        """Return what this node says about its cluster to others.
+
+        It names the cluster only when the first map is on its disk, because others rely on it from then on. A newer map
+        in its log may never come true, so that one refuses nobody. But it may have taken back somebody whom the applied
+        one lacks. If those were refused after a restart, a majority might never find together again.
+        """
+        newest = self.journal.map
+        applied = self.replica.machine.cluster_map
+        if newest is None or self.journal.durable_index == 0:
+            return KnownMap()
+        version, members = (0, ()) if applied is None else (applied.version, applied.node_ids)
+        all_members = frozenset((*members, *newest.node_ids))
+        return KnownMap(newest.cluster_id, version, all_members, newest.level, newest.version)
+
+    def _use_settings(self, cluster_map: ClusterMap | None) -> RaftTiming:
+        """Go by the settings of the newest cluster map in the log, in place of those in cluster.conf."""
+        member = None if cluster_map is None else cluster_map.member(self.node_id)
+        self.is_witness = member is not None and not member.owns
+        if cluster_map is not None:
+            self.config = self.file_config.with_settings(dict(cluster_map.settings))
+        return raft_timing(self.config, self.file_config)
+
+    def _follow_members(self, cluster_map: ClusterMap) -> None:
+        """Connect to exactly the members of this map, unless a newer one is followed already.
+
+        Each member is tried at its address in the map first, and then at the one in cluster.conf. So a site whose
+        addresses have all changed comes up with an edited file.
+        """
+        if self._followed is not None and self._followed.version > cluster_map.version:
+            return
+        if self._followed is None and not self.config.is_sticky:
+            for difference in self.file_config.differences(cluster_map):
+                log.warning("%s: %s: %s (the cluster map counts)", self.node_id, self.file_config.source, difference)
+        self._followed = cluster_map
+        in_file = {node.id: str(node.peer) for node in self.file_config.nodes}
+        in_map = {member.node_id: member.address for member in cluster_map.members}
+        self._links.follow({peer: addresses_of(peer, at, in_file.get(peer, at)) for peer, at in in_map.items()})
+
+    # --- the step ------------------------------------------------------------------------------------------------
+    def ask_step(self) -> None:
+        """Run one step soon, after the inputs that are being delivered now."""
+        if not self._step_asked and self.stopped is None:
+            self._step_asked = True
+            self._loop.call_soon(self.end_of_inputs)
+
+    def end_of_inputs(self) -> None:
+        """Take note that all inputs of a group have been delivered, and run the step that they asked for.
+
+        Running it now saves one turn of the event loop.
+        """
+        if self._step_asked:
+            self._step()
+        elif self.outbox.has_work:
+            self._guard(self._send_out)
+
+    def speak(self, work: Callable[[], None]) -> None:
+        """Do something that sends messages outside of a step. If the node has stopped, it says nothing any more."""
+        self._guard(work)
+        self._guard(self._send_out)
+
+    def _step(self) -> None:
+        self._step_asked = False
+        self._takes_ops = False
+        self.known_refusal = None
+        self._guard(self._run_step)
+
+    def _guard(self, work: Callable[..., None], *args: object) -> None:
+        """Do a part of the node's work, unless it has stopped. If the work fails, the node stops for good."""
+        if self.stopped is not None:
+            return
+        try:
+            work(*args)
+        except Exception as problem:  # After a bug nothing here can be trusted, so the node must not go on.
+            known = [name for kind, name in FATAL.items() if isinstance(problem, kind)]
+            self.fail(known[0] if known else "INTERNAL_ERROR", str(problem) or repr(problem))
+            if not known:
+                raise  # The event loop logs it with its traceback.
+
+    def _run_step(self) -> None:
+        now = self.clock.now_ns()
+        if now >= self._tick_due_ns - TICK_EARLY_NS:
+            self._tick(now)
+        elif self.lease.is_frequent:
+            self.lease.renew_if_due(now)
+        self._propose()
+        self.raft.step()
+        self.reads.applied(self.raft.last_applied)
+        applied_map = self.replica.machine.cluster_map
+        if applied_map is not self._followed and applied_map is not None:
+            self._follow_members(applied_map)
+        self.exchange.follow_leader(now)
+        if self._propose():  # Applying entries has made room for new ones, or `follow_leader` has queued some again.
+            self.raft.step()
+        self.exchange.forward()
+        self.exchange.ask_reads()
+        self._send_out()
+        self._lose_patience(now)
+        self._set_timer(now)
+
+    def _propose(self) -> bool:
+        """Write the operations that wait into the log, if this node leads. Returns whether there is a new entry."""
+        waits = self.proposals.unsent_count > 0 or self.leader.forwarded or not self.cluster_clock.is_live
+        return waits and self.leader.propose()
+
+    def _send_out(self) -> None:
+        self.outbox.release()
+        self._links.flush()
+
+    def _before_applying(self) -> None:
+        """Stop if this release cannot read the next entries. Otherwise send what is ready, because they take a while.
+
+        So the disk and the other nodes can work at the same time. The others may then hear of a commit before this node
+        has applied the entry. A read here would not show it yet, so this leader must not answer reads alone until it
+        has.
+        """
+        self._check_next_entries()
+        if self.outbox.has_work:
+            self.raft.read_lease_until_ns = 0  # The next step takes the lease again when the entry is applied.
+            self._send_out()
+
+    def _check_next_entries(self) -> None:
+        """Raise ReleaseTooOld if the machine would skip something that the replicas of another release apply."""
+        raft = self.raft
+        level = self.journal.level_at(raft.commit_index)
+        speaks = self.levels[self.node_id][1]
+        if level > speaks:
+            raise ReleaseTooOld(
+                f"the cluster uses protocol level {level}, but this release knows only level {speaks}; "
+                f"install one that speaks level {level}, and start {self.node_id} again with the same data directory"
+            )
+        last = min(raft.commit_index, raft.last_applied + raft.timing.apply_entries_max)
+        for command, index, _ in self.journal.entries_between(raft.last_applied, last):
+            unknown = unknown_entry_format(command)
+            if unknown is not None:
+                name, number = unknown
+                raise ReleaseTooOld(
+                    f"entry {index} of the log has {name} {number}, which this release does not know; install the "
+                    f"release of the other nodes, and start {self.node_id} again with the same data directory"
+                )
+
+    def _set_timer(self, now: int) -> None:
+        due = min(self.raft.next_deadline_ns(), self._tick_due_ns)
+        # The other times are None if nothing waits for them.
+        if self.lease.is_frequent:
+            due = min(due, self.lease.next_renewal_ns() or due)
+        if self.leader.gathers_until_ns > now:
+            due = min(due, self.leader.gathers_until_ns)
+        self._timer.set(min(due, self.proposals.next_patience_ns() or due, self.exchange.resend_at_ns or due))
+
+    def _tick(self, now: int) -> None:
+        # The application must hear at once when the lease ends, and the cluster when that of another node does. So the
+        # next round comes at that time at the latest.
+        lapses = [self.owned.lease_until_ns, *self.leader.lapses_ns(now)]
+        self._tick_due_ns = min([now + TICK_NS, *(lapse for lapse in lapses if lapse > now)])
+        self.last_pulse_ns = now
+        raft = self.raft
+        stuck = raft.last_applied == self._seen[-1][1] and raft.commit_index > raft.last_applied
+        self._seen.append((now, raft.last_applied))
+        while len(self._seen) > 1 and self._seen[1][0] <= now - STAYS_MS * 1_000_000:
+            self._seen.popleft()
+        # A witness owns nothing. The machine would refuse it a lease, and each refusal would be an audit event.
+        may_have_lease = raft.has_quorum and not self.is_witness
+        self.lease.tick(has_quorum=may_have_lease, keeps_up=not stuck)
+        self.leader.tick()
+        self.membership.tick()
+        if raft.has_quorum and self.lease.is_held:
+            self.replica.detach_again()
+        for ticket in self.proposals.decide_unknown(self.replica.machine.clock_ms):
+            self.replica.finish(ticket, Answer(True, Reason.REQUEST_EXPIRED), now, waits=False)
+
+    def _lose_patience(self, now: int) -> None:
+        """Answer the callers that have waited long enough."""
+        for ticket, answer in self.proposals.out_of_patience(now, self.replica.machine.clock_ms):
+            self.replica.finish(ticket, answer, now)
+
+    # --- callers -------------------------------------------------------------------------------------------------
+    def why_refused(self) -> Unavailable | None:
+        """Return why this node takes no operation right now, or None. What it refuses has no effect, now or later."""
+        return why_refused(self)
+
+    def why_not_taken(self) -> Unavailable | None:
+        """Return why one more operation would be refused, or None. Ask this before each operation.
+
+        It is quick, because it looks at all the reasons only once between two steps.
+        """
+        if self._takes_ops and not self.proposals.is_full:
+            return None
+        refusal = self.why_refused()
+        self._takes_ops = refusal is None
+        if refusal is not None and refusal.reason is Reason.NO_QUORUM:
+            # Only a message of another node can end this, and a step follows each such message. Until then callers'
+            # threads can refuse by themselves, so that they do not fill the event loop with vain attempts.
+            self.known_refusal = (refusal.reason, refusal.detail)
+        return refusal
+
+    def submit(self, ticket: Ticket) -> int:
+        """Propose an operation and return its number. The ticket gets the answer, once.
+
+        Ask `why_not_taken` before you submit an operation of a caller. The node's own operations, such as the renewal
+        of its lease, need no such question.
+
+        An operation of a protocol level that the cluster does not use yet is refused here, and gets the number 0.
+        """
+        request = ticket.request
+        if request.op.level > LEVEL_MIN:
+            refusal = why_level_too_low(self.replica.machine.cluster_map, request.op.level, request.op.name)
+            if refusal is not None:
+                ticket.answered(Answer(True, refusal.reason, detail=refusal.detail))
+                return 0
+        timeout = self.config.timing.op_timeout_ms if request.timeout_ms is None else request.timeout_ms
+        now = self.clock.now_ns()
+        request.gives_up = request.gives_up and not self.replica.will_refuse(request)
+        if request.gives_up and request.session_id is not None:
+            # This node must stop acting before anybody can learn of the operation, because another node may act as soon
+            # as it is committed.
+            ticket.epoch = self.owned.epoch_held(request.session_id)
+            self.owned.begin_giving_up(request.session_id)
+        deadline_ms = self.cluster_clock.at_ms(now) + timeout
+        self.proposals.submit(
+            ticket,
+            deadline_ms=deadline_ms if request.deadline_ms is None else min(deadline_ms, request.deadline_ms),
+            patience_ns=now + (timeout + PATIENCE_GRACE_MS) * 1_000_000,
+            begun_ns=now,
+        )
+        self.ask_step()
+        return ticket.seq
+
+    def may_read_now(self) -> bool:
+        """Return whether a local read is linearizable now, without asking others. Any thread may call this."""
+        return self.stopped is None and self.agreement.is_reached and self.raft.holds_read_lease()
+
+    def read(self, waiter: Waiter) -> Unavailable | None:
+        """Call `waiter(True)` when this replica can be read, or `waiter(False)` if the leader did not confirm that.
+
+        If there is nobody to ask, this returns the reason, and `waiter` is never called.
+        """
+        refusal = why_unread(self)
+        if refusal is None:
+            self.reads.add(waiter)
+            self.ask_step()
+        return refusal
+
+    def stays_ms(self, record: SessionRecord) -> int:
+        """Return how many of its first STAYS_MS the session still has at its owner. It is 0 if it came before."""
+        for seen_ns, index in self._seen:
+            if index >= record.owned_since:
+                return max(0, STAYS_MS - (self.clock.now_ns() - seen_ns) // 1_000_000)
+        return STAYS_MS
+
+    # --- the end -------------------------------------------------------------------------------------------------
+    def superseded(self) -> None:
+        """Stop for good, because a newer process has joined as this node."""
+        self.fail(
+            "NODE_FENCED",
+            f"another process has joined as {self.node_id}, and only one may run under this id; find it, and make sure "
+            "that only one service on one machine starts this node",
+        )
+
+    def forgotten(self) -> None:
+        """Stop for good, because this node was removed, and the cluster has forgotten what this process has asked."""
+        self.fail("NODE_REMOVED", f"{self.node_id} was removed from the cluster; if it is a member again, restart it")
+
+    def upgrade_needed(self, detail: str) -> None:
+        """Stop for good if this node belongs to no cluster, because the one that it has met cannot take it.
+
+        A node that belongs to a cluster goes on. One forgotten node of an old release must not stop that cluster.
+        """
+        if not self.raft.cluster_id:
+            self.fail("UPGRADE_NEEDED", detail)
+
+    def fail(self, reason: str, detail: str) -> None:
+        """Stop serving for good. From now on this node owns nothing, promises nothing and answers nobody."""
+        if self.stopped is not None:
+            return
+        self.observer.fenced(self.owned.fence(), reason)
+        self.close(f"{reason}: {detail}")
+        self.observer.failed_for_good(reason, detail)
+
+    def forget_after_fork(self) -> None:
+        """Do nothing any more, because this is a copy in a forked child. It owns nothing, and nobody is told."""
+        self.owned.forget_after_fork()
+        self.stopped = "the node runs in the process from which this one was forked, so ask it there"
+        self._takes_ops = False
+        self.known_refusal = None
+
+    def stop_taking(self) -> None:
+        """Refuse callers' operations from now on, because the node is about to leave."""
+        self.is_stopping = True
+        self._takes_ops = False
+        self.known_refusal = None
+
+    def close(self, why: str) -> None:
+        """Run no more steps, own nothing, and answer every caller that still waits.
+
+        An operation that was never sent has no effect. For the others the outcome is unknown.
+        """
+        self.stop_taking()
+        self.owned.fence()
+        self.stopped = why
+        self._timer.cancel()
+        self.reads.fail_all()
+        for ticket in self.proposals.abandon():
+            ticket.answered(Answer(not ticket.proposed, Reason.NODE_STOPPING, detail=why))
+
+
+def addresses_of(peer_id: str, *texts: str) -> tuple[Address, ...]:
+    """Return the addresses of a peer, each of them once. A text that is no address is logged and left out."""
+    found: dict[Address, None] = {}
+    for text in texts:
+        try:
+            found[Address.parse(text)] = None
+        except ValueError as problem:
+            log.error("the address %r of %s cannot be used, because %s", text, peer_id, problem)
+    return tuple(found)
+
+
+class StepTimer:
+    """Calls `fire` at the time that was set last, or up to TIMER_EARLY_NS earlier."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, clock: Clock, fire: Callable[[], None]) -> None:
+        self._loop = loop
+        self._clock = clock
+        self._fire = fire
+        self._handle: asyncio.TimerHandle | None = None
+        self._set_ns = 0
+
+    def set(self, due_ns: int) -> None:
+        """Set the time, by this node's monotonic clock. `fire` must set it again each time."""
+        if self._handle is not None:
+            if self._set_ns <= due_ns <= self._set_ns + TIMER_EARLY_NS and not self._handle.cancelled():
+                return
+            self._handle.cancel()
+        self._set_ns = due_ns
+        # Round up to whole milliseconds. Otherwise uvloop rounds, possibly down, and fires before the time has come.
+        delay_ms = max(0, -(-(due_ns - self._clock.now_ns()) // 1_000_000))
+        self._handle = self._loop.call_later(delay_ms / 1_000, self._fired)
+
+    def cancel(self) -> None:
+        """Do not fire any more."""
+        if self._handle is not None:
+            self._handle.cancel()
+
+    def _fired(self) -> None:
+        self._handle = None
+        self._fire()
+
+
+def raft_timing(config: ClusterConfig, file_config: ClusterConfig | None = None) -> RaftTiming:
+    """Return the times and bounds of Raft that follow from the settings in force.
+
+    While elections fail, a node backs off up to the default timeout, or up to the one in its own file if that is
+    longer. So an operator can revive a cluster on any network, by editing the files.
+    """
+    timing = config.timing
+    in_file_ns = (file_config or config).timing.election_timeout_min_ms * 1_000_000
+    return RaftTiming(
+        election_timeout_min_ns=timing.election_timeout_min_ms * 1_000_000,
+        election_timeout_max_ns=timing.election_timeout_max_ms * 1_000_000,
+        # Both the leader's clock and a voter's may be wrong, so the drift counts twice.
+        read_lease_ns=timing.election_timeout_min_ms * (1_000_000 - 2 * timing.max_clock_drift_ppm),
+        patience_max_ns=max(RaftTiming().patience_max_ns, in_file_ns),
+        heartbeat_interval_ns=timing.heartbeat_interval_ms * 1_000_000,
+        append_bytes_max=config.limits.entry_bytes_max,
+        inflight_appends_max=config.limits.inflight_entries_max,
+    )

@@ -1,0 +1,209 @@
+"""What a node does while it leads: it writes everybody's operations into the log, and keeps the machine in order.
+
+Each node sends its operations in packed groups. The leader joins the groups that wait into one batch, which becomes one
+entry of the log. It does not open the groups, except to check their outline. Only a few entries may be on their way at
+a time, and operations gather in the meantime. So a busy cluster writes large entries, and a lone operation leaves at
+once. Only frequent renewals wait for each other a moment, so that an idle cluster writes one entry for all.
+
+The leader stamps each entry with cluster time. This is the only way in which cluster time moves on, and all replicas
+decide by this stamp instead of their own clocks.
+
+A leader may not know the cluster time, because its process has not applied an entry of its own lifetime yet. That is so
+after a stop of the whole cluster. It then begins with a **resume batch**. When the machine applies it, every lease that
+had not ended starts again in full. So a process that lived through the stop cannot lose its sessions while it still
+acts for them, although nobody has counted the time. See docs/decisions/0004-resume-batch.md.
+
+The leader also proposes what no caller asks for: a sweep of sessions that are due. When the lease of a node ends, it
+proposes a sweep even if no session is due. That entry brings its time to all nodes, and by it they notice the loss.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+
+from raftstore import ops
+from raftstore.store.core.lease import OWN_TIMEOUT_MS, AnyCore
+from raftstore.store.core.proposals import Request, Ticket
+from raftstore.store.core.renewals import are_frequent
+from raftstore.store.ownership.batches import is_renewal, is_well_formed_group, join_batch
+from raftstore.store.ownership.machine import STAMP_LEAP_MAX_MS
+from raftstore.store.ownership.nodes import removable
+from raftstore.store.ownership.records import acts_until_ms, is_lost
+from raftstore.store.raft.seams import LEADER
+
+ENTRIES_IN_FLIGHT_MAX = 4  # With so many entries on their way, operations gather for the next one.
+FORWARDED_GROUPS_MAX = 64  # how many groups of other nodes may wait here. Further ones must be sent again later.
+RENEWALS_GATHER_MS = 10  # how long frequent renewals wait for those of the other nodes
+FORGET_AFTER_MS = 10_000  # A follower looks so far back at what was due. If it begins to lead, it knows all the rest.
+SWEEP_CANDIDATE_BYTES = 96  # the most that one session takes in a sweep, which must fit one entry
+GROUP_HEADER_BYTES = 128  # the most that a group takes besides its operations, or a batch besides its groups
+
+
+class LeaderDuties:
+    """Makes batches of operations, resumes cluster time, and sweeps.
+
+    Every node has one, and it does nothing while the node does not lead. Only the node's event loop uses it.
+    """
+
+    def __init__(self, core: AnyCore) -> None:
+        self._core = core
+        self._clock = core.clock
+        self._cluster_clock = core.cluster_clock
+        self._raft = core.raft
+        self._replica = core.replica
+        self.forwarded: deque[tuple[bytes, int, str]] = deque()  # a group, how many operations it has, who sent it
+        self._resume_term = 0  # the term in which this node has proposed a resume batch
+        self._sweep: Ticket | None = None  # the last one. The next may begin when it is answered.
+        self.gathers_until_ns = 0  # when renewals stop waiting for others, or 0 if none wait
+        self.batches = 0
+        self.batched_ops = 0
+
+    # --- ops of other nodes --------------------------------------------------------------------------------
+    def accept_forwarded(self, group: bytes, node_id: str, incarnation: int) -> bool:
+        """Take a group of operations that another node has sent. Returns False if the sender must try again later.
+
+        Only the outline and the sender are checked here. Every replica checks the operations when it applies them.
+        """
+        if (
+            not self._raft.is_leader_ready
+            or not self._raft.journal.has_room
+            or len(self.forwarded) >= FORWARDED_GROUPS_MAX
+        ):
+            return False
+        limits = self._core.config.limits
+        ops = is_well_formed_group(group, node_id, incarnation, limits.batch_ops_max)
+        if ops is None or len(group) > limits.entry_bytes_max:
+            return False
+        self.forwarded.append((group, ops, node_id))
+        return True
+
+    # --- batches ---------------------------------------------------------------------------------------------
+    def propose(self) -> bool:
+        """Propose what waits, unless too many entries are on their way. Returns whether there is a new entry."""
+        raft = self._raft
+        if raft.role != LEADER:
+            self.forwarded.clear()  # Their senders will hear of the new leader and send them again.
+            return False
+        if not raft.takes_proposals:
+            return False
+        if not self._cluster_clock.is_live:
+            return self._resume()
+        if self._awaits_renewals():
+            return False
+        self.gathers_until_ns = 0
+        proposed = False
+        while raft.journal.last_index - raft.last_applied < ENTRIES_IN_FLIGHT_MAX:
+            groups, ops, senders = self._gather()
+            if not groups:
+                break
+            index = raft.propose(join_batch(self.stamp_ms(), self._clock.wall_ms(), None, groups))
+            if index is None:
+                break
+            for sender in senders:
+                raft.want_commit(sender, index)  # Its callers wait, so it must hear of the commit at once.
+            self.batches += 1
+            self.batched_ops += ops
+            proposed = True
+        return proposed
+
+    def _awaits_renewals(self) -> bool:
+        """Return whether nothing but frequent renewals waits, and more of them are about to come."""
+        core = self._core
+        machine = self._replica.machine
+        waiting = len(self.forwarded) + core.proposals.unsent_count
+        if not 0 < waiting < len(machine.nodes) or not are_frequent(core.config.timing.lease_ttl_ms):
+            return False
+        if core.proposals.has_unsent_work or not all(is_renewal(group) for group, _, _ in self.forwarded):
+            return False
+        now_ns = self._clock.now_ns()
+        self.gathers_until_ns = self.gathers_until_ns or now_ns + RENEWALS_GATHER_MS * 1_000_000
+        holders = sum(not is_lost(node, machine.clock_ms) for node in machine.nodes.values())
+        return waiting < holders and now_ns < self.gathers_until_ns
+
+    def stamp_ms(self) -> int:
+        """Return the cluster time for the next entry. It never goes back."""
+        return max(self._replica.machine.clock_ms, self._cluster_clock.now_ms())
+
+    def _gather(self) -> tuple[list[bytes], int, list[str]]:
+        """Return groups for one batch, how many operations they have, and which other nodes sent them."""
+        limits = self._core.config.limits
+        room = limits.entry_bytes_max - GROUP_HEADER_BYTES
+        ops_max = limits.batch_ops_max
+        own, total = self._core.exchange.take_group(ops_max, room)
+        groups = [own] if own else []
+        senders: list[str] = []
+        room -= len(own)
+        while self.forwarded and (total < ops_max or not senders):
+            group, ops, sender = self.forwarded[0]
+            if len(group) > limits.entry_bytes_max:  # The limit was lowered since, so the group must be divided.
+                self.forwarded.popleft()
+                self._core.exchange.send(sender, {"type": "forward_refused"})
+                continue
+            # The first one is taken even if there is no room. Otherwise others could not renew their leases while this
+            # node is busy with its own callers.
+            if senders and (len(group) > room or total + ops > ops_max):
+                break
+            self.forwarded.popleft()
+            groups.append(group)
+            senders.append(sender)
+            room -= len(group)
+            total += ops
+        return groups, total, senders
+
+    def _resume(self) -> bool:
+        """Propose the resume batch, with which cluster time goes on. Returns whether that was done now.
+
+        If a voter of this leader has lived through the time without a leader, it knows the cluster time and has told it
+        with its vote. Otherwise the whole cluster had stopped, and the wall clock says how far cluster time jumps.
+        """
+        raft = self._raft
+        machine = self._replica.machine
+        if self._resume_term == raft.term:
+            return False
+        jump_ms = 0
+        if raft.voter_time_ms is None:
+            limit = int(machine.params["clock_resume_max_ms"])
+            jump_ms, notice = self._cluster_clock.resume_jump_ms(machine.last_wall_ms, limit)
+            if notice is not None:
+                self._core.observer.report("CLOCK_NOT_RESUMED", notice)
+        voter_time_ms = raft.voter_time_ms or 0
+        if voter_time_ms - machine.clock_ms > STAMP_LEAP_MAX_MS:
+            self._core.observer.report(
+                "CLOCK_NOT_RESUMED",
+                f"a voter says that cluster time is {voter_time_ms} ms, but the last entry of the log is of "
+                f"{machine.clock_ms} ms, so that cannot be true; it was ignored; check the memory of the other nodes",
+            )
+            voter_time_ms = 0
+        # The jump covers all the time since the last entry. What this node's own clock has counted since is part of it.
+        stamp_ms = machine.clock_ms if jump_ms else max(self.stamp_ms(), voter_time_ms)
+        batch = join_batch(stamp_ms, self._clock.wall_ms(), jump_ms, [])
+        if raft.propose(batch) is None:
+            return False
+        self._resume_term = raft.term
+        return True
+
+    # --- house-keeping -----------------------------------------------------------------------------------------
+    def lapses_ns(self, now_ns: int) -> list[int]:
+        """Return when the leases of all nodes end, by this node's clock. Only a leader has to act at these times."""
+        now_ms = self._cluster_clock.at_ms(now_ns)
+        nodes = self._replica.machine.nodes.values() if self._raft.is_leader_ready else ()
+        return [now_ns + (acts_until_ms(node) - now_ms) * 1_000_000 for node in nodes]
+
+    def tick(self) -> None:
+        """Propose a sweep if sessions are due, if a lease has ended, or if a removed node can be forgotten."""
+        raft = self._raft
+        replica = self._replica
+        if not raft.is_leader_ready or not replica.is_joined or not self._cluster_clock.is_live:
+            # The index of a follower must forget, too, or it would keep the id of every session that there ever was.
+            replica.due.due(replica.machine.clock_ms - FORGET_AFTER_MS, ops.SWEEP_MAX)
+            return
+        if self._sweep is None or self._sweep.answer is not None:
+            sweep_max = min(ops.SWEEP_MAX, self._core.config.limits.entry_bytes_max // SWEEP_CANDIDATE_BYTES)
+            now_ms = self.stamp_ms()
+            machine = replica.machine
+            candidates = replica.due.due(now_ms, sweep_max)
+            nodes = machine.nodes.values()
+            has_lost = any(is_lost(node, now_ms) and not is_lost(node, machine.clock_ms) for node in nodes)
+            if candidates or has_lost or removable(machine, now_ms):
+                self._sweep = Ticket(Request(ops.sweep, (candidates,), OWN_TIMEOUT_MS))
+                self._core.submit(self._sweep)

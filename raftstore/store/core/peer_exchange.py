@@ -1,0 +1,441 @@
+"""What a node exchanges with the others besides Raft's own messages: operations, reads and sums over its state.
+
+**Operations.** A follower sends the operations of its callers to the leader in groups. If the leader, its term or the
+connection to it changes, the follower sends everything again that is not answered yet. No answers travel between nodes,
+because each node learns the fate of its operations from its own replica.
+
+**Reads.** A read that must not be out of date needs an index that the leader confirms. The read waits until this
+replica has applied the log up to that index. Reads that arrive together share one question to the leader. A read
+changes nothing, so giving up on it is always safe.
+
+**Requests for a session.** A node where a client has arrived asks the owner of the client's session to hand it over.
+The owner decides that and does it. So the message makes no second owner if it is late or comes twice. From protocol
+level 2 on it has a deadline, after which it has no effect at all. From level 3 on it is for one epoch of the session.
+
+**Sums.** All nodes tell each other sums over their states, to find a replica that is wrong (agreement.py).
+"""
+
+from __future__ import annotations
+
+import heapq
+import logging
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+
+from raftstore.store.codec import MessageCodec, Schemas, is_bytes
+from raftstore.config import Address
+from raftstore.store.core.agreement import StateSum
+from raftstore.store.ownership.batches import pack_group
+from raftstore.types import Reason
+
+if TYPE_CHECKING:
+    from raftstore.store.core.core import Core
+
+log = logging.getLogger("raftstore.node")
+
+HAND_OVER_DEADLINE_LEVEL = 2
+HAND_OVER_EPOCH_LEVEL = 3
+
+_SCHEMAS: Schemas = {  # To change a message, add its new form, as raftstore/store/codec.py explains.
+    "forward": (32, "group"),  # a packed group of operations for the leader
+    "forward_refused": (33, ""),  # The receiver is not ready to lead, or too much waits there. Send the group later.
+    "read_request": (34, "number"),  # Which entry must a replica have applied to be up to date?
+    "read_response": (35, "number ok index"),
+    "state_sum": (36, "index total origin"),  # see agreement.py
+    # An operator wants all nodes to take over from this one. The name is empty if it is the embedding program.
+    "take_over": (42, "node asked_by"),
+    # See membership.py. Texts travel as bytes.
+    "bootstrap": (37, "asked_by"),  # An operator wants the cluster to begin.
+    "map_request": (38, "number entry"),  # A node asks its leader for a new cluster map.
+    "map_response": (39, "number refusal"),  # An empty refusal means that it was proposed.
+    # Hand this session over to me. The nonce is one greater than the client's, and 0 if there is none.
+    "hand_over": (40, "number session_id nonce"),
+    # The deadline is in cluster time, and 0 if there is none. `is_certain` is 1 or 0.
+    ("hand_over", HAND_OVER_DEADLINE_LEVEL): (43, "number session_id nonce deadline_ms is_certain"),
+    # The epoch is 0 if any one will do.
+    ("hand_over", HAND_OVER_EPOCH_LEVEL): (44, "number session_id nonce deadline_ms is_certain epoch"),
+    # An empty reason means that the session was handed over.
+    "hand_over_response": (41, "number reason detail retry_after_ms"),
+}
+_BYTES = ("asked_by", "detail", "entry", "group", "node", "reason", "refusal", "session_id")  # All others are numbers.
+
+PROTOCOL = MessageCodec(_SCHEMAS, dict.fromkeys(_BYTES, is_bytes))
+FIRST_KIND = 32  # Lower numbers belong to Raft's own messages.
+
+Waiter = Callable[[bool], None]  # gets True when the replica can be read, or False if no index could be confirmed
+
+READS_WAITING_MAX = 16_384
+COUNTER_BITS = 40  # The number of a question has 64 bits. These count, and the others come from the incarnation.
+INCARNATION_MASK = (1 << (64 - COUNTER_BITS)) - 1
+
+HAND_OVERS_MAX = 1_024  # how many sessions this node fetches at once, and how many it hands over on request
+HAND_OVER_AGAIN_MS = 1_000  # when to ask again for a session that its owner could not hand over now
+DETAIL_BYTES_MAX = 1_024
+
+RESEND_AFTER_NS = 25_000_000  # how long a follower waits after the leader has refused a group
+
+
+def is_node_message(data: bytes | memoryview) -> bool:
+    """Return whether a message belongs to this module and not to Raft. The second byte holds the number of its kind."""
+    return len(data) >= 2 and data[1] >= FIRST_KIND and data[1] < 0x80
+
+
+class ReadRequests:
+    """Reads of this node's callers that wait for the leader to confirm an index. Only the node's event loop uses it.
+
+    Each question to the leader has a number, which contains bits of this process's incarnation. So an answer to a
+    former process of this node fits no question of this process, however late it arrives. Its index could be too old,
+    and the read would be out of date.
+    """
+
+    def __init__(self, incarnation: int) -> None:
+        self._fresh: list[Waiter] = []  # those for which the leader has not been asked yet
+        self._asked: dict[int, list[Waiter]] = {}  # by question, those that wait for the leader's answer
+        self._number = (incarnation & INCARNATION_MASK) << COUNTER_BITS  # of the last question
+        self._for_index: list[tuple[int, int, list[Waiter]]] = []  # heap of those that wait for this replica, by index
+        self._count = 0
+
+    @property
+    def is_full(self) -> bool:
+        """Whether so many reads wait that the node must refuse new ones."""
+        return self._count >= READS_WAITING_MAX
+
+    @property
+    def waits_to_ask(self) -> bool:
+        """Whether there are reads for which the leader has not been asked yet."""
+        return bool(self._fresh)
+
+    def add(self, waiter: Waiter) -> None:
+        """Let a read wait. `waiter` is called once."""
+        self._fresh.append(waiter)
+        self._count += 1
+
+    def ask(self) -> int:
+        """Make one question of all reads for which nobody has been asked yet, and return its number."""
+        self._number += 1
+        self._asked[self._number] = self._fresh
+        self._fresh = []
+        return self._number
+
+    def answered(self, number: int, index: int | None, applied: int) -> None:
+        """Take the leader's answer to a question. `index` is None if the leader could not confirm any."""
+        waiters = self._asked.pop(number, [])
+        if index is None:
+            self._finish(waiters, False)
+        elif index <= applied:
+            self._finish(waiters, True)
+        else:
+            heapq.heappush(self._for_index, (index, number, waiters))
+
+    def applied(self, index: int) -> None:
+        """Answer the reads that waited until this replica had applied the entry `index`."""
+        while self._for_index and self._for_index[0][0] <= index:
+            self._finish(heapq.heappop(self._for_index)[2], True)
+
+    def leader_changed(self) -> None:
+        """Fail the reads whose question is not answered yet, because the node that was asked may never answer."""
+        asked, self._asked = self._asked, {}
+        for waiters in asked.values():
+            self._finish(waiters, False)
+
+    def fail_fresh(self) -> None:
+        """Fail the reads for which nobody has been asked, because there is no leader."""
+        fresh, self._fresh = self._fresh, []
+        self._finish(fresh, False)
+
+    def fail_all(self) -> None:
+        """Fail every read that waits, because the node stops."""
+        self.fail_fresh()
+        self.leader_changed()
+        for _, _, waiters in self._for_index:
+            self._finish(waiters, False)
+        self._for_index.clear()
+
+    def _finish(self, waiters: list[Waiter], good: bool) -> None:
+        self._count -= len(waiters)
+        for waiter in waiters:
+            waiter(good)
+
+
+class HandOverRequest(NamedTuple):
+    """What a node asks of the owner of a session whose client has arrived there."""
+
+    session_id: str
+    nonce: int | None
+    deadline_ms: int | None = None  # the cluster time after which the move must not begin
+    is_certain: bool = False  # whether the client's packets are known to arrive only at the node that asks
+    epoch: int | None = None  # the one under which the node that asks has seen the session
+
+
+class HandOverAnswer(NamedTuple):
+    """What an owner answers to a node that asks for a session. An empty reason means that it has handed it over.
+
+    The form of a refusal tells how far the owner has come, and all releases keep to it. What the owner refuses by
+    itself has a detail, unless it is a replay. A refusal of the machine has only a time to ask again. A bare reason is
+    that of an OutcomeUnknown.
+    """
+
+    reason: str
+    detail: str = ""
+    retry_after_ms: int = 0  # when it makes sense to ask again; 0 if that never does
+
+    @property
+    def may_have_frozen(self) -> bool:
+        """Whether the owner may have frozen the session before it met this refusal."""
+        return not self.detail and self.reason != Reason.REPLAY_DETECTED
+
+    @property
+    def is_undecided(self) -> bool:
+        """Whether the move may still happen."""
+        return self.may_have_frozen and not self.retry_after_ms
+
+
+HandOverWaiter = Callable[[HandOverAnswer | None], object]
+HandOver = Callable[[str, HandOverRequest, Callable[[HandOverAnswer], None]], None]  # peer, request, answer
+
+
+class Links(Protocol):
+    """The connections to the other nodes, as the core uses them. No method blocks or raises."""
+
+    def send(self, peer_id: str, payload: bytes) -> bool:
+        """Queue a message to a peer. Returns False if it will certainly not arrive."""
+
+    def flush(self) -> None:
+        """Write all queued messages now."""
+
+    def drop(self, peer_id: str) -> None:
+        """Close the connection to a peer, because it has sent something that is no valid message."""
+
+    def follow(self, addresses: Mapping[str, tuple[Address, ...]]) -> None:
+        """Connect with exactly these nodes from now on. Each has the addresses to try in order."""
+
+    def greet_again(self) -> None:
+        """End all connections and connect again, because this node has learned its cluster id and must say so.
+
+        The former connections deliver nothing any more from this moment on. Their ends are reported later.
+        """
+
+
+class PeerExchange:
+    """Sends this node's operations, reads and sums to other nodes, and answers theirs.
+
+    Only the node's event loop uses it.
+    """
+
+    def __init__(self, core: Core, links: Links) -> None:
+        self._core = core
+        self._node_id = core.node_id
+        self._incarnation = core.incarnation
+        self._raft = core.raft
+        self._links = links
+        self._agreement = core.agreement
+        self._proposals = core.proposals
+        self._reads = core.reads
+        self._peers: dict[str, tuple[int, int]] = {}  # for each connected peer its incarnation, and `_generation` then
+        self._generation = 0  # how many connections have been made or lost so far
+        self._asked_of: tuple[str | None, int, int] | None = None  # leader, term and generation at the last look
+        self.on_hand_over: HandOver = lambda peer_id, request, answer: answer(HandOverAnswer("NODE_STOPPING"))
+        self._hand_overs: dict[int, tuple[str, HandOverWaiter]] = {}  # the owner that was asked, and who waits
+        self._hand_over_number = 0
+        self.on_take_over: Callable[[str, str], object] = lambda node_id, asked_by: None
+        self.resend_at_ns: int | None = None  # when a refused group may be sent again, or None if none was refused
+
+    # --- links -----------------------------------------------------------------------------------------------
+    def link_up(self, peer_id: str, incarnation: int) -> None:
+        """Take note of a new connection to a peer's process."""
+        self._generation += 1
+        self._peers[peer_id] = (incarnation, self._generation)
+
+    def link_down(self, peer_id: str) -> None:
+        """Take note that the connection to a peer has ended."""
+        self._generation += 1
+        self._peers.pop(peer_id, None)
+        for number in [number for number, (owner, _) in self._hand_overs.items() if owner == peer_id]:
+            self._hand_overs.pop(number)[1](None)
+
+    # --- ops -------------------------------------------------------------------------------------------------
+    def follow_leader(self, now: int) -> None:
+        """Send everything again that is not answered, if the leader or a connection has changed, or a refusal is over.
+
+        What was sent to the former leader or over a lost connection may never have arrived.
+        """
+        leader = (self._raft.leader_id, self._raft.term, self._generation)
+        refused = self.resend_at_ns is not None and now >= self.resend_at_ns
+        if leader != self._asked_of:
+            if self._asked_of is None or leader[:2] != self._asked_of[:2]:
+                self._log_leader()
+                self._core.membership.asked.clear()  # Nobody knows what becomes of them.
+            self._asked_of = leader
+            self._reads.leader_changed()
+            if self._agreement.newest is not None:
+                self.tell_sum(self._agreement.newest)
+        elif not refused:
+            return
+        self.resend_at_ns = None
+        self._proposals.send_again()
+
+    def _log_leader(self) -> None:
+        """Log who leads now. A node without peers is always its own leader, so there that is no news."""
+        leader = self._raft.leader_id
+        term = self._raft.term
+        if not self._raft.peer_ids:
+            return
+        if leader is None:
+            log.info("%s knows no leader in term %d and waits for an election", self._node_id, term)
+        elif leader == self._node_id:
+            log.info("%s is the leader of term %d", self._node_id, term)
+        else:
+            log.info("%s follows %s, the leader of term %d", self._node_id, leader, term)
+
+    def take_group(self, ops_max: int, bytes_max: int) -> tuple[bytes, int]:
+        """Return the next group of this node's operations, packed, and how many they are. It may be empty."""
+        ops = self._proposals.take(ops_max, bytes_max)
+        if not ops:
+            return b"", 0
+        return pack_group(self._node_id, self._incarnation, self._proposals.low_seq, ops), len(ops)
+
+    def forward(self) -> None:
+        """Send the operations that wait to the leader, if that is another node."""
+        leader = self._raft.leader_id
+        if leader is None or leader == self._node_id or self.resend_at_ns is not None:
+            return
+        limits = self._core.config.limits
+        while True:
+            group, _ = self.take_group(limits.batch_ops_max, limits.entry_bytes_max // 2)
+            if not group:
+                return
+            self.send(leader, {"type": "forward", "group": group})
+
+    # --- reads -----------------------------------------------------------------------------------------------
+    def ask_reads(self) -> None:
+        """Ask the leader for one index for all reads that wait."""
+        if not self._reads.waits_to_ask:
+            return
+        leader = self._raft.leader_id
+        if leader is None:
+            self._reads.fail_fresh()
+        elif leader != self._node_id:
+            self.send(leader, {"type": "read_request", "number": self._reads.ask()})
+        elif self._raft.is_leader_ready:
+            number = self._reads.ask()
+            if self._raft.read_index(lambda index: self._read_confirmed(number, index)):
+                self._raft.step()
+            else:
+                self._reads.answered(number, None, 0)
+
+    def _read_confirmed(self, number: int, index: int | None) -> None:
+        self._reads.answered(number, index, self._raft.last_applied)
+
+    def _on_read_request(self, peer_id: str, number: int) -> None:
+        link = self._peers.get(peer_id)
+
+        def answer(index: int | None) -> None:
+            if link == self._peers.get(peer_id):  # Otherwise another process may run there, with questions of its own.
+                confirmed = int(index is not None)
+                if index is not None:
+                    self._raft.want_commit(peer_id, index)
+                self.send(peer_id, {"type": "read_response", "number": number, "ok": confirmed, "index": index or 0})
+
+        if not self._raft.read_index(answer):
+            answer(None)
+
+    # --- sessions --------------------------------------------------------------------------------------------
+    def ask_hand_over(self, owner: str, request: HandOverRequest, deliver: HandOverWaiter) -> None:
+        """Ask the owner of a session to hand it over to this node.
+
+        `deliver` gets None if the request has left and no answer can come.
+        """
+        if owner not in self._peers:
+            deliver(HandOverAnswer("OWNER_STILL_LIVE", f"{owner} cannot be reached, and its lease has not ended"))
+        elif len(self._hand_overs) >= HAND_OVERS_MAX:
+            deliver(HandOverAnswer("OVERLOADED", "too many sessions are being fetched", HAND_OVER_AGAIN_MS))
+        else:
+            self._hand_over_number += 1
+            number = self._hand_over_number
+            self._hand_overs[number] = owner, deliver
+            message = {
+                "type": "hand_over",
+                "number": number,
+                "session_id": request.session_id.encode(),
+                "nonce": 0 if request.nonce is None else request.nonce + 1,
+                "deadline_ms": request.deadline_ms or 0,
+                "is_certain": int(request.is_certain),
+                "epoch": request.epoch or 0,
+            }
+            self.send(owner, message)
+
+    def _on_hand_over(self, peer_id: str, message: Mapping[str, Any]) -> None:
+        link = self._peers.get(peer_id)
+
+        def answer(refusal: HandOverAnswer) -> None:
+            if link == self._peers.get(peer_id):  # Otherwise another process may run there, with questions of its own.
+                reason = refusal.reason.encode()
+                detail = refusal.detail.encode()[:DETAIL_BYTES_MAX]
+                told = {"reason": reason, "detail": detail, "retry_after_ms": refusal.retry_after_ms}
+                self.send(peer_id, {"type": "hand_over_response", "number": message["number"], **told})
+
+        request = HandOverRequest(
+            session_id=bytes(message["session_id"]).decode("ascii", "replace"),
+            nonce=message["nonce"] - 1 if message["nonce"] else None,
+            deadline_ms=message.get("deadline_ms") or None,
+            is_certain=bool(message.get("is_certain")),
+            epoch=message.get("epoch") or None,
+        )
+        self.on_hand_over(peer_id, request, answer)
+
+    def _on_hand_over_response(self, peer_id: str, message: Mapping[str, Any]) -> None:
+        owner, deliver = self._hand_overs.get(message["number"], (None, None))
+        if deliver is not None and owner == peer_id:
+            del self._hand_overs[message["number"]]
+            reason, detail = (bytes(message[name]).decode("utf-8", "replace") for name in ("reason", "detail"))
+            deliver(HandOverAnswer(reason, detail, message["retry_after_ms"]))
+
+    # --- sums ------------------------------------------------------------------------------------------------
+    def tell_sum(self, state_sum: StateSum) -> None:
+        """Send a sum over this node's state to all other nodes."""
+        self.tell_all({"type": "state_sum", **state_sum._asdict()})
+
+    def tell_all(self, message: Mapping[str, object]) -> None:
+        """Send a message of this module to all other nodes."""
+        for peer in self._raft.peer_ids:
+            self.send(peer, message)
+
+    # --- messages --------------------------------------------------------------------------------------------
+    def receive(self, peer_id: str, data: bytes) -> None:
+        """Take one message of another node.
+
+        Raises MalformedMessage if the bytes are no valid message, and ReplicaDiverged if this node's state is wrong.
+        """
+        message = PROTOCOL.decode(data)
+        kind = message["type"]
+        if kind == "forward":
+            self._on_forward(peer_id, message)
+        elif kind == "forward_refused":
+            if peer_id == self._raft.leader_id:
+                self.resend_at_ns = self._core.clock.now_ns() + RESEND_AFTER_NS
+        elif kind == "read_request":
+            self._on_read_request(peer_id, message["number"])
+        elif kind == "read_response":
+            self._read_confirmed(message["number"], message["index"] if message["ok"] else None)
+        elif kind == "state_sum":
+            state_sum = StateSum(message["index"], message["total"], message["origin"])
+            self._agreement.note(peer_id, self._raft.peers[peer_id].store_id, state_sum)
+        elif kind == "hand_over":
+            self._on_hand_over(peer_id, message)
+        elif kind == "hand_over_response":
+            self._on_hand_over_response(peer_id, message)
+        elif kind == "take_over":
+            self.on_take_over(message["node"].decode(errors="replace"), message["asked_by"].decode(errors="replace"))
+        else:
+            self._core.membership.receive(peer_id, message)
+
+    def _on_forward(self, peer_id: str, message: Mapping[str, Any]) -> None:
+        incarnation, _ = self._peers.get(peer_id, (-1, 0))
+        if not self._core.leader.accept_forwarded(message["group"], peer_id, incarnation):
+            self.send(peer_id, {"type": "forward_refused"})
+
+    def send(self, peer_id: str, message: Mapping[str, object]) -> None:
+        """Send a message of this module to another node. It leaves at the end of the present step."""
+        data = PROTOCOL.encode(message, self._raft.journal.level)
+        if data:
+            self._links.send(peer_id, data)

@@ -1,0 +1,562 @@
+"""Operations on their way from a caller to the log and back.
+
+`Requests` checks what a caller gave against the definition of the operation and against cluster.conf. `why_refused`
+says why this node takes no operation right now. Both come before anything is proposed, so an operation that they refuse
+certainly has no effect.
+
+`Proposals` holds the operations that this node has taken. Each gets a number, and this node sends it to the leader. If
+the leader is lost, the node sends the operation again to the next one. No message brings an answer back, because an
+answer could get lost. Instead, every node applies the log to its own replica, and when this node's replica applies an
+operation of its own, its result is the answer.
+
+Sending twice is safe, because the machine applies each number only once. Giving up is possible, because each operation
+has a deadline in cluster time. The machine refuses what it first sees in an entry that was made after the deadline.
+
+So a caller learns one of three things, and `error_of` makes the errors that tell it:
+
+- The operation was decided, and this is its result.
+- It will never be applied. Either it was never sent, or this replica's clock has passed the deadline without having
+  seen it.
+- The outcome is unknown, because the caller's time was up before either was certain. The node remembers such an
+  operation until it is decided, and `outcome` tells what became of it.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import OrderedDict, deque
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from raftstore import ops
+from raftstore.config import ClusterConfig
+from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
+from raftstore.members import ClusterMap
+from raftstore.store.ownership import to_session
+from raftstore.store.ownership.batches import pack_op
+from raftstore.store.ownership.nodes import TABLE_ENTRIES_MAX
+from raftstore.types import OpId, Reason
+
+if TYPE_CHECKING:
+    from raftstore.store.core.core import Core
+
+GROUPS_IN_FLIGHT_MAX = 4  # With so many groups on their way, operations gather for the next one.
+UNKNOWN_OPS_MAX = 65_536  # how many operations of unknown outcome are remembered. With so many, no new one is taken.
+UPKEEP_OPS_MAX = 8_192  # how many operations are taken beyond the limits for callers, see raftstore/store/node/upkeep.py
+DECIDED_OPS_MAX = 4_096  # how many results are kept for `outcome`, after their callers had heard "unknown"
+
+SEQ_BITS: Final = 63  # enough for the number of every operation
+SEQ_MASK: Final = (1 << SEQ_BITS) - 1
+TTL_MAX: Final = "sessions.ttl_max_ms"
+_MOVES: Final = (ops.migrate, ops.freeze, ops.failover)  # these give a session to another node
+_TABLE_CHANGES: Final = (ops.change_table, ops.change_table_in_bulk)
+
+# With these reasons a node refuses before it has proposed anything. So the operation has no effect, now or later.
+BEFORE_PROPOSAL = frozenset(
+    {
+        Reason.NO_QUORUM,
+        Reason.LEASE_LOST,
+        Reason.NODE_STOPPING,
+        Reason.OVERLOADED,
+        Reason.CHANGE_REFUSED,
+        Reason.NOT_RELEASED,
+    }
+)
+
+# What a refusal of the ownership machine means, where the reason alone does not say it.
+_MEANING: Final = {
+    Reason.LIMIT_EXCEEDED: "living and ended sessions together have reached sessions.sessions_max, or the time to live "
+    "is above sessions.ttl_max_ms; end sessions that nobody needs, or raise the limit with 'raftstore config set'",
+}
+_MEANING_FOR_TABLE: Final = {
+    Reason.VERSION_MISMATCH: "somebody else has changed the table; read it and decide again",
+    Reason.LIMIT_EXCEEDED: f"the table would have more than {TABLE_ENTRIES_MAX} entries; remove some that nobody needs",
+}
+
+
+class Answer(NamedTuple):
+    """What became of an operation.
+
+    If `decided` is false, nobody here knows yet whether the operation will be applied. Otherwise `reason` is None if it
+    was committed, and says why not if it was not. `record` is the session as the operation left it or found it.
+    """
+
+    decided: bool
+    reason: Reason | None
+    record: Any = None
+    log_index: int = 0
+    detail: str = ""
+    owner: str | None = None  # the node to ask instead, if a sticky node refuses a session of another node
+
+
+_new: Final = tuple.__new__
+
+
+def committed_or_rejected(reason: Reason | None, record: Any, log_index: int) -> Answer:
+    """Return the machine's decision as an Answer. This is faster than the constructor, and every operation needs it."""
+    return _new(Answer, (True, reason, record, log_index, "", None))
+
+
+Callback = Callable[[Answer], object]
+
+
+class Request:
+    """One operation with its fields, as a caller or the node itself wants it.
+
+    Optional fields at the end may be left out. `asked_by` is for the audit trail, see `Node.asked_by`.
+
+    This is no dataclass, because what a dataclass generates is not compiled.
+    """
+
+    __slots__ = (
+        "asked_by",
+        "binds",
+        "deadline_ms",
+        "fields",
+        "gives_up",
+        "is_upkeep",
+        "op",
+        "session_id",
+        "timeout_ms",
+    )
+
+    def __init__(
+        self,
+        op: ops.Operation,
+        fields: tuple[Any, ...] = (),
+        timeout_ms: int | None = None,
+        asked_by: str | None = None,
+    ) -> None:
+        self.asked_by = asked_by
+        self.op = op
+        left_out = len(op.fields) - len(fields)
+        self.fields = fields + (None,) * left_out if left_out else fields
+        self.timeout_ms = timeout_ms  # None stands for `timing.op_timeout_ms` of cluster.conf.
+        self.deadline_ms: int | None = None  # a cluster time after which it must not count, whatever the timeout is
+        self.session_id: str | None = fields[0] if op.is_of_session else None
+        self.binds = op.binding_at > 0 and self.fields[op.binding_at] is not None  # whether it lets this node act
+        self.gives_up = op.gives_up  # whether this node stops acting for the session before it sends the operation
+        self.is_upkeep = False  # whether a gateway, a drain or a takeover asks, see raftstore/store/node/upkeep.py
+
+    def field(self, name: str) -> Any:
+        """Return the value of the field that has this name in the operation's definition."""
+        return self.fields[self.op.position_of(name)]
+
+
+class Requests:
+    """Makes the requests of one node.
+
+    `present_map` returns the cluster map that the node has applied, or None. `asked_by` is who wants the requests, or
+    None if it is the node itself or the program that embeds it.
+    """
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        present_map: Callable[[], ClusterMap | None] = lambda: None,
+        asked_by: str | None = None,
+    ) -> None:
+        self.asked_by = asked_by
+        self.is_upkeep = False
+        self._config = config
+        self._present_map = present_map
+        # The bounds of a time to live, and the cluster map from which they are. Any thread may replace both at once.
+        first = ops.Number("ttl_ms", 1, config.sessions.ttl_max_ms)
+        self._ttl_ms: tuple[ClusterMap | None, ops.Number] = None, first
+        self.timeout_ms = ops.Number("timeout_ms", 1, config.timing.op_timeout_max_ms, optional=True)
+
+    def for_upkeep(self) -> Requests:
+        """Return a maker of the same requests, which an overloaded node takes all the same."""
+        requests = Requests(self._config, self._present_map, self.asked_by)
+        requests.is_upkeep = True
+        return requests
+
+    def make(self, op: ops.Operation, fields: tuple[Any, ...] = (), timeout_ms: Any = None) -> Request:
+        """Return a request for that operation. In place of a time to live or a timeout, None stands for the default.
+
+        Callers may give anything, so the types are `Any`, and the operation's definition decides. If they were
+        declared, the compiled code would check them by itself, raise TypeError, and take True for 1.
+        """
+        if self._config.is_sticky and op in _MOVES:
+            raise InvalidArgument("strategy", "is sticky, and there a session stays at the node that its id names")
+        if self._config.is_sticky and op in ops.REVIVES:
+            problem = "must be left out in the sticky strategy, because there every session gets a new id"
+            raise InvalidArgument("expected_version", problem)
+        if self._config.is_sticky and op in _TABLE_CHANGES:
+            raise InvalidArgument("strategy", "is sticky, and there each node decides alone, so they share no table")
+        if op.ttl_at and (op is not ops.attach or fields[op.ttl_at] is not None):  # `attach` may create nothing.
+            fields = self._with_ttl(fields, op.ttl_at)
+        if op.target_at:
+            self.check_node(fields[op.target_at])
+        op.validate(fields)
+        self.timeout_ms.validate(timeout_ms)
+        request = Request(op, fields, timeout_ms, self.asked_by)
+        request.is_upkeep = self.is_upkeep
+        return request
+
+    def check_node(self, node_id: object) -> None:
+        """Raise InvalidArgument unless the cluster has a node with that id.
+
+        Without a cluster map this node has just started. It refuses the operation for that reason, and cluster.conf may
+        lack nodes that were added later.
+        """
+        now = self._present_map()
+        if now is not None and node_id not in now.node_ids:
+            raise InvalidArgument("to", f"there is no node {node_id!r}. Use one of: {', '.join(now.node_ids)}")
+
+    def _with_ttl(self, fields: tuple[Any, ...], at: int) -> tuple[Any, ...]:
+        ttl_ms = self._config.sessions.ttl_default_ms if fields[at] is None else fields[at]
+        now = self._present_map()
+        known_map, allowed = self._ttl_ms
+        if now is not None and now is not known_map:
+            allowed = ops.Number("ttl_ms", 1, int(dict(now.settings)[TTL_MAX]))
+            self._ttl_ms = now, allowed
+        allowed.validate(ttl_ms)
+        return (*fields[:at], ttl_ms, *fields[at + 1 :])
+
+
+class Ticket:
+    """One operation on its way, from its caller to the log and back.
+
+    The caller makes it, and `Core.submit` takes it. From then on it has two times. The deadline, in cluster time, says
+    until when the machine accepts the operation. The patience, by this node's monotonic clock, says how long the caller
+    waits. It is a little longer, so that the entry that decides has time to arrive.
+    """
+
+    __slots__ = ("answer", "begun_ns", "deadline_ms", "deliver", "epoch", "group", "op", "proposed", "request", "seq")
+
+    def __init__(self, request: Request, deliver: Callback | None = None) -> None:
+        self.request = request
+        self.deliver = deliver  # takes the answer, or None if nobody waits or the caller has left
+        self.answer: Answer | None = None
+        self.seq = 0  # the number of the operation, or 0 as long as the node has not taken it
+        self.op = b""  # the operation as the log holds it
+        self.deadline_ms = 0
+        self.begun_ns = 0  # when the node took it, by its monotonic clock
+        self.epoch: int | None = None  # under which this node acted for the session, if it has stopped for this
+        self.group: _Group | None = None
+        self.proposed = False  # whether it was ever sent. If not, it certainly has no effect.
+
+    def answered(self, answer: Answer) -> None:
+        """Take the answer and pass it on to the caller, if there still is one."""
+        self.answer = answer
+        if self.deliver is not None:
+            self.deliver(answer)
+
+
+class _Group:
+    """Operations that were sent together. When all of them are answered, another group may be sent."""
+
+    __slots__ = ("left",)
+
+    def __init__(self) -> None:
+        self.left = 0  # how many of them are not answered yet
+
+
+class Proposals:
+    """The operations of this process that are not decided yet. Only the node's event loop uses it."""
+
+    def __init__(self, pending_ops_max: int) -> None:
+        self._pending_ops_max = pending_ops_max
+        self.next_seq = 1  # the number that the next operation will get
+        self._pending: dict[int, Ticket] = {}  # operations with a caller that waits, by number, in order
+        self._unsent: deque[Ticket] = deque()  # those of them that must be sent, or sent again
+        # A heap with `patience_ns` and `seq` of each operation in one number, because pairs take longer to compare.
+        self._patience: list[int] = []
+        self._groups_in_flight = 0
+        self._unknown: OrderedDict[int, Ticket] = OrderedDict()  # undecided operations for which nobody waits any more
+        self._decided: OrderedDict[int, Answer] = OrderedDict()  # what has become of such operations
+
+    def __len__(self) -> int:
+        return len(self._pending)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether so many operations are undecided that the node must refuse new ones."""
+        return len(self._pending) >= self._pending_ops_max or len(self._unknown) >= UNKNOWN_OPS_MAX
+
+    @property
+    def has_reserve(self) -> bool:
+        """Whether there is room for one more operation of a gateway, a drain or a takeover."""
+        beyond = max(len(self._pending) - self._pending_ops_max, len(self._unknown) - UNKNOWN_OPS_MAX)
+        return beyond < UPKEEP_OPS_MAX
+
+    @property
+    def unsent_count(self) -> int:
+        """How many operations wait to be sent."""
+        return len(self._unsent)
+
+    @property
+    def has_unsent_work(self) -> bool:
+        """Whether anything but the renewal of the lease waits to be sent."""
+        return any(ticket.request.op is not ops.renew_lease for ticket in self._unsent)
+
+    @property
+    def low_seq(self) -> int:
+        """The number below which this node waits for no answer any more.
+
+        It travels with every group. The machine forgets its results below that number, and refuses such operations from
+        then on.
+        """
+        for seq in self._pending:
+            return seq
+        return self.next_seq
+
+    def submit(self, ticket: Ticket, *, deadline_ms: int, patience_ns: int, begun_ns: int) -> None:
+        """Take an operation, give it the next number and queue it. The caller has checked `is_full` before."""
+        request = ticket.request
+        ticket.seq = seq = self.next_seq
+        self.next_seq += 1
+        ticket.deadline_ms = deadline_ms
+        ticket.begun_ns = begun_ns
+        ticket.op = pack_op(request.op, seq, deadline_ms, request.fields, request.asked_by)
+        self._pending[seq] = ticket
+        if _has_time(ticket):
+            self._unsent.append(ticket)
+        else:
+            self._unsent.appendleft(ticket)
+        heapq.heappush(self._patience, patience_ns << SEQ_BITS | seq)
+
+    def take(self, ops_max: int, bytes_max: int) -> list[bytes]:
+        """Return the next operations to send, packed and in their order, or none if too many are on their way.
+
+        While earlier groups are on their way, operations gather here. So a busy node sends many at once, and a lone
+        caller does not wait for company. The renewal of the lease leaves at once, alone if need be.
+        """
+        if not self._unsent:
+            return []
+        if self._groups_in_flight >= GROUPS_IN_FLIGHT_MAX:
+            if _has_time(self._unsent[0]) or self._unsent[0].seq not in self._pending:
+                return []
+            ops_max = 1
+        packed: list[bytes] = []
+        size = 0
+        group = _Group()
+        while self._unsent and len(packed) < ops_max:
+            ticket = self._unsent[0]
+            if ticket.seq not in self._pending:
+                self._unsent.popleft()  # Its caller has given up, or it was answered before it could be sent again.
+                continue
+            if len(ticket.op) > bytes_max and ticket.request.op is ops.change_table_in_bulk:
+                self._unsent.popleft()  # Entries have become too small for it. It ends with its caller's patience.
+                continue
+            size += len(ticket.op)
+            if size > bytes_max and packed:
+                break
+            self._unsent.popleft()
+            ticket.proposed = True
+            ticket.group = group
+            group.left += 1
+            packed.append(ticket.op)
+        if packed:
+            self._groups_in_flight += 1
+        return packed
+
+    def send_again(self) -> None:
+        """Queue everything unanswered once more, because the leader or the connection to it has changed.
+
+        Some of it may have reached the log already. The machine recognises the numbers and applies nothing twice.
+        """
+        for ticket in self._pending.values():
+            ticket.group = None
+        self._groups_in_flight = 0
+        self._unsent = deque(sorted(self._pending.values(), key=_has_time))
+
+    def settle(self, seq: int, answer: Answer) -> tuple[Ticket | None, bool]:
+        """Take note that this replica has applied operation `seq`.
+
+        Returns the operation, and whether its caller still waits. That is false if the caller was told that the outcome
+        is unknown. The operation is None if it was answered before.
+        """
+        ticket = self._pending.pop(seq, None)
+        if ticket is not None:
+            self._leave_group(ticket)
+            return ticket, True
+        late = self._unknown.pop(seq, None)
+        if late is not None:
+            self._remember(seq, answer)
+        return late, False
+
+    def out_of_patience(self, now_ns: int, clock_ms: int) -> list[tuple[Ticket, Answer]]:
+        """Return the operations whose callers have waited long enough, each with the best answer that is possible now.
+
+        `clock_ms` is the time of the newest entry that this replica has applied. There are three cases:
+
+        - The operation was never sent. It is withdrawn and has no effect.
+        - `clock_ms` is past the deadline. Every later entry is at least as late, so the machine will never accept the
+          operation.
+        - Otherwise nobody can know yet. The operation is remembered until it is decided.
+        """
+        answers: list[tuple[Ticket, Answer]] = []
+        while self._patience and self._patience[0] >> SEQ_BITS <= now_ns:
+            seq = heapq.heappop(self._patience) & SEQ_MASK
+            ticket = self._pending.pop(seq, None)
+            if ticket is None:
+                continue
+            self._leave_group(ticket)
+            if not ticket.proposed:
+                answer = Answer(
+                    True, Reason.NO_QUORUM, detail="no leader was there to take the operation before its deadline"
+                )
+            elif ticket.deadline_ms < clock_ms:
+                answer = Answer(True, Reason.REQUEST_EXPIRED)
+            else:
+                answer = Answer(False, Reason.DEADLINE_PASSED)
+                self._unknown[seq] = ticket
+            answers.append((ticket, answer))
+        return answers
+
+    def decide_unknown(self, clock_ms: int) -> list[Ticket]:
+        """Return the operations of unknown outcome that can never be applied any more.
+
+        This replica's clock has passed their deadlines without having seen them.
+        """
+        dead = [p for p in self._unknown.values() if p.deadline_ms < clock_ms]
+        for ticket in dead:
+            del self._unknown[ticket.seq]
+            self._remember(ticket.seq, Answer(True, Reason.REQUEST_EXPIRED))
+        return dead
+
+    def give_up(self, seq: int) -> None:
+        """Forget the caller of an operation, because it has left. The operation itself may still be applied."""
+        ticket = self._pending.pop(seq, None)
+        if ticket is not None:
+            self._leave_group(ticket)
+            self._unknown[seq] = ticket
+
+    def undecided(self) -> list[int]:
+        """Return the numbers of all undecided operations in order, whether or not somebody waits for them."""
+        return sorted((*self._pending, *self._unknown))
+
+    def give_up_below(self, seq: int) -> list[Ticket]:
+        """Stop waiting for the fate of old operations, because a snapshot has replaced the entries that would tell.
+
+        Returns the operations that were given up. All of them are of unknown outcome. An operation with a caller that
+        waits is not among them, because this node has told the machine to remember its result (`low_seq`).
+        """
+        lost = [p for p in self._unknown.values() if p.seq < seq]
+        for ticket in lost:
+            del self._unknown[ticket.seq]
+            detail = "a snapshot has replaced the entries of the log that would tell"
+            self._remember(ticket.seq, Answer(False, Reason.DEADLINE_PASSED, detail=detail))
+        return lost
+
+    def next_patience_ns(self) -> int | None:
+        """Return when `out_of_patience` must be called next, by this node's clock, or None if nobody waits."""
+        while self._patience and self._patience[0] & SEQ_MASK not in self._pending:
+            heapq.heappop(self._patience)
+        return self._patience[0] >> SEQ_BITS if self._patience else None
+
+    def abandon(self) -> list[Ticket]:
+        """Forget all operations because the node stops, and return those with a caller. Somebody must answer them."""
+        waiting = list(self._pending.values())
+        self._pending = {}
+        self._unsent.clear()
+        self._patience.clear()
+        return waiting
+
+    def outcome(self, seq: int) -> Answer | None:
+        """Return what became of an operation whose caller was told "unknown". None means that nobody remembers it."""
+        if seq in self._unknown or seq in self._pending:
+            return Answer(False, None)
+        return self._decided.get(seq)
+
+    def _remember(self, seq: int, answer: Answer) -> None:
+        self._decided[seq] = answer
+        if len(self._decided) > DECIDED_OPS_MAX:
+            self._decided.popitem(last=False)
+
+    def _leave_group(self, ticket: Ticket) -> None:
+        group = ticket.group
+        if group is not None:
+            ticket.group = None
+            group.left -= 1
+            if group.left == 0:
+                self._groups_in_flight -= 1
+
+
+def _has_time(ticket: Ticket) -> bool:
+    """Whether others may go first. The renewal of the lease is always the next, or a busy node would lose its lease."""
+    op = ticket.request.op
+    return op is not ops.join and op is not ops.renew_lease
+
+
+def error_of(answer: Answer, request: Request, op_id: OpId) -> OutcomeUnknown | Unavailable | Rejected:
+    """Return the error that tells a caller why its operation was not committed."""
+    reason = answer.reason or Reason.DEADLINE_PASSED
+    if not answer.decided:
+        return OutcomeUnknown(op_id, reason, request.session_id)
+    if reason in BEFORE_PROPOSAL:
+        return Unavailable(reason, answer.detail)
+    session = None if answer.record is None else to_session(answer.record)
+    meaning = _MEANING_FOR_TABLE if request.op in _TABLE_CHANGES else _MEANING
+    detail = answer.detail or meaning.get(reason, "")
+    return Rejected(reason, session, owner=answer.owner, detail=detail, session_id=request.session_id)
+
+
+def why_refused(core: Core) -> Unavailable | None:
+    """Return why this node would refuse a caller's operation now, or None if it would take it.
+
+    If there are several reasons, this gives the one that an operator must deal with first. So it looks at the process,
+    the majority, the lease, the disk and the queue in this order. raftstore/store/node/upkeep.py has the exceptions to the
+    last two.
+    """
+    node_id = core.node_id
+    if core.is_stopping and core.stopped is None:
+        return Unavailable(Reason.NODE_STOPPING, f"{node_id} is stopping, so ask another node")
+    if core.stopped is not None or not core.raft.has_quorum:
+        return _out_of_service(core)
+    if core.is_witness:
+        detail = f"{node_id} is a witness, which votes and owns no sessions, so ask another node"
+        return Unavailable(Reason.LEASE_LOST, detail)
+    if not core.lease.is_held:
+        return _disagreement(core) or Unavailable(
+            Reason.LEASE_LOST, f"{node_id} holds no lease at the moment and has asked for one"
+        )
+    if core.config.is_sticky and core.membership.next_of_sticky() is not None:
+        return Unavailable(Reason.LEASE_LOST, f"{node_id} has not stored the settings of its cluster.conf yet")
+    problem = core.why_storage_refuses()
+    if problem is None and core.proposals.is_full:
+        problem = (
+            f"too many operations are undecided, and callers wait for {len(core.proposals)} of them; try again soon, "
+            "or raise limits.pending_ops_max"
+        )
+    return None if problem is None else Unavailable(Reason.OVERLOADED, f"{node_id}: {problem}")
+
+
+def why_unread(core: Core) -> Unavailable | None:
+    """Return why a linearizable read would be refused now, or None if it would be taken.
+
+    A read needs a leader with a majority, and a majority with the same state. It does not need this node's lease.
+    """
+    if core.stopped is not None or not core.raft.has_quorum:
+        return _out_of_service(core)
+    if core.reads.is_full:
+        return Unavailable(Reason.OVERLOADED, f"{core.node_id} has too many reads that wait for the leader")
+    return _disagreement(core)
+
+
+def _disagreement(core: Core) -> Unavailable | None:
+    """Return the refusal of a node whose state may be wrong, or None if a majority agrees with it."""
+    if core.agreement.is_reached:
+        return None
+    detail = f"{core.node_id} waits until a majority of the nodes confirms that its state is right"
+    return Unavailable(Reason.LEASE_LOST, detail)
+
+
+def _out_of_service(core: Core) -> Unavailable:
+    """Return the refusal of a node that has stopped, or that knows no leader. It names the nodes out of reach."""
+    node_id = core.node_id
+    raft = core.raft
+    if core.stopped is not None:
+        return Unavailable(Reason.NODE_STOPPING, f"{node_id} has stopped: {core.stopped}")
+    missing = [peer for peer in raft.peer_ids if not raft.is_connected(peer)]
+    if not raft.cluster_id:
+        detail = core.membership.why_not_begun()
+    elif missing and raft.is_beginning:
+        detail = f"a cluster begins when all of its nodes run, and {node_id} waits for {', '.join(missing)}"
+    elif missing:
+        detail = f"{node_id} knows no leader and is not connected to {', '.join(missing)}"
+    else:
+        detail = f"{node_id} knows no leader at the moment, but an election may be under way"
+    return Unavailable(Reason.NO_QUORUM, detail)

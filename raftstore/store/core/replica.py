@@ -1,0 +1,487 @@
+"""This node's copy of the ownership machine, and what each committed entry means for this process.
+
+Every node applies the same entries in the same order, so all copies are equal. What an entry means differs from node to
+node. `Replica.apply` does this for each entry, without waiting for anything:
+
+1. The machine applies the entry and returns the results of its operations and the sessions that changed.
+2. Sessions that this process has lost are removed from its list (`Owned` in lease.py).
+3. The callers of this node get their answers. If an operation bound a session to this process, the session goes onto
+   the list now.
+4. The application hears what it has lost and what was moved here, and the audit trail gets the events.
+
+The order of steps 2 and 3 matters. One of the answers may renew this node's lease. Then `owns` could say yes for a
+session that the same entry has given to another node, if the session were still on the list.
+
+A session goes onto the list only if all of this is true. The entry bound it to this very process. The caller is told in
+the same moment. No later operation of the entry has taken it away again, and this process is not giving it up. If the
+caller had given up before the entry came, the session stays off the list, unless the application confirms the binding
+(`confirm`).
+
+A later entry may take the session away. When this replica applies that entry, it removes the session from the list.
+lease.py explains why nobody else can act for the session before that, while this node does not know of the entry yet.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import deque
+from collections.abc import Sequence
+from typing import Protocol
+
+from raftstore import ops
+from raftstore.store.core.lease import OWN_TIMEOUT_MS, AnyCore, ClusterClock, Owned
+from raftstore.store.core.proposals import Answer, Proposals, Request, Ticket, committed_or_rejected
+from raftstore.store.ownership.events import Event, RecentEvents
+from raftstore.store.ownership.machine import Machine, Step
+from raftstore.store.ownership.records import (
+    ATTACHED,
+    FROZEN,
+    RECOVERING,
+    SessionRecord,
+    acts_until_ms,
+    is_lost,
+    lease_length_ms,
+)
+from raftstore.store.ownership.sweep import LEFT_OVER, DueIndex
+from raftstore.status import HistogramStatus
+
+COMPARE_EVERY_MS = 60_000  # of cluster time. So often the nodes compare their states, and after each join.
+
+# The time of an entry is rounded down to a millisecond, so the machine may begin to count a lease so much too early.
+STAMP_GRAIN_NS = 1_000_000
+NO_LEASE = (0, 0)
+
+# Reasons that the application hears with `on_fenced`, when this process and not the machine has decided the loss.
+LATE_COMMIT = "LATE_COMMIT"  # The binding was committed after its caller had given up.
+GIVEN_UP = "GIVEN_UP"  # A cancelled caller gave it up, or it was bound while this process gave it up or was leaving.
+SNAPSHOT_INSTALLED = "SNAPSHOT_INSTALLED"  # A snapshot shows that the session was lost, and not why.
+
+LATE_BINDINGS_MAX = 65_536  # Beyond this the oldest one is not detached any more. Nobody acts for its session either.
+TRIES_AT_ONCE_MAX = 256  # how many late bindings one tick detaches, so that callers' operations find room
+
+BUCKETS_S = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
+_BUCKETS_NS = [int(s * 1e9) for s in BUCKETS_S]
+
+
+class Observer(Protocol):
+    """What the rest of the node does with the news of the core. The node's event loop makes all calls."""
+
+    def fenced(self, lost: Sequence[tuple[str, int]], reason: str) -> None:
+        """Called when this node may not act for these (session id, epoch) any more, without having asked for that."""
+
+    def assigned(self, record: SessionRecord) -> None:
+        """Called when another node has moved a session here, or when one stays here although it was given up."""
+
+    def committed_late(self, seq: int, record: SessionRecord) -> None:
+        """Called when a session was bound after its caller had given up. This node does not act for it."""
+
+    def audited(self, index: int, first_number: int, events: list[Event], head: bytes) -> None:
+        """Called for each applied entry with its audit events, which may be none.
+
+        `first_number` is the number of the first event, and `head` is the end of the hash chain after the entry.
+        """
+
+    def node_seen(self, node_id: str, is_gone: bool) -> None:
+        """Called when another node is gone, because it has left or its lease has ended, and when it is back."""
+
+    def report(self, kind: str, detail: str) -> None:
+        """Called for everything that an operator should know."""
+
+    def failed_for_good(self, reason: str, detail: str) -> None:
+        """Called when the node has stopped serving for good. The process should say why and end."""
+
+
+class Replica:
+    """The ownership machine of this node, with everything that an entry changes in this process.
+
+    Only the node's event loop uses it. Other threads may read single records in `machine.sessions`.
+    """
+
+    def __init__(self, core: AnyCore, machine: Machine) -> None:
+        self._core = core
+        self.node_id = core.node_id
+        self.incarnation = core.incarnation
+        self.machine = machine
+        self.due = DueIndex(machine)
+        self.is_joined = False
+        self.gone: frozenset[str] = frozenset()  # the other nodes whose sessions may be taken over
+        self.recent_events = RecentEvents()
+        self.outcomes: dict[tuple[str, str], int] = {}  # for (operation, "committed" or the reason) how often it came
+        self.commit_latency = Histogram()  # from when an operation was submitted to its answer, whatever it is
+        self._local_clock = core.clock
+        self._clock: ClusterClock = core.cluster_clock
+        self._owned: Owned = core.owned
+        self._proposals: Proposals = core.proposals
+        self._observer: Observer = core.observer
+        self._agreement = core.agreement
+        self._agreement.loaded(machine)
+        self._lease_terms = NO_LEASE  # length in ms and drift in ppm of a lease that the present entry grants
+        self.late: deque[SessionRecord] = deque(maxlen=LATE_BINDINGS_MAX)  # those that `detach_again` looks at
+        self._lost: dict[str, dict[tuple[str, int], None]] = {}  # by reason, until the application is told
+        self.last_fence_ms = _last_fence_ms(machine)  # No tombstone of this node has a later fence.
+
+    # --- one entry -----------------------------------------------------------------------------------------
+    def apply(self, index: int, term: int, payload: bytes) -> None:
+        """Apply one committed entry. An entry with an empty payload belongs to Raft alone and changes nothing here."""
+        if not payload:
+            return
+        machine = self.machine
+        first_event = machine.event_seq + 1
+        before_ms = machine.clock_ms
+        applied = machine.apply(index, term, payload)
+        # This must be the same entries on all nodes. A node that is wrong stops here, before it answers its callers.
+        if applied.node_changed or applied.now_ms // COMPARE_EVERY_MS != before_ms // COMPARE_EVERY_MS:
+            self._agreement.compare()
+        # Only a cluster map changes these, and it has an entry of its own. So all renewals of an entry get the same.
+        self._lease_terms = int(machine.params["lease_ttl_ms"]), int(machine.params["max_clock_drift_ppm"])
+        self._take_anchor(applied)
+        now_ns = self._local_clock.now_ns()
+        assigned: list[SessionRecord] = []
+        if self._core.raft.is_leader_ready:
+            # An owner must learn soon what others have done to its sessions.
+            for owner in {changed.owner for changed in applied.changed}:
+                self._core.raft.want_commit(owner, index)
+        # What the entry takes away must leave the list before any caller gets an answer. One of the answers may renew
+        # this node's lease, and `owns` would then say yes for a session that this very entry gave to another node.
+        for changed in applied.changed:
+            # A session that another node owns, and owned before this entry too, cannot be on the list.
+            if changed.owner == self.node_id or changed.owned_since == index:
+                self._note_change(changed, assigned)
+        for node_id, incarnation, results in applied.groups:
+            if node_id == self.node_id and incarnation == self.incarnation:
+                self._clock.is_live = True
+                for seq, (reason, record) in results:
+                    self._settle(seq, committed_or_rejected(reason, record, index), now_ns)
+        self._tell_lost()
+        self._note_gone(index)
+        for transferred in assigned:
+            self._observer.assigned(transferred)
+        if applied.node_changed:
+            self._note_nodes()
+        if applied.due_earlier:
+            self.due.note(applied.due_earlier)
+        self.recent_events.add(first_event, len(applied.events), applied.events_packed)
+        self._observer.audited(index, first_event, applied.events, applied.head)
+
+    def _take_anchor(self, applied: Step) -> None:
+        """Let the cluster clock count on from this entry, unless this node leads and has an anchor.
+
+        The last entries of a dead leader are applied only after the election. If the clock counted from then, the
+        leases of that leader would last longer by the time of the election, and nobody would serve its clients. So the
+        clock counts from when the newest entry was received. A node that has just started does not, because its
+        entries may be from before a stop of the whole cluster, and only a resume batch says how that time counts.
+        """
+        raft = self._core.raft
+        if not self._clock.is_live:
+            self._clock.anchor(applied.now_ms)
+            self._clock.is_live = raft.is_leader_ready and applied.resumed
+        elif not raft.is_leader_ready:
+            self._clock.anchor(applied.now_ms, raft.received_ns)
+
+    def holder_lease_ns(self) -> int:
+        """Return how long a lease lasts for this node if the entry that is being applied has granted it.
+
+        It counts from before this node sent the renewal. The length and the drift bound are those that the machine had
+        at this entry. With others, the machine could regard the lease as ended while this node still acts. The answer
+        is 0 if a snapshot covers the entry, because then nobody knows what the machine had.
+        """
+        ttl_ms, drift_ppm = self._lease_terms
+        return max(0, ttl_ms * (1_000_000 - drift_ppm) - STAMP_GRAIN_NS)
+
+    # --- answers -------------------------------------------------------------------------------------------
+    def _settle(self, seq: int, answer: Answer, now_ns: int) -> None:
+        ticket, waits = self._proposals.settle(seq, answer)
+        if ticket is None:
+            return  # The operation was sent twice, and this is the second copy.
+        self._take_effect(ticket, answer, waits, now_ns)
+        self.finish(ticket, answer, now_ns, waits)
+
+    def _take_effect(self, ticket: Ticket, answer: Answer, waits: bool, now_ns: int) -> None:
+        """Do what the committed operation means for the list of owned sessions. `waits` is false for a late one."""
+        record = answer.record
+        if answer.reason is not None or record is None:
+            return
+        if ticket.request.op is ops.renew:
+            self._owned.renew(record.session_id, record.epoch, self._expires_ns(record, now_ns))
+        elif ticket.request.binds and record.state == ATTACHED:
+            if waits:
+                self._grant(record, now_ns)
+            else:
+                self._tell_lost()  # now, because the application may want this binding, and an earlier loss comes first
+                if self._owned.strike(record.session_id):  # An earlier binding was valid, and this one has replaced it.
+                    self._observer.fenced([(record.session_id, record.epoch)], LATE_COMMIT)
+                self._observer.committed_late(ticket.seq, record)
+
+    def _grant(self, record: SessionRecord, now_ns: int) -> None:
+        """Put a session onto the list, unless it is clear already that this node must not act for it."""
+        if self._is_taken_away(record.session_id, record.epoch):  # by a later operation of the same entry
+            self._lose(record.session_id, record.epoch)
+        elif not self._owned.grant(record.session_id, record.epoch, self._expires_ns(record, now_ns)):
+            self._lose(record.session_id, record.epoch, GIVEN_UP)
+
+    def finish(self, ticket: Ticket, answer: Answer, now_ns: int, waits: bool = True) -> None:
+        """Tell the caller of an operation what became of it, because its fate is known or the caller's time is up.
+
+        `waits` is false if the caller was told before that the outcome is unknown. Then nobody is told now.
+        """
+        request = ticket.request
+        if request.gives_up and answer.decided and request.session_id is not None:
+            self.end_giving_up(request.session_id)  # Not before: an undecided operation may still take effect.
+        outcome = "committed" if answer.decided and answer.reason is None else str(answer.reason or "UNKNOWN")
+        name = request.op.name
+        self.outcomes[name, outcome] = self.outcomes.get((name, outcome), 0) + 1
+        if waits:
+            self.commit_latency.observe_ns(now_ns - ticket.begun_ns)
+            ticket.answered(answer)
+
+    def end_giving_up(self, session_id: str) -> None:
+        """Take note that one reason to give the session up is gone: a proposal is decided, or will never be made.
+
+        If the application has released the session, and it stays after all, this node acts for it again and says so.
+        Nobody else can act for the session then. The state names this very process as the owner, under the epoch under
+        which it acted before. No other proposal of this process that could end that is under way. All others have to
+        wait for the end of this node's lease, as for every session on the list.
+        """
+        epoch = self._owned.end_giving_up(session_id)
+        if epoch and not self._is_taken_away(session_id, epoch):
+            record = self.machine.sessions[session_id]
+            if self._owned.grant(session_id, epoch, self._expires_ns(record, self._local_clock.now_ns())):
+                self._observer.assigned(record)
+
+    def will_refuse(self, request: Request) -> bool:
+        """Return whether the operation names a version that the session has left behind, or a deadline that is over.
+
+        Versions and time only grow, so the machine refuses it whenever it comes. This node need not stop acting for it.
+        """
+        if request.deadline_ms is not None and request.deadline_ms < self.machine.clock_ms:
+            return True
+        record = None if request.session_id is None else self.machine.sessions.get(request.session_id)
+        return record is not None and bool(record.state_version > request.field("expected_version"))
+
+    def _expires_ns(self, record: SessionRecord, now_ns: int) -> int:
+        """Return when the session's time to live ends, by this node's monotonic clock."""
+        return now_ns + (record.expires_at_ms - self._clock.at_ms(now_ns)) * 1_000_000
+
+    def confirm(self, record: SessionRecord) -> bool:
+        """Act for a session that this process has bound, because the application accepts it late or is told again.
+
+        Returns False if anything has happened to the session since, or if this node is giving it up.
+        """
+        current = self.machine.sessions.get(record.session_id)
+        if current != record:
+            return False
+        expires_ns = self._expires_ns(record, self._local_clock.now_ns())
+        return self._owned.grant(record.session_id, record.epoch, expires_ns)
+
+    def detach(self, record: SessionRecord) -> None:
+        """Detach a session that was bound after its caller had given up, unless somebody has changed it since.
+
+        No promise depends on that, because this node does not act for the session in any case.
+        """
+        if self.machine.sessions.get(record.session_id) == record:
+            request = Request(ops.detach, (record.session_id, record.state_version, LATE_COMMIT), OWN_TIMEOUT_MS)
+            self._core.submit(Ticket(request, lambda _: self.late.append(record)))
+
+    def detach_again(self) -> None:
+        """Try again what may have failed. Call this now and then while this node can propose.
+
+        The first try is often refused, because a node learns of such a commit after a partition, when its lease has
+        ended.
+        """
+        for _ in range(min(len(self.late), TRIES_AT_ONCE_MAX)):
+            self.detach(self.late.popleft())
+
+    # --- ownership -----------------------------------------------------------------------------------------
+    def _note_change(self, record: SessionRecord, assigned: list[SessionRecord]) -> None:
+        """Take the session off the list if this node has lost it. Add it to `assigned` if it waits for this node."""
+        session_id = record.session_id
+        mine = record.owner == self.node_id
+        epoch = self._owned.carried_epoch(session_id)
+        if epoch is None and not mine:
+            return  # Most changes concern sessions of other nodes.
+        if mine and record.fence_until_ms > self.last_fence_ms:
+            self.last_fence_ms = record.fence_until_ms
+        if epoch is not None and self._is_taken_away(session_id, epoch):
+            self._owned.strike(session_id)
+            self._lose(session_id, epoch)
+        # A later operation of the same entry may have changed the session again. Only its last state is told.
+        if mine and self.waits_here(record) and self.machine.sessions.get(session_id) == record:
+            assigned.append(record)
+
+    def waits_here(self, record: SessionRecord) -> bool:
+        """Return whether somebody must take up this session of this node, because its client has not left."""
+        if record.state == FROZEN:
+            return self.is_joined and record.transferred
+        is_left_over = record.state == RECOVERING and record.reason in LEFT_OVER
+        return self.is_joined and is_left_over and record.binding is not None
+
+    def _is_taken_away(self, session_id: str, epoch: int) -> bool:
+        """Return whether the machine's present state denies that this process owns the session under that epoch."""
+        record = self.machine.sessions.get(session_id)
+        return (
+            record is None
+            or record.epoch != epoch
+            or record.owner_inc != self.incarnation
+            or record.owner != self.node_id
+            or record.state != ATTACHED
+        )
+
+    def _lose(self, session_id: str, epoch: int, reason: str | None = None) -> None:
+        """Remember to tell the application that it may not act under this epoch any more.
+
+        It is told after the callers have their answers. Without a `reason` it hears the reason of the session's last
+        transition.
+        """
+        if reason is None:
+            record = self.machine.sessions.get(session_id)
+            reason = (None if record is None else record.reason) or "OWNER_CHANGED"
+        self._lost.setdefault(reason, {})[session_id, epoch] = None
+
+    def _tell_lost(self) -> None:
+        """Tell the application what this node has lost, now that the callers have their answers.
+
+        A later operation of the same entry may have bound a session again under the same epoch. Such a session is not
+        lost.
+        """
+        if self._lost:
+            by_reason, self._lost = self._lost, {}
+            for reason, sessions in by_reason.items():
+                lost = [(s, epoch) for s, epoch in sessions if self._owned.epoch_held(s) != epoch]
+                if lost:
+                    self._observer.fenced(lost, reason)
+
+    def _note_gone(self, index: int) -> None:
+        """Tell which nodes are gone or back since the last entry, by the time of this one and not by a local clock.
+
+        So a node that lags behind or is cut off never takes the others for gone. All nodes must learn soon that this
+        entry is committed, because one of them takes over, and until then nobody serves the clients.
+        """
+        nodes = self.machine.nodes
+        now_ms = self.machine.clock_ms
+        gone = frozenset([n.node_id for n in nodes.values() if is_lost(n, now_ms) and n.node_id != self.node_id])
+        if self.is_joined and gone != self.gone:
+            changed = sorted(gone ^ self.gone)
+            self.gone = gone
+            for node_id in nodes:
+                self._core.raft.want_commit(node_id, index)
+            for node_id in changed:
+                if node_id in nodes:  # Otherwise it was removed from the cluster, and so it is not back.
+                    self._observer.node_seen(node_id, node_id in gone)
+
+    def _note_nodes(self) -> None:
+        """Stop this process if a newer one has joined as the same node, or if the cluster has forgotten the node."""
+        node = self.machine.nodes.get(self.node_id)
+        if node is None and self.is_joined:
+            self._core.forgotten()
+        elif node is not None and self.is_joined and node.incarnation != self.incarnation:
+            self._core.superseded()
+
+    def joined(self) -> None:
+        """Take note that the cluster has accepted this process, and tell the application what was moved here before."""
+        self.is_joined = True
+        self._hand_out()
+
+    def _hand_out(self) -> None:
+        for record in self.machine.sessions.in_state(FROZEN):
+            if record.owner == self.node_id and record.transferred:
+                self._observer.assigned(record)
+
+    # --- a whole new state -----------------------------------------------------------------------------------
+    def install(self, machine: Machine, due: DueIndex | None = None) -> None:
+        """Replace the whole state by that of a received snapshot.
+
+        The snapshot does not tell what happened on the way to it. So every session on the list is compared with the new
+        state, and the operations of this node's callers are answered from what the machine remembers. `due` is the
+        index of the sessions that are due. With many sessions it takes long to make, so it can be made on another
+        thread.
+        """
+        self.machine = machine
+        self.due = DueIndex(machine) if due is None else due
+        self.last_fence_ms = _last_fence_ms(machine)
+        self.recent_events = RecentEvents()  # The numbers jump here, and readers rely on there being no gap.
+        self._agreement.loaded(machine)
+        self._lease_terms = NO_LEASE  # Nobody knows which parameters a renewal got that the snapshot covers.
+        self._strike_what_is_lost()
+        self._clock.anchor(machine.clock_ms)
+        self._settle_from(machine)
+        self._tell_lost()
+        self._note_nodes()
+        if self.is_joined:
+            self._hand_out()
+
+    def _strike_what_is_lost(self) -> None:
+        """Take every session off the list that the new state does not give to this process."""
+        lost = [(s, e) for s, e in self._owned.carried() if self._is_taken_away(s, e)]
+        for session_id, _ in lost:
+            self._owned.strike(session_id)
+        if lost:
+            self._observer.fenced(lost, SNAPSHOT_INSTALLED)
+
+    def _settle_from(self, machine: Machine) -> None:
+        """Answer the operations whose entries the snapshot covers.
+
+        The machine remembers the result of an operation until this node says that nobody waits for it. So whoever still
+        waits gets the result. If the machine has forgotten an operation, its caller was told "unknown" before, and it
+        stays unknown. It can never be applied again. An operation that the machine has not seen may still be applied
+        later.
+        """
+        for seq in self._proposals.undecided():
+            result = machine.result_of(self.node_id, self.incarnation, seq)
+            if result is not None:
+                answer = Answer(True, *result, machine.index)
+                self._settle_covered(seq, answer, self._local_clock.now_ns())
+        for ticket in self._proposals.give_up_below(self._closed_below(machine)):
+            request = ticket.request
+            if request.gives_up and request.session_id is not None:
+                self.end_giving_up(request.session_id)
+
+    def _settle_covered(self, seq: int, answer: Answer, now_ns: int) -> None:
+        ticket, waits = self._proposals.settle(seq, answer)
+        if ticket is None:
+            return
+        record = answer.record
+        if record is None or self.machine.sessions.get(record.session_id) == record:
+            self._take_effect(ticket, answer, waits, now_ns)
+        elif ticket.request.binds and waits and answer.reason is None:
+            # The caller hears that its binding was committed. But the session has changed since, so it is lost already.
+            self._owned.strike(record.session_id)  # An earlier binding may still have it on the list.
+            self._lose(record.session_id, record.epoch, SNAPSHOT_INSTALLED)
+        self.finish(ticket, answer, now_ns, waits)
+
+    def _closed_below(self, machine: Machine) -> int:
+        """Return the number below which no operation of this process can be applied any more."""
+        node = machine.nodes.get(self.node_id)
+        if node is not None and node.incarnation == self.incarnation:
+            return machine.remembered[self.node_id].low_seq
+        # If this process had joined and is gone from the state, another one has taken its place.
+        return self._proposals.next_seq if self.is_joined else 0
+
+
+def _last_fence_ms(machine: Machine) -> int:
+    """Return a time that no fence of a tombstone in this state exceeds, without looking at each one."""
+    if not machine.tally.ended:
+        return 0
+    leases_ms = [acts_until_ms(node) for node in machine.nodes.values()]
+    return max([machine.clock_ms + lease_length_ms(machine.params), *leases_ms]) - machine.jumped_ms
+
+
+class Histogram:
+    """Counts how long something takes, in the form that `status()["histograms"]` shows."""
+
+    __slots__ = ("_counts", "_sum_ns")
+
+    def __init__(self) -> None:
+        self._counts = [0] * (len(BUCKETS_S) + 1)
+        self._sum_ns = 0
+
+    def observe_ns(self, duration_ns: int) -> None:
+        """Count one duration in nanoseconds."""
+        self._counts[bisect_left(_BUCKETS_NS, duration_ns)] += 1
+        self._sum_ns += duration_ns
+
+    def as_dict(self) -> HistogramStatus:
+        """Return the upper bounds of the buckets in seconds, the count of each bucket, and the sum in seconds.
+
+        The last bucket has no upper bound, so there is one more count than bounds.
+        """
+        return {"le": list(BUCKETS_S), "counts": list(self._counts), "sum": self._sum_ns / 1e9}

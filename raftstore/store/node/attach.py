@@ -1,0 +1,373 @@
+"""Brings a session to this node, because its client has arrived here.
+
+Nothing here decides who owns what, because the machine judges each operation by itself. So a node that chooses wrongly,
+comes too early or asks twice gets a refusal, and never a session of somebody else.
+
+`Node.attach` looks at the session, asks for the one ordinary operation that leads further, and looks again, until
+the session is bound here or its time is up. Somebody else may be faster between a look and the operation. Then the
+operation names an old version, and the cluster refuses it. So two nodes that want the same session at the same instant
+cannot both get it. If the session has a living owner, only that owner can move it (`fetch.py`).
+
+**The first look** decides what the request is worth. It comes before all waiting. A nonce that is used up then is a
+replay, and one that is used up later has lost a race. A session that a call has seen alive is the only one that the
+call may bind, so no call undoes an end that it has waited for.
+
+**A refusal means that nothing has happened, and that nothing will.** So the caller hears OutcomeUnknown instead if a
+step has had its effect, or if the owner may have begun to move the session. The one exception is a session that has
+ended. Nothing is left of the steps before its end, and OutcomeUnknown would invite a second call, which revives it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from contextlib import AsyncExitStack
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
+from raftstore.store.node.fetch import PASSING, Fetch, lease_left_ms
+from raftstore.store.node.holds import advice
+from raftstore.store.ownership import TERMINATED, SessionRecord, to_session
+from raftstore.store.ownership.gateway_reports import GatewayReport
+from raftstore.store.ownership.records import FROZEN
+from raftstore.store.ownership.sweep import has_stopped
+from raftstore.store.ownership.transitions import standing, succession
+from raftstore.store.ownership.ungated import hold_of
+from raftstore.types import Binding, Reason, Session, SessionState
+
+if TYPE_CHECKING:
+    from raftstore.store.node.node import Node
+
+AGAIN_S = 0.05  # how long `attach` waits before it looks again, for example whether the owner's lease has ended
+
+
+class Terms(NamedTuple):
+    """The further arguments of `Node.attach`. None stands for the default."""
+
+    create: bool | None = None
+    expected_epoch: int | None = None
+    ttl_ms: int | None = None
+    policy: str | None = None
+    value: bytes | None = None
+
+
+class Attachment:
+    """One call of `Node.attach`. It runs on the caller's loop, so that its answer comes before any callback.
+
+    With `is_certain` the client's packets are known to arrive only here, so the owner gives it up however new it is.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        session_id: str,
+        binding: Binding,
+        nonce: int | None,
+        terms: Terms = Terms(),  # noqa: B008 - it cannot be changed
+        *,
+        is_certain: bool = False,
+    ) -> None:
+        self._node = node
+        self._runtime = node._runtime
+        self._session_id = session_id
+        self._binding = binding
+        self._nonce = nonce
+        self._terms = terms
+        self._may_create = terms.create is not False and terms.expected_epoch is None and not node.config.is_sticky
+        self._fetch = Fetch(node, session_id, nonce, is_certain)
+        self._until_ns = 0
+        # One id can have many sessions, one after the other. The time of their creation tells them apart.
+        self._first_life: int | None = None  # the one that the first look has found
+        self._life: int | None = None  # the only one that this call may bind, once that is known
+        self._was_fresh = True  # whether the nonce was unused at the first look
+        self._has_begun = False  # whether a step has had its effect
+        self._obstacle: Rejected | None = None  # why the last step was not possible yet. It is raised at the deadline.
+        self._on_record: Exception | None = None  # the last refusal that an operation has audited or counted
+
+    async def run(self, timeout_ms: int) -> Session:
+        """Return the session when it is bound here, or raise Rejected with the time after which to try again.
+
+        If that fails halfway, this raises OutcomeUnknown, because a refusal would say that nothing has happened. Its
+        `op_id` has the number 0 then, because the fate of one operation would not tell what became of the whole.
+        """
+        self._until_ns = self._runtime.clock.now_ns() + timeout_ms * 1_000_000
+        try:
+            return await self._attach()
+        except OutcomeUnknown as unknown:
+            if not self._has_begun and not self._fetch.is_in_doubt:
+                raise
+            reason = unknown.reason
+        except (Rejected, Unavailable) as refusal:
+            if await self._may_refuse(refusal):
+                if refusal is not self._on_record:
+                    self._runtime.count_refusal(refusal.reason)
+                self._runtime.add_owner_address(refusal)
+                raise
+            reason = Reason.DEADLINE_PASSED if refusal is self._obstacle and self._is_late() else refusal.reason
+        record = self._record()
+        session = None if record is None else to_session(record)
+        raise OutcomeUnknown(self._runtime.op_id(0), reason, self._session_id, session=session)
+
+    async def _may_refuse(self, refusal: Rejected | Unavailable) -> bool:
+        """Return whether it is certain that nothing is left of this call, and that nothing will follow from it."""
+        if isinstance(refusal, Rejected) and _tells_of_the_end(refusal):
+            return await self._fetch.is_over(self._look)
+        if self._has_begun:
+            return False
+        return await self._fetch.is_over(self._look) and not await self._fetch.may_have_frozen()
+
+    async def _attach(self) -> Session:
+        self._judge_request(await self._look(self._left_ms()))
+        while True:
+            async with AsyncExitStack() as stack:
+                turn = self._runtime.turns.take(self._session_id, self._left_ms() / 1_000, self._nonce)
+                try:
+                    await stack.enter_async_context(turn)
+                except TimeoutError:
+                    if self._is_late():
+                        raise self._why_no_turn() from None
+                    continue  # The loop's timer was earlier than the node's clock.
+                if session := await self._steps():
+                    return session
+
+    async def _steps(self) -> Session | None:
+        """Take one step after the other. Returns None if a call with a higher nonce is to go first."""
+        record = self._record()
+        while True:
+            self._check(record)
+            if not self._has_begun and self._runtime.turns.is_overtaken(self._session_id, self._nonce):
+                return None
+            if self._obstacle is not None and self._is_late():
+                raise self._obstacle
+            if session := await self._try_step(record):
+                return session
+            try:
+                record = await self._look(self._left_ms())
+            except Unavailable:
+                if self._obstacle is None or not self._is_late():
+                    raise
+                raise self._obstacle from None  # There was no time left for another look.
+
+    async def _try_step(self, record: SessionRecord | None) -> Session | None:
+        """Return the session if this step has bound it here, and None when it is time for the next look."""
+        try:
+            session = await self._next_step(record)
+        except Rejected as refusal:
+            has_changed = self._record() != record
+            was_slower = has_changed and refusal is self._on_record and refusal.reason is Reason.OWNERSHIP_CONFLICT
+            if refusal.reason not in PASSING and not was_slower:
+                raise
+            refusal.retry_after_ms = self._retry_after_ms(record)
+            self._obstacle = refusal
+            if has_changed:
+                return None
+        else:
+            self._has_begun = True
+            self._life = session.created_at_ms
+            if session.state is not SessionState.ATTACHED:
+                return None
+            if self._node.owns(self._session_id, session.epoch) or self._is_late():
+                return session
+            # A move was under way when the binding was committed, so the node does not act for the session yet.
+        await asyncio.sleep(min(AGAIN_S, self._left_ms() / 1_000))
+        return None
+
+    def _retry_after_ms(self, record: SessionRecord | None) -> int:
+        lease_ms = 0 if record is None else lease_left_ms(self._runtime, record.owner)
+        return max(lease_ms, int(AGAIN_S * 1_000))
+
+    # --- looking ------------------------------------------------------------------------------------------------------
+    async def _look(self, left_ms: int) -> SessionRecord | None:
+        try:
+            await self._node.get(self._session_id, timeout_ms=left_ms)
+        except Rejected as refusal:
+            if refusal.reason is not Reason.SESSION_NOT_FOUND or self._runtime.config.is_sticky:
+                raise
+        return self._record()
+
+    def _record(self) -> SessionRecord | None:
+        return self._runtime.machine.sessions.get(self._session_id)
+
+    def _now_ms(self) -> int:
+        return max(self._runtime.machine.clock_ms, self._runtime.core.cluster_clock.now_ms())
+
+    def _left_ms(self) -> int:
+        return max(1, (self._until_ns - self._runtime.clock.now_ns()) // 1_000_000)
+
+    def _is_late(self) -> bool:
+        return self._runtime.clock.now_ns() >= self._until_ns
+
+    # --- refusals for good --------------------------------------------------------------------------------------------
+    def _judge_request(self, record: SessionRecord | None) -> None:
+        """Judge by the first look, which alone can tell a replay and a wrong epoch from a race."""
+        self._first_life = None if record is None else record.created_at_ms
+        self._check_life(record)
+        if record is None:
+            return
+        if self._terms.expected_epoch not in (None, record.epoch):
+            detail = f"the request is for epoch {self._terms.expected_epoch}"
+            raise Rejected(Reason.EPOCH_MISMATCH, to_session(record), detail=detail)
+        self._was_fresh = not self._is_used_up(record)
+        self._check_nonce(record)
+
+    def _check(self, record: SessionRecord | None) -> None:
+        """Raise the refusal that no later look would change, if there is one."""
+        self._check_life(record)
+        if record is not None:
+            self._check_nonce(record)
+
+    def _check_life(self, record: SessionRecord | None) -> None:
+        """Refuse a session that has ended during this call, and one that this call would have to create but may not."""
+        if self._life is None and record is not None and not self._may_replace(record):
+            self._life = record.created_at_ms
+        if self._life is None:
+            if not self._may_create:
+                raise Rejected(Reason.SESSION_NOT_FOUND, session_id=self._session_id)
+        elif record is None:
+            raise Rejected(Reason.SESSION_TERMINATED, session_id=self._session_id)
+        elif record.state == TERMINATED:
+            raise Rejected(Reason.SESSION_TERMINATED, to_session(record))
+        elif record.created_at_ms != self._life:
+            detail = "it has ended during this call, and somebody else has begun it again"
+            raise Rejected(Reason.SESSION_TERMINATED, to_session(record), detail=detail)
+
+    def _may_replace(self, record: SessionRecord) -> bool:
+        """Return whether this session had ended before the call, and the call may begin it again."""
+        is_from_before = record.created_at_ms == self._first_life
+        return self._may_create and is_from_before and standing(record, self._now_ms()) is not None
+
+    def _check_nonce(self, record: SessionRecord) -> None:
+        if not self._is_used_up(record) or self._is_repeated(record):
+            return
+        if self._was_fresh:
+            detail = "another request of the client, with this nonce or a higher one, was faster"
+            raise Rejected(Reason.OWNERSHIP_CONFLICT, to_session(record), detail=detail)
+        detail = f"the last nonce was {record.nonce}"
+        raise Rejected(Reason.REPLAY_DETECTED, to_session(record), detail=detail)
+
+    def _is_used_up(self, record: SessionRecord) -> bool:
+        return self._nonce is not None and self._nonce <= record.nonce
+
+    def _is_repeated(self, record: SessionRecord) -> bool:
+        """Return whether the session is bound here just as this call wants it."""
+        is_bound_so = record.owner == self._node.node_id and to_session(record).binding == self._binding
+        return is_bound_so and self._nonce in (None, record.nonce)
+
+    def _why_no_turn(self) -> Rejected | Unavailable:
+        """Return why the time has run out while others had the turn."""
+        record = self._record()
+        self._check(record)
+        if self._obstacle is not None:
+            return self._obstacle
+        if record is not None and (refusal := self._why_too_early(record)):
+            refusal.retry_after_ms = self._retry_after_ms(record)
+            return refusal
+        detail = f"{self._node.node_id} is still bringing session {self._session_id} here for somebody else; try again"
+        return Unavailable(Reason.OVERLOADED, detail)
+
+    # --- steps --------------------------------------------------------------------------------------------------------
+    async def _next_step(self, record: SessionRecord | None) -> Session:
+        """Do what leads further from this state of the session. Returns the session as that has left it."""
+        node = self._node
+        session_id = self._session_id
+        if self._runtime.lacks_gate and not self._has_reported_no_gate():
+            detail = f"the others do not know yet that {node.node_id} has no gate"
+            raise Rejected(Reason.OWNER_STILL_LIVE, detail=detail, session_id=session_id)
+        if record is None:
+            return await self._create(None)
+        session = to_session(record)
+        nonce = self._nonce
+        if self._is_repeated(record):
+            if node.owns(session_id, session.epoch):
+                return session
+            nonce = None  # An earlier attempt has used it up.
+        if refusal := self._why_too_early(record):
+            raise refusal
+        if session.state is SessionState.TERMINATED:
+            return await self._create(record)
+        if record.owner != node.node_id:
+            return await self._take(session)
+        version = record.state_version
+        left_ms = self._left_ms()
+        if session.state is SessionState.FROZEN:
+            step = node.resume(session_id, expected_version=version, binding=self._early_binding, timeout_ms=left_ms)
+        else:
+            step = node.reattach(
+                session_id, expected_version=version, binding=self._binding, nonce=nonce, timeout_ms=left_ms
+            )
+        return await self._propose(step)
+
+    @property
+    def _early_binding(self) -> Binding | None:
+        """Only a reattach takes a nonce. So with one, all other operations bring the session here without a binding.
+
+        A session begins with the nonce 0, so for that one no reattach is needed.
+        """
+        return None if self._nonce else self._binding
+
+    async def _create(self, ended: SessionRecord | None) -> Session:
+        step = self._node.create(
+            self._session_id,
+            binding=self._early_binding,
+            ttl_ms=self._terms.ttl_ms,
+            policy=self._terms.policy,
+            value=self._terms.value,
+            expected_version=None if ended is None else ended.state_version,
+            timeout_ms=self._left_ms(),
+        )
+        return await self._propose(step)
+
+    async def _take(self, session: Session) -> Session:
+        """Get the session from another node."""
+        if lease_left_ms(self._runtime, session.owner):
+            await self._fetch.ask(session, self._left_ms())
+            return session._replace(state=SessionState.FROZEN)
+        if session.policy == "terminate":
+            # The machine accepts a failover that is faster than the sweep. Then the session would outlive its owner.
+            detail = 'its owner is lost, and its policy is "terminate"'
+            raise Rejected(Reason.SESSION_EXPIRED, session, detail=detail)
+        step = self._node.failover(
+            self._session_id,
+            expected_version=session.state_version,
+            binding=self._early_binding,
+            timeout_ms=self._left_ms(),
+        )
+        return await self._propose(step)
+
+    async def _propose(self, step: Awaitable[Session]) -> Session:
+        try:
+            return await step
+        except (Rejected, Unavailable) as refusal:
+            self._on_record = refusal
+            raise
+
+    def _has_reported_no_gate(self) -> bool:
+        report = GatewayReport.read(self._runtime.machine.table, self._node.node_id)
+        return report.is_from(self._runtime.incarnation) and not report.has_gate
+
+    def _why_too_early(self, record: SessionRecord) -> Rejected | None:
+        """Return the refusal that the next operation would get now. To ask anyway would only fill the audit trail."""
+        machine = self._runtime.machine
+        me = self._node.node_id
+        session = to_session(record)
+        now_ms = self._now_ms()
+        hold = hold_of(machine, me, record, now_ms)
+        if hold is not None and (record.state == TERMINATED or hold.reason is not Reason.OWNER_STILL_LIVE):
+            return Rejected(hold.reason, session, detail=advice(hold))
+        if self._runtime.owned.is_giving_up(record.session_id):
+            # The node would not act for a new binding, and its version would make the cluster refuse what is under way.
+            return Rejected(Reason.SESSION_FROZEN, session, detail=f"{me} is just giving the session up")
+        if record.state == TERMINATED:
+            reason = None if has_stopped(record, now_ms, machine.jumped_ms) else Reason.OWNER_STILL_LIVE
+        else:
+            reason = standing(record, now_ms)  # The sweep has to end it first.
+            if reason is None and record.owner == me and (own := machine.nodes.get(me)) is not None:
+                is_leaving = record.state == FROZEN and not record.transferred
+                reason = Reason.SESSION_FROZEN if is_leaving else succession(own, record, now_ms)
+        return None if reason is None else Rejected(reason, session)
+
+
+def _tells_of_the_end(refusal: Rejected) -> bool:
+    """Return whether the session has ended, and has not begun again."""
+    is_gone = refusal.session is None or refusal.session.state is SessionState.TERMINATED
+    return refusal.reason is Reason.SESSION_TERMINATED and is_gone

@@ -1,0 +1,248 @@
+"""Empties a node. Its sessions move to the others, or in the sticky strategy they end where they are."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import TYPE_CHECKING
+
+from raftstore import ops
+from raftstore.store.core.proposals import Request, Requests
+from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
+from raftstore.store.node.migration import migrate
+from raftstore.store.node.session_lists import (
+    for_each,
+    living,
+    living_sessions,
+    usable,
+)
+from raftstore.store.node.successors import owner_of, successors
+from raftstore.store.node.upkeep import why_not_taken
+from raftstore.store.ownership import to_session
+from raftstore.store.ownership.records import FROZEN, SessionRecord
+from raftstore.status import DrainProgress
+from raftstore.types import Reason
+
+if TYPE_CHECKING:
+    from raftstore.store.node.runtime import Runtime
+
+MOVE_TRIES = 8  # how often a drain tries to move one session, while the session or its target changes
+FETCH_S = 0.005  # how much longer a drain waits for each session that another node is to fetch
+FETCH_LOOK_S = 0.1  # how often a drain looks which sessions other nodes have fetched
+THAW_LOOK_S = 0.05  # how often a drain looks whether a frozen session can be moved
+THAW_GRACE_S = 5.0  # how long it waits for that beyond sessions.freeze_timeout_ms
+CHANGED_MEANWHILE = (Reason.VERSION_MISMATCH, Reason.OWNERSHIP_CONFLICT, Reason.NODE_DRAINING, Reason.NODE_NOT_LIVE)
+ENDED = (Reason.SESSION_EXPIRED, Reason.SESSION_TERMINATED)
+END_AGAIN_S = 1.0  # how long a sticky node waits before it tries again to end the sessions that are left
+
+
+class Drain:
+    """Moves every session of this node to the others, as often as somebody asks for it."""
+
+    def __init__(self, node: Runtime) -> None:
+        self._node = node
+        self._requests = node.requests
+        self._progress: DrainProgress | None = None
+
+    def progress(self) -> DrainProgress | None:
+        """Return how far the last drain is, for the node's status. None means that there was none."""
+        return None if self._progress is None else self._progress.copy()
+
+    async def run(self, requests: Requests, end_in_ms: int | None) -> DrainProgress:
+        """Let the node take no new sessions, and move the ones that it has to the live nodes.
+
+        Raises Rejected if there is no other live node. A session that cannot be moved is counted as failed.
+
+        The machine gives a draining node no more sessions. So the list is whole if it is made after that commit. It
+        includes sessions that are just arriving from another node.
+        """
+        node = self._node
+        if end_in_ms is not None:
+            raise InvalidArgument("end_in_ms", "is for the sticky strategy only, because here the sessions move")
+        if self._progress is not None and self._progress["running"]:
+            raise Rejected(Reason.NODE_DRAINING)
+        if refusal := why_not_taken(node.core):  # Otherwise the missing majority would look like a missing target.
+            raise refusal
+        if not successors(node, without=node.node_id).weights:
+            raise Rejected(Reason.NODE_NOT_LIVE, detail="no other node can take sessions now")
+        self._requests = requests.for_upkeep()
+        progress: DrainProgress = {"running": True, "moved": 0, "failed": 0, "remaining": 0, "last_problem": None}
+        self._progress = progress
+        try:
+            await node.execute(self._requests.make(ops.drain))
+            mine = [record.session_id async for record in living_sessions(node, node.node_id)]
+            progress["remaining"] = len(mine)
+            if node.steering.anchor is None:
+                await for_each(await self._await_fetches(progress, mine), partial(self._hand_over, progress))
+            else:
+                await self._let_follow_anchor(progress, mine, node.steering.anchor)
+        finally:
+            progress["running"] = False
+        return progress
+
+    async def _let_follow_anchor(self, progress: DrainProgress, mine: list[str], anchor: str) -> None:
+        """Move only the anchor. Its next owner fetches the others as soon as it can serve them.
+
+        Those that it does not fetch stay and have failed, because their packets most likely still arrive here.
+        """
+        left = [session_id for session_id in mine if session_id != anchor]
+        if anchor in mine:
+            await self._hand_over(progress, anchor)
+        if not progress["failed"]:
+            left = await self._await_fetches(progress, left)
+        if left and not progress["failed"]:
+            holder = owner_of(self._node, anchor) or "nobody"
+            progress["last_problem"] = f"{left[0]}: {holder} has {anchor} and has not fetched it; see its status"
+        progress["failed"] += len(left)
+        progress["remaining"] -= len(left)
+
+    async def _await_fetches(self, progress: DrainProgress, mine: list[str]) -> list[str]:
+        """Give other nodes the time to fetch the sessions for which that is expected. Returns all that are left."""
+        node = self._node
+        loop = asyncio.get_running_loop()
+        if not node.steering.patience_s:
+            return mine
+        until_s = loop.time() + node.steering.patience_s + FETCH_S * len(mine)
+        while loop.time() < until_s:
+            records = [record for session_id in mine if (record := living(node, session_id, node.node_id))]
+            if len(records) < len(mine):
+                left = {record.session_id for record in records}
+                progress["moved"] += sum(s not in left and owner_of(node, s) is not None for s in mine)
+                progress["remaining"] -= len(mine) - len(records)
+                mine = [record.session_id for record in records]
+            if not any(node.steering.is_fetched(to_session(record)) for record in records):
+                break
+            await asyncio.sleep(FETCH_LOOK_S)
+        return mine
+
+    async def _hand_over(self, progress: DrainProgress, session_id: str) -> bool:
+        try:
+            if await self._move_away(session_id):
+                progress["moved"] += 1
+        except RaftstoreError as problem:
+            progress["failed"] += 1
+            progress["last_problem"] = f"{session_id}: {problem}"
+        progress["remaining"] -= 1
+        return True
+
+    async def _move_away(self, session_id: str) -> bool:
+        """Return True when the session is moved, or False if it has ended or left by itself. Raises if it stays.
+
+        Its client may change it in the meantime, and its target may begin to drain too. Then this decides anew.
+        """
+        for tries_left in reversed(range(MOVE_TRIES)):
+            record = await self._when_movable(session_id)
+            if record is None:
+                break
+            target = successors(self._node).preferred_node(session_id)
+            if target is None:
+                raise Rejected(Reason.NODE_NOT_LIVE, detail="no other node can take sessions now")
+            try:
+                await migrate(self._node, self._requests, session_id, record.state_version, target, "DRAIN", None)
+                return True
+            except Rejected as refusal:
+                if refusal.reason in ENDED:
+                    break
+                if refusal.reason not in CHANGED_MEANWHILE or not tries_left:
+                    raise
+        return False
+
+    async def _when_movable(self, session_id: str) -> SessionRecord | None:
+        """Return the session as soon as it is not frozen, or None if this node does not have it any more.
+
+        A frozen session is resumed here, or transferred, or it thaws when its freeze timeout ends.
+        """
+        node = self._node
+        wait_s = int(node.machine.params["freeze_timeout_ms"]) / 1_000 + THAW_GRACE_S
+        for _ in range(round(wait_s / THAW_LOOK_S)):
+            record = living(node, session_id, node.node_id)
+            if record is None or record.state != FROZEN:
+                return record
+            await asyncio.sleep(THAW_LOOK_S)
+        raise Rejected(Reason.SESSION_FROZEN, detail="it is still frozen for another move")
+
+
+class StickyDrain:
+    """Empties a sticky node. Its sessions cannot move, so they end with their time to live, or at a given time."""
+
+    def __init__(self, node: Runtime) -> None:
+        self._node = node
+        self._has_begun = False  # whether the node takes no new sessions any more
+        self._last_end_ms = 0  # when the last time to live ends, in cluster time
+        self._end_at_ms: int | None = None  # when the node ends the sessions that are left then, in cluster time
+        self._ending: asyncio.Task[None] | None = None
+        self._last_problem: str | None = None
+
+    def progress(self) -> DrainProgress | None:
+        """Return how many sessions are left and when the node is empty at the latest, for the node's status.
+
+        None means that the node is not being emptied.
+        """
+        return self._progress() if self._has_begun else None
+
+    def _progress(self) -> DrainProgress:
+        machine = self._node.machine
+        remaining = machine.tally.owned.get(self._node.node_id, 0)
+        end_ms = self._last_end_ms if self._end_at_ms is None else min(self._last_end_ms, self._end_at_ms)
+        return {
+            "remaining": remaining,
+            "empty_in_ms": max(0, end_ms - machine.clock_ms) if remaining else 0,
+            "last_problem": self._last_problem,
+        }
+
+    async def run(self, requests: Requests, end_in_ms: int | None) -> DrainProgress:
+        """Take no new sessions, and end the others after `end_in_ms` milliseconds.
+
+        With None the others keep their time to live. Returns at once. It may be called again, and the last call counts.
+        """
+        # From here on no renewal is proposed. Earlier ones stand in the log before the drain. So after the drain no
+        # session gets more time, and the longest time to live can be looked up once.
+        self._node.is_draining = True
+        try:
+            await self._node.execute(requests.make(ops.drain))
+        except (Rejected, Unavailable):
+            self._node.is_draining = self._has_begun  # A drain that was refused has no later effect.
+            raise
+        self._has_begun = True
+        self._last_end_ms = 0
+        async for record in living_sessions(self._node, self._node.node_id):
+            self._last_end_ms = max(self._last_end_ms, record.expires_at_ms)
+        self.cancel()
+        if end_in_ms is not None:
+            self._end_at_ms = self._node.machine.clock_ms + end_in_ms
+            self._ending = asyncio.get_running_loop().create_task(self._end_all(end_in_ms))
+        return self._progress()
+
+    def cancel(self) -> None:
+        """End no sessions any more. They keep their time to live."""
+        self._end_at_ms = None
+        if self._ending is not None:
+            self._ending.cancel()
+
+    async def _end_all(self, in_ms: int) -> None:
+        await asyncio.sleep(in_ms / 1_000)
+        while left := [record.session_id async for record in living_sessions(self._node, self._node.node_id)]:
+            await for_each(left, self._end)
+            await asyncio.sleep(END_AGAIN_S)
+
+    async def _end(self, session_id: str) -> bool:
+        record = usable(self._node, session_id)
+        try:
+            if record is not None:
+                await self._node.execute(_end_of(record))
+        except RaftstoreError as problem:
+            self._last_problem = f"{session_id}: {problem}"
+            return not isinstance(problem, Unavailable)  # Then the others would fail too. `_end_all` tries them again.
+        return True
+
+
+def _end_of(record: SessionRecord) -> Request:
+    """Return the request to end a session.
+
+    A node normally stops acting for a session before it proposes to end it, and the application knows, because it has
+    asked. Here nobody has asked. So the session is not given up before, and the application hears of its end through
+    `on_fenced`. Only a sticky node may do so, because no other one could begin the session again in that moment.
+    """
+    request = Request(ops.terminate, (record.session_id, record.state_version, "DRAIN", False))
+    request.gives_up = False
+    return request

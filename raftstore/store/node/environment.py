@@ -1,0 +1,128 @@
+"""The parts of a node that touch the outside: disk, threads, connections, audit files, watchdog and random numbers.
+
+`Environment` says who makes each of them. `PRODUCTION` makes the real ones. The simulator passes its own, which keep
+the same promises, and then runs the very same node.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import secrets
+import threading
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from raftstore.store.audit.trail import AuditTrail
+from raftstore.config import ClusterConfig
+from raftstore.store.core.core import Core
+from raftstore.members.revoked_names import NOBODY
+from raftstore.store.storage.worker import StorageWorker
+from raftstore.system.clock import Clock
+from raftstore.system.disk import Disk, OsDisk
+from raftstore.store.transport.hello import LocalIdentity
+from raftstore.store.transport.interfaces import LinkLimits
+from raftstore.store.transport.links import PeerLinks
+from raftstore.store.transport.tls import TlsFiles
+
+log = logging.getLogger("raftstore.node")
+
+LOOKS_PER_STALL = 4  # So the watchdog notices a stall at the latest when it has lasted a quarter longer than allowed.
+
+KEEP_ENTRIES = 10_000  # Entries before a snapshot that stay in memory, so that a slow follower need not receive it.
+
+
+class Watchdog:
+    """A thread that calls `on_stall(stalled_ms)` when the node's event loop hangs, once each time.
+
+    Safety does not depend on this thread. `owns` becomes false by itself when the loop has not turned for too long. But
+    somebody must tell the application, and make sure that the node owns nothing when the loop wakes up.
+    """
+
+    def __init__(
+        self,
+        *,
+        clock: Clock,
+        stall_max_ms: int,
+        last_pulse_ns: Callable[[], int],
+        on_stall: Callable[[int], None],
+    ) -> None:
+        self._clock = clock
+        self._stall_max_ns = stall_max_ms * 1_000_000
+        self._last_pulse_ns = last_pulse_ns
+        self._on_stall = on_stall
+        self._stop = threading.Event()
+        self._told_for_ns = -1
+        self._thread = threading.Thread(target=self._run, name="raftstore-watchdog", daemon=True)
+
+    def start(self) -> None:
+        """Begin to watch."""
+        self._thread.start()
+
+    def stop(self) -> None:
+        """Watch no more."""
+        self._stop.set()
+
+    def look(self) -> None:
+        """Compare the time with the loop's last sign of life."""
+        pulse_ns = self._last_pulse_ns()
+        stalled_ns = self._clock.now_ns() - pulse_ns
+        if stalled_ns > self._stall_max_ns and pulse_ns != self._told_for_ns:
+            self._told_for_ns = pulse_ns
+            self._on_stall(stalled_ns // 1_000_000)
+
+    def _run(self) -> None:
+        while not self._stop.wait(self._stall_max_ns / LOOKS_PER_STALL / 1e9):
+            self.look()
+
+
+def make_links(
+    config: ClusterConfig, node_id: str, core: Core, *, insecure: bool, wait_for_address: bool = False
+) -> PeerLinks:
+    """Make the connections of one node, as its cluster.conf says."""
+    node = config.node(node_id)
+    return PeerLinks(
+        local=local_identity(config, core),
+        peers={other.id: other.peer for other in config.nodes},
+        bind=node.bind,
+        tls=None if insecure else TlsFiles(config.ca_path, node.cert, node.key),
+        handler=core,
+        clock=core.clock,
+        limits=LinkLimits(send_queue_bytes_max=config.limits.send_queue_bytes_max),
+        wait_for_address=wait_for_address,
+        revoked_in_cluster=partial(_revoked_in_log, core),
+    )
+
+
+def _revoked_in_log(core: Core) -> Mapping[str, int]:
+    """Return the revocations of the newest cluster map in the log, committed or not.
+
+    After a start a node learns only from others what is committed. It must know before that whom to refuse.
+    """
+    newest = core.journal.map
+    return NOBODY if newest is None else newest.revoked
+
+
+def local_identity(config: ClusterConfig, core: Core) -> LocalIdentity:
+    """Return what a node says about itself to the others."""
+    levels = core.levels[core.node_id]
+    return LocalIdentity(config.cluster, core.node_id, core.incarnation, core.store_id, core.known_map, levels)
+
+
+@dataclass(frozen=True, slots=True)
+class Environment:
+    """The functions that make the outer parts of a node. Each is called like the production class that it replaces."""
+
+    disk: Callable[[], Disk] = OsDisk
+    storage_worker: Callable[..., Any] = StorageWorker  # The simulator's worker is no subclass.
+    audit_trail: Callable[..., AuditTrail] = AuditTrail
+    links: Callable[..., PeerLinks] = make_links
+    watchdog: Callable[..., Watchdog] = Watchdog
+    random_bits: Callable[[int], int] = secrets.randbits  # for incarnations, which nobody may guess or repeat
+    entropy: Callable[[int], bytes] = os.urandom  # for the ids of new sessions and the names of log segments
+    keep_entries: int = KEEP_ENTRIES
+
+
+PRODUCTION = Environment()

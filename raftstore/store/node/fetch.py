@@ -1,0 +1,214 @@
+"""Asks the living owner of a session to hand it over, and finds out what has come of a request without a clear answer.
+
+`attach` may refuse its caller only if no request has had an effect, and none will. Each move begins with a freeze, so
+this node knows the first from its own replica (`Freezes`). A request has no later effect in two cases:
+
+- From protocol level 2 on it has the caller's deadline, and the machine refuses a later freeze. So it is void when the
+  log has passed that deadline.
+- From level 3 on it also names the session's epoch, and the owner obeys it under no other one. Epochs never come back.
+  So it is void as soon as the session has another epoch, has ended, or has seen the request's nonce.
+
+At level 1 the silence of an owner proves nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+from weakref import WeakValueDictionary
+
+from raftstore import ops
+from raftstore.store.core.peer_exchange import (
+    HAND_OVER_DEADLINE_LEVEL,
+    HAND_OVER_EPOCH_LEVEL,
+    HandOverAnswer,
+    HandOverRequest,
+)
+from raftstore.store.core.proposals import BEFORE_PROPOSAL, Request
+from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
+from raftstore.store.ownership import TERMINATED, SessionRecord
+from raftstore.store.ownership.events import EVENT_CODES, FIELDS, Event
+from raftstore.store.ownership.records import acts_until_ms
+from raftstore.types import Reason, Session
+
+if TYPE_CHECKING:
+    from raftstore.store.node.node import Node
+    from raftstore.store.node.runtime import Runtime
+
+SETTLE_MS = 500  # how much longer than its timeout `attach` may take, to learn whether a silent owner has acted
+
+# After these answers another look may help. Either somebody was faster, or a lease has to end first.
+PASSING = (BEFORE_PROPOSAL - {Reason.NOT_RELEASED}) | {
+    Reason.VERSION_MISMATCH,
+    Reason.SESSION_NOT_FOUND,
+    Reason.SESSION_EXISTS,
+    Reason.SESSION_EXPIRED,
+    Reason.SESSION_TERMINATED,
+    Reason.SESSION_FROZEN,
+    Reason.INVALID_TRANSITION,
+    Reason.OWNER_STILL_LIVE,
+    Reason.REPLAY_DETECTED,
+}
+
+_KIND_AT, _SESSION_AT, _TARGET_AT = (FIELDS.index(name) for name in ("event", "session_id", "detail"))
+
+
+def lease_left_ms(runtime: Runtime, owner: str) -> int:
+    """Return how long that node may still act for its sessions, by this node's estimate of cluster time."""
+    return max(0, acts_until_ms(runtime.machine.nodes.get(owner)) - runtime.core.cluster_clock.now_ms())
+
+
+@dataclass
+class Tally:
+    """How often the cluster has frozen one session for a move to this node, while somebody has watched."""
+
+    freezes: int = 0
+
+
+class Freezes:
+    """Watches the audit events for the beginning of moves to this node."""
+
+    def __init__(self, node_id: str) -> None:
+        self._node_id = node_id
+        self._lock = threading.Lock()
+        self._watched: WeakValueDictionary[str, Tally] = WeakValueDictionary()
+
+    def watch(self, session_id: str) -> Tally:
+        """Count for this session as long as the caller keeps the result. Any thread may call this."""
+        with self._lock:
+            return self._watched.setdefault(session_id, Tally())
+
+    def note(self, events: Iterable[Event]) -> None:
+        """Take the events of an entry that was applied."""
+        if not self._watched:
+            return
+        for event in events:
+            is_for_us = event[_KIND_AT] == EVENT_CODES["Frozen"] and event[_TARGET_AT] == self._node_id
+            if is_for_us and (tally := self._watched.get(event[_SESSION_AT])) is not None:
+                tally.freezes += 1
+
+
+class Fetch:
+    """The requests that one call of `attach` sends to owners. It runs on the caller's loop.
+
+    With `is_certain` the client's packets are known to arrive only here, so the owner gives it up however new it is.
+    """
+
+    def __init__(self, node: Node, session_id: str, nonce: int | None, is_certain: bool) -> None:
+        self._node = node
+        self._runtime = runtime = node._runtime
+        self._session_id = session_id
+        self._nonce = nonce
+        self._is_certain = is_certain
+        self._is_in_doubt = False  # whether an owner may have frozen the session without saying so
+        self._open: list[HandOverRequest] = []  # those on which an owner may still act
+        self._tally = runtime.freezes.watch(session_id)
+        self._freezes_before = self._tally.freezes
+        self._snapshots_before = runtime.core.raft.snapshots_installed
+
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether an owner has not said for certain that a request had no effect."""
+        return self._is_in_doubt
+
+    async def ask(self, session: Session, left_ms: int) -> None:
+        """Return when the owner has handed the session over. After a reason of PASSING, look again."""
+        core = self._runtime.core
+        if problem := core.why_storage_refuses():  # This node would resume the session, but it is to get no new ones.
+            raise Unavailable(Reason.OVERLOADED, f"{self._node.node_id}: {problem}")
+        level = self._runtime.machine.level
+        deadline_ms = core.cluster_clock.now_ms() + left_ms if level >= HAND_OVER_DEADLINE_LEVEL else None
+        epoch = session.epoch if level >= HAND_OVER_EPOCH_LEVEL else None
+        request = HandOverRequest(self._session_id, self._nonce, deadline_ms, self._is_certain, epoch)
+        answer = await self._answer_to(request, session.owner, left_ms)
+        if answer is not None and not answer.reason:
+            return
+        if answer is None or answer.is_undecided:
+            self._is_in_doubt = True
+            self._open.append(request)
+            detail = f"{session.owner} has not handed the session over in time, and its lease has not ended"
+            raise Rejected(Reason.OWNER_STILL_LIVE, session, detail=detail)
+        self._is_in_doubt |= answer.may_have_frozen
+        raise _refusal_for(answer, session)
+
+    async def _answer_to(self, request: HandOverRequest, owner: str, left_ms: int) -> HandOverAnswer | None:
+        """Return the owner's answer, or None if there is none in time, or before the owner's lease has ended."""
+        core = self._runtime.core
+
+        def ask(deliver: Callable[[HandOverAnswer | None], object]) -> None:
+            core.speak(lambda: core.exchange.ask_hand_over(owner, request, deliver))
+
+        answer = asyncio.ensure_future(self._node._bridge.ask(ask, None))
+        try:
+            async with asyncio.timeout(left_ms / 1_000):
+                while not answer.done() and (lease_ms := lease_left_ms(self._runtime, owner)):
+                    await asyncio.wait((answer,), timeout=lease_ms / 1_000)
+        except TimeoutError:
+            pass
+        finally:
+            is_answered = not answer.cancel()
+        return answer.result() if is_answered else None
+
+    # --- requests without a clear answer ------------------------------------------------------------------------------
+    async def is_over(self, look: Callable[[int], Awaitable[SessionRecord | None]]) -> bool:
+        """Return whether no request can have a later effect, and this replica shows all that they have had.
+
+        `look` makes a linearizable read of the session, within so many milliseconds.
+        """
+        if not self._is_in_doubt:
+            return True
+        look_ms = min(SETTLE_MS, self._runtime.config.timing.op_timeout_max_ms)
+        try:
+            async with asyncio.timeout(SETTLE_MS / 1_000):
+                record = await look(look_ms)
+                for request in self._open:
+                    if _is_void(request, record):
+                        continue
+                    if request.deadline_ms is None:
+                        return False
+                    await self._let_log_pass(request.deadline_ms)
+        except (TimeoutError, OutcomeUnknown, Rejected, Unavailable):
+            return False
+        return True
+
+    async def _let_log_pass(self, time_ms: int) -> None:
+        """Return when this replica has applied an entry that is later than this cluster time."""
+        runtime = self._runtime
+        while runtime.machine.clock_ms <= time_ms:
+            await asyncio.sleep(max(1, time_ms + 1 - runtime.core.cluster_clock.now_ms()) / 1_000)
+            # A sweep of no session changes nothing, and has no audit event. But its entry has the leader's time.
+            await self._node._propose(self._node._opened(), Request(ops.sweep, ([],), SETTLE_MS))
+
+    async def may_have_frozen(self) -> bool:
+        """Return whether a move to this node may have begun since the first request. Ask after `is_over`."""
+        if not self._is_in_doubt:
+            return False
+
+        def ask(deliver: Callable[[bool], object]) -> None:  # on the node's loop, so no entry is half applied
+            has_skipped_events = self._runtime.core.raft.snapshots_installed != self._snapshots_before
+            deliver(has_skipped_events or self._tally.freezes != self._freezes_before)
+
+        return await self._node._bridge.ask(ask, True)
+
+
+def _is_void(request: HandOverRequest, record: SessionRecord | None) -> bool:
+    """Return whether the session has changed so that its owner will never obey the request."""
+    if request.epoch is None:
+        return False
+    if record is None or record.state == TERMINATED or record.epoch != request.epoch:
+        return True
+    return request.nonce is not None and request.nonce <= record.nonce
+
+
+def _refusal_for(answer: HandOverAnswer, session: Session) -> Rejected:
+    """Return what an owner's refusal means for the caller of `attach`."""
+    reason = Reason(answer.reason)
+    has_moved_on = reason is Reason.OWNERSHIP_CONFLICT and answer.may_have_frozen  # The machine has refused the freeze.
+    if reason in PASSING or reason is Reason.REQUEST_EXPIRED or has_moved_on:
+        return Rejected(Reason.OWNER_STILL_LIVE, session, detail=answer.detail)
+    if reason in BEFORE_PROPOSAL:
+        reason = Reason.OWNERSHIP_CONFLICT
+    return Rejected(reason, session, detail=answer.detail, retry_after_ms=answer.retry_after_ms or None)

@@ -1,0 +1,70 @@
+"""Hands a session over to the node where its client has arrived. This runs at the owner, and `fetch.py` asks for it.
+
+It is an ordinary migration. So the application releases the session first, and only then the cluster can give it away.
+
+A hand-over takes its turn like a call of `attach`. So a call that has brought the session here uses its nonce up before
+the next request is judged, and of two requests that come together only one interrupts the client.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftstore import ops
+from raftstore.store.core.peer_exchange import HAND_OVER_AGAIN_MS, HandOverAnswer, HandOverRequest
+from raftstore.store.core.proposals import Requests
+from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
+from raftstore.store.node.migration import move
+from raftstore.store.node.session_lists import usable
+from raftstore.types import Reason
+
+if TYPE_CHECKING:
+    from raftstore.store.node.runtime import Runtime
+
+# How long a request waits for its turn. Whoever has the turn may be waiting for the node that asks.
+HAND_OVER_TURN_MAX_S = 0.25
+
+
+async def hand_over(node: Runtime, to: str, asked: HandOverRequest) -> HandOverAnswer:
+    """Hand a session of this node over to node `to`, unless something speaks against it.
+
+    All that can be checked is checked before the application releases the session, because that interrupts its client.
+    """
+    if refusal := _why_kept(node, to, asked):
+        return refusal
+    try:
+        async with node.turns.take(asked.session_id, HAND_OVER_TURN_MAX_S, asked.nonce):
+            return _why_kept(node, to, asked) or await _move(node, to, asked)
+    except TimeoutError:
+        return HandOverAnswer(Reason.SESSION_FROZEN, f"{node.node_id} is just binding or moving the session")
+
+
+def _why_kept(node: Runtime, to: str, asked: HandOverRequest) -> HandOverAnswer | None:
+    record = usable(node, asked.session_id)
+    if record is None or asked.epoch not in (None, record.epoch):
+        return HandOverAnswer(Reason.SESSION_FROZEN, f"{node.node_id} does not have the session, or is moving it")
+    if asked.nonce is not None and asked.nonce <= record.nonce:
+        return HandOverAnswer(Reason.REPLAY_DETECTED)
+    stays_ms = node.core.stays_ms(record) if asked.nonce is None and not asked.is_certain else 0
+    if stays_ms:
+        return HandOverAnswer(Reason.OWNERSHIP_CONFLICT, f"the session has just come to {node.node_id}", stays_ms)
+    if not node.is_node_live(to):
+        return HandOverAnswer(Reason.NODE_NOT_LIVE, f"{to} takes no sessions now", HAND_OVER_AGAIN_MS)
+    if asked.deadline_ms is not None and asked.deadline_ms < node.core.cluster_clock.now_ms():
+        return HandOverAnswer(Reason.REQUEST_EXPIRED, f"the request reached {node.node_id} late", HAND_OVER_AGAIN_MS)
+    return None
+
+
+async def _move(node: Runtime, to: str, asked: HandOverRequest) -> HandOverAnswer:
+    """The freeze has the deadline of the request, so no move begins after the caller of `attach` has been refused."""
+    version = node.machine.sessions[asked.session_id].state_version
+    requests = Requests(node.config, node.present_map, f"node:{to}")
+    freeze = requests.make(ops.freeze, (asked.session_id, version, "MIGRATION", to))
+    freeze.deadline_ms = asked.deadline_ms
+    try:
+        await move(node, requests, freeze)
+    except (Rejected, Unavailable) as refusal:
+        return HandOverAnswer(refusal.reason, refusal.detail, HAND_OVER_AGAIN_MS)
+    except OutcomeUnknown as unknown:
+        return HandOverAnswer(unknown.reason)
+    return HandOverAnswer("")

@@ -1,0 +1,395 @@
+"""A node's disk as the node uses it: recover, write the log, take and install snapshots, and watch the disk itself.
+
+`Persistence` brings together the storage, which knows files, and Raft, which knows what must be in them. Everything
+here runs on the node's loop. What blocks is done by the threads of the storage worker, which come back by posting.
+
+`DiskWatch` watches whether what waits for the disk becomes durable, and how much space is left. A leader whose disk is
+in trouble hands leadership to a follower whose disk is fine, and goes on as a follower. Followers say whether their
+disk is fine whenever they answer the leader. Where no disk is fine, leadership stays where it is, because moving it
+would help nobody. `DiskState` says what each state of the disk forbids. Why this is safe, and why the cluster goes on:
+
+- A follower that takes no more entries behaves like one that did not receive them. It acknowledges nothing that is not
+  durable, the leader sends the entries again, and the majority that commits them is made of other nodes.
+- The follower needs no help to come back. As soon as its disk has written what waits, the answers that waited for it
+  leave, and the leader goes on from the last entry that they acknowledge.
+- A node that does not campaign while its disk stands still could not have won, because its own vote must be durable
+  first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from raftstore.store.converted import Conversion, read_conversion
+from raftstore.store.core.replica import Histogram
+from raftstore.errors import StorageError
+from raftstore.store.node.snapshot_keeper import SnapshotKeeper
+from raftstore.store.ownership import Machine
+from raftstore.store.ownership.sessions import ReplicaDiverged
+from raftstore.store.ownership.snapshot import FrozenState, restore
+from raftstore.store.ownership.sweep import DueIndex
+from raftstore.store.raft.entries import check_entry_formats
+from raftstore.store.raft.hardened import HardenedSyncObj
+from raftstore.store.raft.journal import DiskState, HardenedJournal
+from raftstore.store.raft.seams import LEADER
+from raftstore.store.storage.store import Store
+from raftstore.store.storage.values import Entry, HardState, Limits, Recovered, SnapshotInfo
+from raftstore.store.storage.worker import CLOSE_MAX_S, Worker
+from raftstore.system.descriptors import ADVICE, RESERVE
+from raftstore.system.plurals import counted
+
+if TYPE_CHECKING:
+    from raftstore.store.node.runtime import Runtime
+
+# Entries before a snapshot stay in memory for slow followers, up to so many bytes and `Environment.keep_entries`.
+KEEP_BYTES = 32 << 20
+AUDIT_WAIT_S = 10.0  # how long a snapshot waits for the audit files before it is put off
+SNAPSHOT_AGAIN_S = 30  # how long the node waits after a snapshot that has failed, because the next one may fail, too
+PUT_OFF_FACTOR = 8  # After so many times the usual interval a snapshot is not put off any more, to bound the memory.
+
+LOOKS_PER_S = 2  # how often the disk is looked at
+STALLED_AFTER_S = 5  # after how long without progress the disk counts as stalled, long before the backlog is full
+HAND_OVER_EVERY_S = 2  # A leader takes no operations while it asks a follower to take over, so it pauses between tries.
+
+
+class Persistence:
+    """The storage of one running node. Only the node's event loop uses it."""
+
+    watch: DiskWatch
+
+    def __init__(self, node: Runtime) -> None:
+        self._node = node
+        self._config = node.config
+        self._directory = str(node.config.node(node.node_id).data_dir)
+        self._loop = asyncio.get_running_loop()
+        self._store: Store | None = None
+        self.conversion: Conversion | None = None  # set if `raftstore upgrade` has made this data directory
+        self._writing_snapshot = False
+        self._snapshot_again_ns = 0  # no snapshot before that time, because the last one has failed
+        # (number of a job, when it was submitted) for all that is not on disk yet. The worker's backlog is the bound.
+        self._appended: deque[tuple[int, int]] = deque()
+        self.sync_latency = Histogram()  # from when entries are appended to when they are on disk
+        self.snapshots_written = 0
+        self.bytes_since_snapshot = 0
+
+    async def open(self) -> Machine:
+        """Recover the data directory, and return the ownership machine as the newest snapshot has it.
+
+        The entries after the snapshot are applied later, when the cluster says that they are committed. Raises
+        StorageError or CorruptionError if the directory cannot be used.
+        """
+        opening = self._loop.run_in_executor(None, self._open_store)
+        try:
+            store, recovered = await asyncio.shield(opening)
+            for event in recovered.events:
+                self._node.report(event.kind, f"{event.file}, at offset {event.offset}: {event.detail}")
+            machine = await self._loop.run_in_executor(None, lambda: self._restore(recovered.snapshot))
+        except BaseException:
+            # If this start was cancelled, the other thread goes on, and the next attempt needs what it has locked.
+            await asyncio.wait((opening,), timeout=CLOSE_MAX_S)
+            if self._store is not None:
+                await self._loop.run_in_executor(None, self._store.close)
+                self._store = None
+            raise
+        self._worker: Worker = self._node.environment.storage_worker(
+            store,
+            post=self._node.post,
+            on_durable=self._on_durable,
+            on_failure=self._on_failure,
+            on_space=lambda free_bytes: self.watch.on_space(free_bytes),
+        )
+        free_bytes_min = self._config.storage.disk_free_min_bytes
+        self.watch = DiskWatch(self._worker, self._directory, free_bytes_min, self._node.report)
+        self._worker.start()
+        self.keeper = SnapshotKeeper(store, self._worker, self._installed, self._node.report, self._node.fail_soon)
+        self.store_id = recovered.store_id
+        self.has_start_mark = recovered.has_start_mark
+        self.journal = HardenedJournal(
+            self,
+            base=recovered.snapshot,
+            entries=recovered.entries,
+            state=recovered.hard_state,
+            base_map=machine.cluster_map,
+        )
+        self._last_snapshot_index = self.journal.base_index
+        return machine
+
+    def _open_store(self) -> tuple[Store, Recovered]:
+        store, recovered = Store.open(
+            self._node.environment.disk(),
+            self._directory,
+            cluster=self._config.cluster,
+            node_id=self._node.node_id,
+            strategy=self._config.strategy,
+            limits=Limits(segment_bytes=self._config.storage.wal_segment_bytes),
+            entropy=self._node.environment.entropy,
+            wall_ms=self._node.clock.wall_ms(),
+        )
+        self._store = store
+        check_entry_formats(f"{self._directory}/wal", recovered.entries)
+        if recovered.hard_state is None:
+            store.set_hard_state(HardState(0, None))
+        conversion = read_conversion(self._node.environment.disk(), self._directory)
+        if conversion is not None and conversion.store_id == recovered.store_id:
+            self.conversion = conversion
+        return store, recovered
+
+    def _restore(self, snapshot: SnapshotInfo | None) -> Machine:
+        if snapshot is None or self._store is None:
+            return Machine()
+        try:
+            return restore(self._store.snapshot_reader().chunks(snapshot))
+        except (ValueError, OSError) as problem:
+            raise StorageError(
+                f"{snapshot.path}: the snapshot cannot be restored: {problem}. If another release has written it, "
+                "start that one"
+            ) from None
+
+    async def close(self) -> None:
+        """Write what is queued, and release the data directory.
+
+        A disk that fails or hangs now is reported, but it does not keep the node from stopping, because everything that
+        was acknowledged is on disk already. If the disk hangs, the directory stays locked, because a write may still be
+        under way.
+        """
+        store, self._store = self._store, None
+        if store is None:
+            return
+        self.keeper.stop_loading()
+        if not await self._loop.run_in_executor(None, self._worker.close):
+            detail = f"{self._directory} stays locked until this process ends, because the disk does not answer"
+            self._node.report("STORAGE_FAILED", detail)
+            return
+        try:
+            await self._loop.run_in_executor(None, self.keeper.close)
+            await self._loop.run_in_executor(None, store.close)
+        except StorageError as problem:
+            self._node.report("STORAGE_FAILED", str(problem))
+
+    # --- the journal's storage (LogStorage) ----------------------------------------------------------------------
+    @property
+    def disk(self) -> DiskState:
+        """How far the disk can be relied on now."""
+        return self.watch.state
+
+    def append(self, entries: Sequence[Entry]) -> int:
+        """Queue entries for the log, and return the number of the job."""
+        self.bytes_since_snapshot += sum(len(entry[0]) for entry in entries)
+        job = self._worker.append(entries)
+        self._appended.append((job, self._node.clock.now_ns()))
+        return job
+
+    def truncate_from(self, index: int) -> int:
+        """Queue the removal of the entries from `index` on, and return the number of the job."""
+        return self._worker.submit(lambda store: store.truncate_from(index))
+
+    def set_hard_state(self, term: int, voted_for: str | None) -> int:
+        """Queue a new term and vote, and return the number of the job."""
+        return self._worker.submit(lambda store: store.set_hard_state(HardState(term, voted_for)))
+
+    # --- news from the worker ----------------------------------------------------------------------------------
+    def _on_durable(self, job: int) -> None:
+        now = self._node.clock.now_ns()
+        while self._appended and self._appended[0][0] <= job:
+            self.sync_latency.observe_ns(now - self._appended.popleft()[1])
+        self._node.core.on_durable(job)
+        if self.has_start_mark and self.journal.durable_index > 0:  # The node belongs to a cluster now.
+            self.has_start_mark = False
+            self._worker.submit(Store.remove_start_mark)
+
+    def _on_failure(self, error: Exception) -> None:
+        self._node.fail_soon("STATE_DIVERGENCE" if isinstance(error, ReplicaDiverged) else "STORAGE_FAILED", str(error))
+
+    # --- house-keeping -------------------------------------------------------------------------------------------
+    def tick(self) -> None:
+        """Look at the disk, and write a snapshot if it is time. The node calls this LOOKS_PER_S times a second."""
+        core = self._node.core
+        if core.stopped is not None:
+            return
+        self.watch.look()
+        if self.watch.hand_over(core.raft):
+            core.ask_step()
+        try:
+            self._worker.check_space()
+        except StorageError as problem:
+            self._node.fail_soon("STORAGE_FAILED", str(problem))
+            return
+        if self._is_snapshot_due():
+            self._write_snapshot()
+
+    def counters(self) -> dict[str, int]:
+        """Return the figures about storage for the node's status."""
+        return {
+            "storage_backlog_bytes": self._worker.backlog_bytes,
+            "storage_jobs": self._worker.submitted,
+            "snapshots_written": self.snapshots_written,
+            "disk_free_bytes": -1 if self.watch.free_bytes is None else self.watch.free_bytes,
+        }
+
+    # --- snapshots -------------------------------------------------------------------------------------------------
+    def _is_snapshot_due(self) -> bool:
+        raft = self._node.core.raft
+        storage = self._config.storage
+        if self._writing_snapshot or raft.is_installing or self._node.clock.now_ns() < self._snapshot_again_ns:
+            return False
+        entries = raft.last_applied - self._last_snapshot_index
+        if entries < storage.snapshot_every_entries and self.bytes_since_snapshot < storage.snapshot_every_bytes:
+            return False
+        return entries > 0
+
+    def freeze(self) -> tuple[int, int, FrozenState]:
+        """Return index and term of the last entry that was applied, and the state after it, for a snapshot."""
+        index = self._node.core.raft.last_applied
+        term = self.journal.term_at(index)
+        assert term is not None
+        return index, term, FrozenState(self._node.machine)
+
+    def _write_snapshot(self) -> None:
+        self._writing_snapshot = True
+        self.bytes_since_snapshot = 0
+        index, term, frozen = self.freeze()  # It does not change while the other thread reads it.
+
+        def written(info: SnapshotInfo | Exception) -> None:
+            frozen.release()
+            self._snapshot_written(info)
+
+        self._worker.write_snapshot(index, term, self._behind_audit(frozen), written)
+
+    def _behind_audit(self, frozen: FrozenState) -> Iterator[bytes]:
+        """Yield the state in pieces, as soon as the audit files hold every event that led to it.
+
+        The snapshot lets the log be cut, and after a crash the log is the only source for events that are missing in
+        the files. Runs on the snapshot thread.
+        """
+        entries = frozen.index - self._last_snapshot_index
+        must = entries >= PUT_OFF_FACTOR * self._config.storage.snapshot_every_entries
+        if not must and not self._node.audit.wait_durable(frozen.event_seq, AUDIT_WAIT_S):
+            raise StorageError(
+                f"the snapshot was put off, because the audit files are more than {AUDIT_WAIT_S:g} s behind and need "
+                "the log; check the disk of the audit directory"
+            )
+        yield from frozen.chunks()
+
+    def _snapshot_written(self, info: SnapshotInfo | Exception) -> None:
+        self._writing_snapshot = False
+        if self._node.core.stopped is not None:
+            return
+        if isinstance(info, Exception):
+            self._node.report("SNAPSHOT_FAILED", str(info))
+            self._snapshot_again_ns = self._node.clock.now_ns() + SNAPSHOT_AGAIN_S * 1_000_000_000
+            return
+        self.snapshots_written += 1
+        self._cut_log(info)
+
+    def _cut_log(self, info: SnapshotInfo) -> None:
+        """Forget the entries that the new snapshot covers.
+
+        Memory keeps some of them for slow followers. The disk keeps everything after the snapshot before this one, so
+        that the older snapshot and the log can replace a damaged newer one.
+        """
+        previous, self._last_snapshot_index = self._last_snapshot_index, info.index
+        covered = min(info.index, self._node.core.raft.last_applied)
+        base = self.journal.base_that_keeps(covered, self._node.environment.keep_entries, KEEP_BYTES)
+        if base > self.journal.base_index:
+            self._node.core.raft.compact(base)
+        self._worker.submit(lambda store: store.drop_through(previous))
+
+    def _installed(self, info: SnapshotInfo, machine: Machine, due: DueIndex) -> None:
+        self._last_snapshot_index = info.index
+        self.bytes_since_snapshot = 0
+        self._node.core.replica.install(machine, due)
+        self._node.audit.skip_to(machine.event_seq, machine.index, machine.head)
+        self._node.report("SNAPSHOT_INSTALLED", f"entry {info.index} of term {info.term}, {info.size_bytes} bytes")
+        self._node.core.ask_step()
+
+
+class DiskWatch:
+    """Watches the disk of one node. Only the node's event loop uses it."""
+
+    def __init__(self, worker: Worker, directory: str, free_bytes_min: int, report: Callable[[str, str], None]) -> None:
+        self._worker = worker
+        self._directory = directory
+        self._free_bytes_min = free_bytes_min
+        self._report = report
+        self._durable = 0  # the last job that was on disk at the last look
+        self._idle_looks = 0  # how many looks in a row found jobs that waited and no progress
+        self._is_stalled = False
+        self._is_short = False
+        self._pause_looks = 0  # how many looks must pass before leadership may be handed over again
+        self.free_bytes: int | None = None
+
+    @property
+    def state(self) -> DiskState:
+        """How far this node can rely on its disk now."""
+        if self._worker.is_full:
+            return DiskState.FULL
+        if self._is_stalled:
+            return DiskState.STALLED
+        return DiskState.SHORT if self._is_short else DiskState.FINE
+
+    def why_refused(self) -> str | None:
+        """Return why the disk does not allow new operations of callers, or None if it is fine."""
+        state = self.state
+        if state is DiskState.FINE:
+            return None
+        if state is DiskState.SHORT:
+            return f"disk space is short ({self.free_bytes} bytes free in {self._directory})"
+        advice = ADVICE if RESERVE.is_exhausted else "it is too slow or hangs, so look at it and at the kernel's log"
+        return f"{self._worker.backlog_bytes} bytes wait for the disk of {self._directory}; {advice}"
+
+    def health(self) -> tuple[bool, str]:
+        """Return whether the disk answers at all, and a detail for people."""
+        worker = self._worker
+        if worker.failure is not None:
+            return False, f"failed: {worker.failure}"
+        if self._idle_looks >= STALLED_AFTER_S * LOOKS_PER_S:
+            waiting = counted(worker.submitted - worker.durable, "write waits", "writes wait")
+            return False, f"{waiting} for more than {STALLED_AFTER_S} s"
+        return True, "ok"
+
+    def on_space(self, free_bytes: int) -> None:
+        """Take note of how much space is free. Reports when it becomes too little, and when there is enough again."""
+        self.free_bytes = free_bytes
+        was_short, self._is_short = self._is_short, free_bytes < self._free_bytes_min
+        found = f"{self._directory}: {free_bytes} bytes free"
+        if self._is_short and not was_short:
+            limit = f"but storage.disk_free_min_bytes asks for {self._free_bytes_min}"
+            self._report("DISK_SHORT", f"{found}, {limit}; this node refuses new sessions until you make room")
+        elif was_short and not self._is_short:
+            self._report("DISK_SHORT_OVER", f"{found}, so this node takes operations again")
+
+    def look(self) -> None:
+        """Find out whether the disk makes progress. The node calls this LOOKS_PER_S times a second.
+
+        It counts looks and not seconds. If this process is paused, nobody looks, so the pause does not count as a stall
+        of the disk.
+        """
+        worker = self._worker
+        stands_still = worker.durable == self._durable and worker.submitted > worker.durable
+        self._durable = worker.durable
+        self._idle_looks = self._idle_looks + 1 if stands_still else 0
+        if not self._is_stalled:
+            if worker.is_full or self._idle_looks >= STALLED_AFTER_S * LOOKS_PER_S:
+                self._is_stalled = True
+                self._report("DISK_STALLED", f"this node refuses new sessions, because {self.why_refused()}")
+        elif not stands_still and worker.backlog_bytes <= worker.backlog_bytes_max // 2:
+            self._is_stalled = False
+            detail = f"{self._directory}: the disk answers, so this node takes operations again"
+            self._report("DISK_STALLED_OVER", detail)
+
+    def hand_over(self, raft: HardenedSyncObj) -> bool:
+        """Ask a fit follower to take over, if this node leads and its disk is in trouble.
+
+        Call this after each `look`. It tries again for as long as this node leads. Returns whether it has asked. The
+        Raft node needs a step then.
+        """
+        self._pause_looks = max(0, self._pause_looks - 1)
+        if self.state is DiskState.FINE or raft.role != LEADER or raft.is_transferring or self._pause_looks:
+            return False
+        if raft.transfer_leadership() is None:
+            return False
+        self._pause_looks = HAND_OVER_EVERY_S * LOOKS_PER_S
+        return True

@@ -1,0 +1,503 @@
+"""Puts one node together: storage, audit files, connections and the core. Starts and stops them in the right order.
+
+`Runtime` also carries news between these parts. What the parts do is explained in their own modules. Everything here
+runs on the event loop that calls `open`. The storage worker, the audit writer and the watchdog have threads of their
+own, and give their news to the event loop.
+
+The order at the end matters for "never two owners". A node that stops first owns nothing any more, then makes sure that
+the application knows this, and only then tells the cluster that it has left (`_stop`). From that moment on other nodes
+may take its sessions over, without waiting for its lease.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from random import Random
+from weakref import WeakSet
+
+from raftstore import ops
+from raftstore.store.audit.trail import AuditTrail
+from raftstore.config import ClusterConfig
+from raftstore.store.converted import FormerMapping, is_converted
+from raftstore.store.core.core import INCARNATION_BITS, Core
+from raftstore.store.core.lease import Owned
+from raftstore.store.core.peer_exchange import HAND_OVERS_MAX, HandOverAnswer, HandOverRequest
+from raftstore.store.core.proposals import Requests, Ticket
+from raftstore.store.core.replica import GIVEN_UP, LATE_COMMIT
+from raftstore.errors import RaftstoreError, StorageError, Unavailable
+from raftstore.store.node import cluster_changes, waiting
+from raftstore.store.node.admission import Admission
+from raftstore.store.node.comeback import Comeback
+from raftstore.store.node.dispatch import Dispatcher, Releases
+from raftstore.store.node.drain import Drain, StickyDrain
+from raftstore.store.node.environment import Environment
+from raftstore.store.node.fetch import Freezes
+from raftstore.store.node.first_start import begin_if_marked
+from raftstore.store.node.hand_over import hand_over
+from raftstore.store.node.holds import TAKES, why_held
+from raftstore.store.node.listing import EventStream, Listings
+from raftstore.store.node.persistence import LOOKS_PER_S, Persistence
+from raftstore.store.node.promises import PROMISED, Promises
+from raftstore.store.node.session_lists import living
+from raftstore.store.node.session_turns import SessionTurns
+from raftstore.store.node.steering import Steering
+from raftstore.store.node.takeover import Takeovers
+from raftstore.store.node.upkeep import why_not_taken
+from raftstore.store.ownership import ATTACHED, Machine, SessionRecord, to_session
+from raftstore.store.ownership.events import Event
+from raftstore.store.ownership.records import FROZEN
+from raftstore.status import SecurityEvent
+from raftstore.store.storage.worker import CLOSE_MAX_S
+from raftstore.system.clock import Clock
+from raftstore.system.plurals import counted
+from raftstore.store.transport.links import PeerLinks
+from raftstore.store.transport.tls import is_authority_of_format_1
+from raftstore.types import Reason
+
+# Any other loss is a move, an end or a stop that somebody wants, or a failure of the node, which has its own line.
+_UNWANTED_LOSSES = ("LEASE_LAPSED", "LOOP_STALLED", "SNAPSHOT_INSTALLED", "OWNER_CHANGED", LATE_COMMIT)
+
+log = logging.getLogger("raftstore.node")
+
+SECURITY_EVENTS_MAX = 256  # how many the status shows. The log has all of them.
+STOP_STEP_MS = 1_500  # how long each step of a graceful shutdown may take
+
+_RUNTIMES: WeakSet[Runtime] = WeakSet()  # all that this process has, so that a forked child can disable its copies
+
+
+class Runtime(Admission):
+    """A running node. `Node` makes it. The methods run on the node's event loop, unless they say otherwise."""
+
+    def __init__(
+        self, config: ClusterConfig, node_id: str, insecure: bool, clock: Clock, environment: Environment
+    ) -> None:
+        super().__init__(config, node_id)
+        self.environment = environment
+        self.clock = clock
+        self.requests = Requests(config, self.present_map)
+        self.listings = Listings(lambda: self.machine)
+        self.security_events: deque[SecurityEvent] = deque(maxlen=SECURITY_EVENTS_MAX)
+        self.failed: tuple[str, str] | None = None
+        self.answers_ready: Callable[[], None] = lambda: None  # sends the answers that have gathered to the callers
+        self._handing_over: set[asyncio.Task[None]] = set()
+        self._insecure = insecure
+        self.lacks_gate = False  # whether a gateway without a gate serves the sessions of this node
+        self.steering = Steering()
+        self.dispatcher = Dispatcher()
+        self.promises = Promises(self)
+        self.releases = Releases(self)
+        self.give_up = self.releases.give_up
+        self.turns = SessionTurns()
+        self.freezes = Freezes(node_id)
+        self.takeovers = Takeovers(self)
+        self.comeback = Comeback(self)
+        self.drain = StickyDrain(self) if config.is_sticky else Drain(self)
+        self._opening = asyncio.Lock()
+        self._stop_task: asyncio.Task[None] | None = None
+        self._first_start: asyncio.Task[None] | None = None
+        self.is_forked = False  # whether this is the copy in a forked child
+        _RUNTIMES.add(self)
+
+    # --- life ----------------------------------------------------------------------------------------------------
+    async def open(self) -> None:
+        """Recover the storage, open the audit files, connect to the others and begin to work.
+
+        Raises StorageError, TransportError or ConfigError if this node cannot start.
+        """
+        async with self._opening:
+            await self._open()
+
+    async def _open(self) -> None:
+        # Not before the start. If the program forks first, parent and child must not have the same one.
+        self.incarnation = self.environment.random_bits(INCARNATION_BITS) | 1
+        loop = self._loop = asyncio.get_running_loop()
+        node = self.config.node(self.node_id)
+        self._has_ended = asyncio.Event()  # set when the node has failed or was stopped
+        self.events_stream = EventStream(loop)
+        self.persistence = Persistence(self)
+        machine = await self.persistence.open()
+        self.audit: AuditTrail = self.environment.audit_trail(
+            node.audit_dir,
+            cluster=self.config.cluster,
+            node_id=self.node_id,
+            bounds=self.config.audit,
+            on_trouble=lambda kind, detail: self.post(lambda: self.report(kind, detail)),
+            disk=self.environment.disk(),
+        )
+        conversion = self.persistence.conversion
+        cluster_map = machine.cluster_map
+        if conversion is not None and conversion.weights:
+            self.former_mapping = FormerMapping(conversion.weights)
+        knows_format_1 = conversion is not None or (cluster_map is not None and is_converted(cluster_map.cluster_id))
+        opening = loop.run_in_executor(None, lambda: self.audit.open(is_converted=knows_format_1))
+        try:
+            await asyncio.shield(opening)
+            self.audit.skip_to(machine.event_seq, machine.index, machine.head)
+            await self._open_core(machine)
+        except BaseException:
+            await asyncio.wait((opening,), timeout=CLOSE_MAX_S)  # If this start was cancelled, that thread goes on.
+            await self._close_files()
+            raise
+
+    async def _open_core(self, machine: Machine) -> None:
+        loop = self._loop
+        persistence = self.persistence
+        self.core = Core(
+            self.config,
+            self.node_id,
+            self.incarnation,
+            loop=loop,
+            clock=self.clock,
+            rng=Random(self.incarnation),
+            journal=persistence.journal,
+            machine=machine,
+            snapshots=persistence.keeper,
+            make_links=self._make_links,
+            observer=self,
+            store_id=persistence.store_id,
+        )
+        if not self.core.raft.cluster_id:
+            self.core.membership.begins_as_converted = is_authority_of_format_1(self.config.ca_path)
+        self.core.membership.certificate_start = self.links.certificate_start
+        self.core.exchange.on_hand_over = self._hand_over
+        self.core.exchange.on_take_over = lambda gone, by: self.takeovers.begin(gone, automatic=False, asked_by=by)
+        self.owned: Owned = self.core.owned
+        self.core.why_storage_refuses = persistence.watch.why_refused
+        self._watchdog = self.environment.watchdog(
+            clock=self.clock,
+            stall_max_ms=self.config.timing.loop_stall_max_ms,
+            last_pulse_ns=lambda: self.core.last_pulse_ns,
+            on_stall=self._stalled,
+        )
+        if not self.config.is_sticky:  # A sticky node has nothing to say to others, so it needs no port.
+            await self.links.start()
+        self.is_open = True
+        self.core.start()
+        self._watchdog.start()
+        self._housekeeping = loop.create_task(self._keep_house())
+        if persistence.has_start_mark and self.node_id == self.config.founder:
+            self._first_start = loop.create_task(begin_if_marked(self.core, self.environment.disk()))
+
+    def _make_links(self, core: Core) -> PeerLinks:
+        self.links: PeerLinks = self.environment.links(self.config, self.node_id, core, insecure=self._insecure)
+        return self.links
+
+    async def _keep_house(self) -> None:
+        """Twice a second, look after the audit writer, the disk, the snapshots, and sessions that wait."""
+        while self.core.stopped is None:
+            await asyncio.sleep(1 / LOOKS_PER_S)
+            try:
+                self.audit.write_soon()
+                self.persistence.tick()
+                self.takeovers.tick()
+                self.comeback.tick()
+            except Exception as problem:  # This is a bug. Without snapshots, the node would run out of memory one day.
+                log.exception("%s cannot look after its files", self.node_id)
+                self.core.fail("INTERNAL_ERROR", repr(problem))
+
+    async def wait_ready(self, wait_ms: int) -> None:
+        """Return when this node has caught up and holds its lease.
+
+        After `wait_ms` milliseconds it raises Unavailable, which says why not. Raises StorageError if the node has
+        failed.
+        """
+        await waiting.becomes_true(self.core, lambda: self.core.why_refused() is None, wait_ms)
+        if self.failed is not None:
+            raise StorageError(f"{self.node_id} has stopped serving. {self.failed[0]}: {self.failed[1]}")
+        refusal = self.core.why_refused()
+        if refusal is not None:
+            raise Unavailable(refusal.reason, f"{refusal.detail} (waited {wait_ms} ms)")
+
+    async def wait_failed(self) -> str:
+        """Return when the node has stopped serving for good, and say why. Raises Unavailable if it is stopped first."""
+        await self._has_ended.wait()
+        if self.failed is None:
+            raise Unavailable(Reason.NODE_STOPPING, f"{self.node_id} was stopped")
+        return f"{self.failed[0]}: {self.failed[1]}"
+
+    async def stop(self, *, drain: bool, may_say_goodbye: bool = True) -> None:
+        """Shut the node down gracefully. A second call waits for the first."""
+        async with self._opening:  # A start that was cancelled releases everything first.
+            if self._stop_task is None:
+                self._stop_task = asyncio.get_running_loop().create_task(self._stop(drain, may_say_goodbye))
+        await asyncio.shield(self._stop_task)
+
+    async def _stop(self, drain: bool, may_say_goodbye: bool) -> None:
+        if not self.is_open:
+            return
+        core = self.core
+        if self._first_start is not None:
+            self._first_start.cancel()
+        if isinstance(self.drain, StickyDrain):
+            self.drain.cancel()
+        if core.stopped is None:
+            if drain and not self.config.is_sticky:  # a sticky node keeps its sessions while it is stopped
+                await self._drain_before_stop()
+            # Nobody serves the sessions from their release to the goodbye, and an election would add to that time.
+            await cluster_changes.give_up_leadership(core, STOP_STEP_MS)
+            await waiting.regains_quorum(core, STOP_STEP_MS)
+            core.stop_taking()
+            self.comeback.cancel()
+            self.takeovers.cancel()
+            has_released = await self.releases.release_all() and may_say_goodbye
+            # From here on this node owns nothing. Only after that may it say goodbye, because the next owner may act as
+            # soon as the cluster has heard it. If any step fails, the node leaves silently, and the others wait until
+            # its lease has ended.
+            self.fenced(core.owned.give_up_all(), "NODE_STOPPING")
+            await self.promises.wait_for_all()
+            can_leave = has_released and core.replica.is_joined and await waiting.regains_quorum(core, STOP_STEP_MS)
+            # A binding may still be on its way. The application must hear of it, and that it is over already.
+            if can_leave and await waiting.has_answered_all(core, STOP_STEP_MS) and await self._embedder_has_heard():
+                with suppress(RaftstoreError):  # Then the others take the sessions over when the lease has ended.
+                    await self.execute(self.requests.make(ops.leave, (), STOP_STEP_MS))
+            core.close("stopped")
+        self.is_open = False
+        self._has_ended.set()
+        self._housekeeping.cancel()
+        self._watchdog.stop()
+        self.events_stream.close()
+        await self.links.close()
+        await self._close_files()
+
+    async def _embedder_has_heard(self) -> bool:
+        """Return whether `on_fenced` has run to its end for every session that was owned here.
+
+        The application may use the callback to stop the session's traffic. If its event loop hangs, the traffic may go
+        on. Then the node says no goodbye, and the others wait until its lease has ended.
+        """
+        heard = asyncio.Event()
+        if not self.dispatcher.after_fenced(lambda: self.post(heard.set)):
+            return True
+        try:
+            async with asyncio.timeout(STOP_STEP_MS / 1_000):
+                await heard.wait()
+        except TimeoutError:
+            log.warning(
+                "%s stops, but on_fenced does not end, or the event loop that started it does not answer, so other "
+                "nodes can take its sessions over only when its lease has ended",
+                self.node_id,
+            )
+            return False
+        return True
+
+    async def _drain_before_stop(self) -> None:
+        try:
+            progress = await self.drain.run(self.requests, None)
+        except RaftstoreError as problem:
+            self.report("DRAIN_INCOMPLETE", str(problem))
+            return
+        if progress["failed"]:
+            self.report(
+                "DRAIN_INCOMPLETE", f"{counted(progress['failed'], 'session')} did not move: {progress['last_problem']}"
+            )
+
+    async def _close_files(self) -> None:
+        loop = asyncio.get_running_loop()
+        await loop.run_in_executor(None, lambda: self.audit.close(STOP_STEP_MS / 1000))
+        await self.persistence.close()
+
+    def forget_after_fork(self) -> None:
+        """Do nothing any more, because this is the copy in a forked child, which has none of the node's threads.
+
+        The node in the parent process notices nothing.
+        """
+        self.is_forked = self.dispatcher.loop is not None  # Otherwise the child may start this node itself.
+        if self.is_open:
+            self.is_open = False
+            self.core.forget_after_fork()
+
+    # --- steering --------------------------------------------------------------------------------------------------
+    def submit(self, ticket: Ticket) -> None:
+        """Propose a caller's operation, unless it breaks a promise or takes a client from a gateway without a gate.
+
+        Never raises.
+        """
+        is_taking = ticket.request.op in TAKES and why_not_taken(self.core, ticket.request) is None
+        refusal = why_held(self, ticket.request) if is_taking else None
+        if ticket.request.gives_up and self.promises.would_break(ticket.request):
+            refusal = PROMISED
+        if refusal is None:
+            super().submit(ticket)
+        else:
+            assert refusal.reason is not None
+            self.count_refusal(refusal.reason)
+            ticket.answered(refusal)
+
+    def submit_ordered(self, ticket: Ticket) -> None:
+        """Propose a failover that an operator has ordered. The order is committed, but this replica may lack it yet."""
+        super().submit(ticket)
+
+    def is_node_live(self, node_id: str) -> bool:
+        """Return whether that node can be given sessions: it has joined, holds its lease and is not being emptied."""
+        machine = self.machine
+        node = machine.nodes.get(node_id)
+        if node is None or node.left or node.draining:
+            return False
+        return bool(node.lease_until_ms > self.core.cluster_clock.now_ms())
+
+    def _hand_over(self, to: str, request: HandOverRequest, answer: Callable[[HandOverAnswer], None]) -> None:
+        """Hand a session over to another node, because that has asked for it."""
+
+        async def work() -> None:
+            refusal = await hand_over(self, to, request)
+            self.core.speak(lambda: answer(refusal))
+
+        if len(self._handing_over) >= HAND_OVERS_MAX:
+            answer(HandOverAnswer(Reason.OVERLOADED, f"{self.node_id} is handing over too many sessions"))
+            return
+        task = self._loop.create_task(work())
+        self._handing_over.add(task)
+        task.add_done_callback(self._handing_over.discard)
+
+    # --- news: what the core tells (Observer) --------------------------------------------------------------------
+    def fenced(self, lost: Sequence[tuple[str, int]], reason: str) -> None:
+        """Tell the application that this node may not act for these (session id, epoch) any more."""
+        if lost:
+            self.answers_ready()  # A caller must hear that it has a session before it hears that the session is lost.
+            self._tell_fenced(lost, reason)
+
+    def _tell_fenced(self, lost: Sequence[tuple[str, int]], reason: str) -> None:
+        """Do the same from any thread."""
+        if lost:
+            self.counters["fenced_sessions"] += len(lost)
+            level = logging.WARNING if reason in _UNWANTED_LOSSES else logging.INFO
+            log.log(level, "%s may not act for %s any more: %s", self.node_id, counted(len(lost), "session"), reason)
+            self.dispatcher.fenced(lost, reason)
+
+    def _stalled(self, stalled_ms: int) -> None:
+        """Own nothing any more and say so, because the event loop hangs. The watchdog's thread calls this."""
+        lost = self.core.owned.fence()
+        self._tell_fenced(lost, "LOOP_STALLED")
+        detail = f"the node's event loop stood still for more than {stalled_ms} ms, so the node gave up its sessions"
+        self.post(lambda: self._stall_ended(lost, detail))
+
+    def _stall_ended(self, lost: Sequence[tuple[str, int]], detail: str) -> None:
+        """Tell of the losses again, because a caller may have heard only after the first time that it has a session."""
+        self.report("LOOP_STALLED", detail)
+        self.answers_ready()
+        held = self.core.owned.epoch_held
+        self.dispatcher.fenced([(s, epoch) for s, epoch in lost if held(s) != epoch], "LOOP_STALLED")
+
+    def assigned(self, record: SessionRecord) -> None:
+        """Tell the application that a session waits for it here.
+
+        If `attach` is fetching the session, it resumes it too. So the application hears of it after that.
+        """
+        later = partial(self.post, partial(self._arrived, record))
+        if record.state != FROZEN or not self.turns.defer(record.session_id, later):
+            self.dispatcher.assigned(to_session(record))
+
+    def _arrived(self, moved: SessionRecord) -> None:
+        """Tell the application of a session that was moved here, as it is now, unless it has gone on since."""
+        record = living(self, moved.session_id, self.node_id) if self.is_open else None
+        if record is None or record.epoch != moved.epoch:
+            return
+        if record.state == FROZEN:
+            if record.transferred:
+                self.assigned(record)
+        elif record.state != ATTACHED or self.owned.owns(record.session_id, record.epoch):
+            self.dispatcher.assigned(to_session(record), taken_over=True)
+
+    def node_seen(self, node_id: str, is_gone: bool) -> None:
+        """Tell the application that another node is gone or back, and take over from it if that is wanted."""
+        self.dispatcher.node_seen(node_id, is_gone)
+        self._loop.call_soon(self.takeovers.tick)  # Not now, because the entry is still being applied.
+
+    def committed_late(self, seq: int, record: SessionRecord) -> None:
+        """Ask the application what to do with a session that was bound after its caller had given up."""
+        op_id = self.op_id(seq)
+        self.report("LATE_COMMIT", f"{op_id}: {record.session_id} was bound after its caller gave up")
+        self.comeback.note_late(record)
+
+        def decide(confirmed: bool) -> None:
+            self.post(lambda: self._decide_late(record, confirmed))
+
+        self.dispatcher.committed_late(op_id, to_session(record), decide)
+
+    def caller_left(self, ticket: Ticket) -> None:
+        """Take note that a caller was cancelled, so it will never get its answer.
+
+        A session that is bound for it must not be owned. If it is owned already, it is taken off the list again. If the
+        caller has given a session up, the program hears that it is lost, because it may have been told the opposite
+        between the cancellation and this node's first sight of the operation.
+        """
+        ticket.deliver = None
+        session_id = ticket.request.session_id
+        if session_id and ticket.epoch is not None and ticket.epoch != self.core.owned.epoch_held(session_id):
+            self.fenced([(session_id, ticket.epoch)], GIVEN_UP)
+        if ticket.answer is None:
+            self.core.proposals.give_up(ticket.seq)
+        elif ticket.request.binds and ticket.answer.decided and ticket.answer.reason is None:
+            record = ticket.answer.record
+            if self.core.owned.strike(record.session_id):
+                # Others may know that it was owned. They have bound or renewed it since, or `attach` has found it here.
+                self.fenced([(record.session_id, record.epoch)], LATE_COMMIT)
+            self.committed_late(ticket.seq, record)
+
+    def _decide_late(self, record: SessionRecord, confirmed: bool) -> None:
+        core = self.core
+        if confirmed:
+            if core.stopped is None and core.replica.confirm(record):
+                self.comeback.note_accepted(record)
+                return
+            if record.session_id not in core.owned:  # Otherwise a newer binding owns it under the same epoch.
+                self.fenced([(record.session_id, record.epoch)], LATE_COMMIT)
+        if core.stopped is None:
+            core.replica.detach(record)
+
+    def audited(self, index: int, first_number: int, events: list[Event], head: bytes) -> None:
+        """Queue the audit events of one applied entry, and send the answers of its operations."""
+        self.answers_ready()  # This comes first, because the callers' threads take a while to wake up.
+        self.audit.append(index, first_number, events, head)
+        self.events_stream.wake()
+        self.freezes.note(events)
+        self.takeovers.note_lease()
+        self.comeback.tick()
+        self.dispatcher.lease_seen(self.owned.lease_until_ns)
+        if self.core.replica.is_joined:  # Before that, this node goes through old entries and shows old tables.
+            self.dispatcher.table_changed(self.machine.table)
+
+    @property
+    def audit_end(self) -> int:
+        """The number of the newest audit event that this node knows. Any thread may ask.
+
+        After a start the audit files know more than the machine, until it has applied the log again.
+        """
+        return max(self.machine.event_seq, self.audit.durable_number)
+
+    def report(self, kind: str, detail: str) -> None:
+        """Tell an operator about something unusual, in the log, in the status and in the metrics."""
+        self.counters[f"event:{kind}"] += 1
+        self.security_events.append({"kind": kind, "detail": detail, "wall_ms": self.clock.wall_ms()})
+        log.warning("%s: %s: %s", self.node_id, kind, detail)
+
+    def failed_for_good(self, reason: str, detail: str) -> None:
+        """Take note that the core serves no longer. `wait_failed` returns now, and says why."""
+        if self.failed is None:
+            self.failed = (reason, detail)
+            self.report(reason, detail)
+            log.critical("%s stops serving: %s: %s", self.node_id, reason, detail)
+            self._has_ended.set()
+
+    def fail_soon(self, reason: str, detail: str) -> None:
+        """Stop serving at the next turn of the event loop. Any thread may call this."""
+        self.post(lambda: self.core.fail(reason, detail) if self.is_open else self.failed_for_good(reason, detail))
+
+    def post(self, task: Callable[[], object]) -> None:
+        """Call `task` on the node's event loop, unless that is closed. Any thread may call this."""
+        if not self._loop.is_closed():
+            self._loop.call_soon_threadsafe(task)
+
+
+def _forget_after_fork() -> None:
+    for runtime in _RUNTIMES:
+        runtime.forget_after_fork()
+
+
+os.register_at_fork(after_in_child=_forget_after_fork)

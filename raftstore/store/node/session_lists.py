@@ -1,0 +1,67 @@
+"""Finds the sessions of one owner, and works on many of them without holding callers up."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from raftstore.store.ownership import TERMINATED, SessionRecord
+from raftstore.types import SessionState
+
+if TYPE_CHECKING:
+    from raftstore.store.node.runtime import Runtime
+
+SESSIONS_AT_ONCE = 1_024  # how many sessions one procedure works on. Callers' operations still find room.
+LOOKS_AT_ONCE = 512  # how many sessions are looked at before callers' operations get their turn
+MOVABLE = (SessionState.ATTACHED, SessionState.RECOVERING)
+
+
+def living(node: Runtime, session_id: str, owner: str) -> SessionRecord | None:
+    """Return the session if it belongs to that owner and has not ended."""
+    record = node.machine.sessions.get(session_id)
+    return record if record is not None and record.owner == owner and record.state != TERMINATED else None
+
+
+def usable(node: Runtime, session_id: str) -> SessionRecord | None:
+    """Return the session if it belongs to this node and has neither ended nor been frozen."""
+    record = living(node, session_id, node.node_id)
+    return record if record is not None and record.state in MOVABLE else None
+
+
+async def living_sessions(node: Runtime, owner: str) -> AsyncIterator[SessionRecord]:
+    """Iterate over all sessions of that owner that have not ended.
+
+    There may be millions, so callers' operations get their turn in between.
+    """
+    sessions = node.machine.sessions
+    may_match = sessions.may_match(owner, None)
+    frozen = sessions.freeze()  # This view does not change while we read it. A copy would take too long.
+    try:
+        ids = iter(frozen)
+        while some := list(islice(ids, LOOKS_AT_ONCE)):
+            for session_id in filter(may_match, some):
+                record = living(node, session_id, owner)
+                if record is not None:
+                    yield record
+            await asyncio.sleep(0)
+    finally:
+        frozen.release()
+
+
+async def for_each(sessions: Collection[str], work: Callable[[str], Awaitable[bool]]) -> bool:
+    """Do this work for all sessions, with up to SESSIONS_AT_ONCE of them at the same time.
+
+    That many workers share the sessions. One whose work returns False stops, and then this returns False, too. So if no
+    session can be worked on now, not all of them are tried in vain.
+    """
+    queue = iter(sessions)
+
+    async def worker() -> bool:
+        for session_id in queue:
+            if not await work(session_id):
+                return False
+        return True
+
+    return all(await asyncio.gather(*(worker() for _ in range(min(SESSIONS_AT_ONCE, len(sessions))))))

@@ -1,0 +1,297 @@
+"""What a node says about itself: its status, whether it is ready, and who owns a session.
+
+Nothing here changes anything. All answers consist of plain JSON types, so that the HTTP API, the command line and the
+application see the same. The functions run on the node's event loop, unless they say otherwise.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftstore.compat.mapping import sticky_mapping
+from raftstore.store.core.proposals import BEFORE_PROPOSAL
+from raftstore.errors import Rejected, Unavailable
+from raftstore.store.node.session_lists import living
+from raftstore.ops import SESSION_ID
+from raftstore.store.ownership import ATTACHED, SessionRecord, to_session
+from raftstore.store.ownership.records import acts_until_ms, is_lost
+from raftstore.store.raft.seams import CANDIDATE, LEADER
+from raftstore.status import Explanation, LeaseStatus, Outcome, OutcomeKind, PeerStatus, Role, Status
+from raftstore.system.plurals import counted
+from raftstore.store.transport.revocations import Revocations, told_names
+from raftstore.types import OpId, Reason, Session
+
+if TYPE_CHECKING:
+    from raftstore.store.node.runtime import Runtime
+
+EXPLANATIONS: dict[Reason, str] = {
+    Reason.OWNERSHIP_CONFLICT: "another node owns it; reattach there, or fail over here when its lease has expired",
+    Reason.SESSION_NOT_FOUND: "no session has this id, or it ended so long ago that the cluster has forgotten it",
+    Reason.SESSION_EXPIRED: "its time is over, and the cluster is about to end it; create a new session",
+    Reason.SESSION_TERMINATED: "it has ended; create a new session, or name its version to begin it again",
+    Reason.SESSION_FROZEN: "it is being moved, and its new owner must resume it first; try again in a moment",
+    Reason.NODE_NOT_LIVE: "the lease of this node has expired, or the node has left the cluster",
+    Reason.NODE_FENCED: "a newer process runs under the id of this node",
+    Reason.OWNER_STILL_LIVE: "an older process of this node may still act for it; wait until its lease has expired",
+}
+
+
+def get_session(runtime: Runtime, session_id: str) -> Session:
+    """Return the session as this replica has it. Any thread may call this.
+
+    Raises Rejected (SESSION_NOT_FOUND) if there is none, or Unavailable if this node cannot know that yet.
+    """
+    record = runtime.machine.sessions.get(session_id)
+    if record is not None:
+        return to_session(record)
+    if not runtime.core.replica.is_joined:
+        detail = f"{runtime.node_id} has not caught up since its start, so it cannot tell whether the session exists"
+        raise Unavailable(Reason.NO_QUORUM, detail)
+    raise Rejected(Reason.SESSION_NOT_FOUND, session_id=session_id)
+
+
+def role(runtime: Runtime) -> Role:
+    """Return "leader", "follower" or "candidate", or "learner" for a node whose vote does not count.
+
+    A node that belongs to no cluster yet is "new".
+    """
+    raft = runtime.core.raft
+    if not raft.cluster_id:
+        return "new"
+    if not raft.has_seat:
+        return "learner"
+    if raft.role == LEADER:
+        return "leader"
+    return "candidate" if raft.role == CANDIDATE else "follower"
+
+
+def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
+    """Return everything that an operator asks first. `why_not_serving` is what a gateway in this process says."""
+    core = runtime.core
+    raft = runtime.core.raft
+    machine = runtime.machine
+    refusal = runtime.core.why_refused()
+    not_ready = why_not_serving if refusal is None else str(refusal)
+    cluster_map = machine.cluster_map
+    certificates = runtime.links.certificates
+    in_file = Revocations() if certificates is None else certificates.revocations
+    in_cluster = {} if certificates is None else certificates.revoked_in_cluster()
+    return {
+        "cluster": runtime.config.cluster,
+        "members": [] if cluster_map is None else list(cluster_map.node_ids),
+        "map_version": 0 if cluster_map is None else cluster_map.version,
+        "level": 0 if cluster_map is None else cluster_map.level,
+        "level_max": core.levels[runtime.node_id][1],
+        "node": runtime.node_id,
+        "incarnation": f"{runtime.incarnation:016x}",
+        "role": role(runtime),
+        "is_witness": core.is_witness,
+        "leader": raft.leader_id,
+        "term": raft.term,
+        "commit_index": raft.commit_index,
+        "applied_index": raft.last_applied,
+        "last_index": raft.journal.last_index,
+        "quorum": raft.has_quorum,
+        "ready": not_ready is None,
+        "not_ready": not_ready,
+        "lease_remaining_ms": core.lease.remaining_ms(),
+        "cluster_time_ms": core.cluster_clock.now_ms(),
+        "sessions_owned": len(core.owned),
+        "sessions_unserved": _count_unserved(runtime),
+        "sessions_total": len(machine.sessions),
+        "sessions_ended": machine.tally.ended,
+        "sessions_max": int(machine.params["sessions_max"]),
+        "floor": machine.floor,
+        "chain_head": machine.head.hex(),
+        "chain_index": machine.index,
+        "event_seq": runtime.audit_end,
+        "peers": _peers(runtime),
+        "nodes": _nodes(runtime),
+        "counters": _counters(runtime),
+        "histograms": {
+            "op_latency_seconds": core.replica.commit_latency.as_dict(),
+            "log_sync_seconds": runtime.persistence.sync_latency.as_dict(),
+        },
+        "certificate_end_ms": None if certificates is None else round(certificates.checked.end.timestamp() * 1_000),
+        "authority": None if certificates is None else certificates.checked.authority,
+        "authorities": None if certificates is None else list(certificates.checked.trusted),
+        "revoked": in_file.told_names(also=in_cluster),
+        "revoked_by_file": in_file.told_names(),
+        "revoked_by_cluster": told_names(in_cluster),
+        "revoked_problems": in_file.told_problems(),
+        "security_events": list(runtime.security_events),
+        "unreleased": runtime.releases.unreleased(),
+        "drain": runtime.drain.progress(),
+        "stopped": core.stopped,
+        "strategy": runtime.config.strategy,
+        "mapping": sticky_mapping(runtime.config),
+    }
+
+
+def _count_unserved(runtime: Runtime) -> int:
+    """Return how many sessions are bound here, although this node neither acts for them nor is giving them up."""
+    leaving = (living(runtime, session_id, runtime.node_id) for session_id in runtime.owned.giving_up())
+    bound_but_leaving = sum(record is not None and record.state == ATTACHED for record in leaving)
+    return runtime.machine.tally.attached.get(runtime.node_id, 0) - len(runtime.owned) - bound_but_leaving
+
+
+def _peers(runtime: Runtime) -> list[PeerStatus]:
+    rows: list[PeerStatus] = []
+    for replication in runtime.core.raft.peer_status():
+        link = runtime.links.peer_info(replication["node"])
+        rows.append(
+            {
+                **replication,
+                "incarnation": None if link is None else f"{link.incarnation:016x}",
+                "address": None if link is None else link.address,
+                "rtt_us": None if link is None else link.rtt_us,
+                "queued_bytes": None if link is None else link.queued_bytes,
+            }
+        )
+    return rows
+
+
+def _nodes(runtime: Runtime) -> list[LeaseStatus]:
+    now_ms = runtime.core.cluster_clock.now_ms()
+    tally = runtime.machine.tally
+    return [
+        {
+            "node": node_id,
+            "incarnation": f"{node.incarnation:016x}",
+            "live": not node.left and node.lease_until_ms > now_ms,
+            "draining": node.draining,
+            "left": node.left,
+            "lease_until_ms": node.lease_until_ms,  # cluster time
+            "lease_remaining_ms": max(0, node.lease_until_ms - now_ms),
+            "may_act_ms": max(0, acts_until_ms(node) - now_ms),  # counts former processes of the node, too
+            "sessions": tally.owned.get(node_id, 0),
+            "attached": tally.attached.get(node_id, 0),
+        }
+        for node_id, node in sorted(runtime.machine.nodes.items())
+    ]
+
+
+def _counters(runtime: Runtime) -> dict[str, int]:
+    core = runtime.core
+    return {
+        **{f"ops:{kind}:{outcome}": n for (kind, outcome), n in sorted(core.replica.outcomes.items())},
+        **dict(sorted(runtime.counters.items())),
+        "batches": core.leader.batches,
+        "batched_ops": core.leader.batched_ops,
+        "pending_ops": len(core.proposals),
+        "audit_backlog": runtime.audit.backlog,
+        "audit_durable_number": runtime.audit.durable_number,
+        "messages_dropped": core.outbox.dropped,
+        "snapshots_installed": core.raft.snapshots_installed,
+        **runtime.persistence.counters(),
+        **{f"link:{name}": n for name, n in runtime.links.counters.items()},
+    }
+
+
+def explain(runtime: Runtime, session_id: str) -> Explanation:
+    """Return who owns the session, and why a reattach at this node would be refused now.
+
+    This replica answers, without asking the other nodes.
+    """
+    SESSION_ID.validate(session_id)
+    core = runtime.core
+    machine = runtime.machine
+    record = machine.sessions.get(session_id)
+    elsewhere = runtime.why_elsewhere(session_id)
+    refusal = core.why_refused() or elsewhere
+    owner = elsewhere.owner if elsewhere is not None else None if record is None else record.owner
+    if refusal is not None:
+        reason: str | None = refusal.reason
+        detail = refusal.detail
+    else:
+        now_ms = core.cluster_clock.now_ms()
+        reason = machine.explain(session_id, runtime.node_id, runtime.incarnation, now_ms)
+        detail = "" if reason is None else EXPLANATIONS.get(reason, "")
+        if reason is Reason.OWNERSHIP_CONFLICT and owner is not None and runtime.takeovers.is_gone(owner):
+            detail = f"its owner {owner} is gone and has no lease; start it, or type: raftstore failover --from {owner}"
+    explanation: Explanation = {
+        "session": None if record is None else to_session(record).as_dict(),
+        "owner": owner,
+        "owned_since_index": None if record is None else record.owned_since,
+        "owned_here": core.owned.owns(session_id),
+        "unserved": None if record is None else _why_unserved(runtime, record),
+        "reattach_here": "would be accepted with the current version" if reason is None else "would be refused",
+        "reason": reason,
+        "detail": detail,
+        "replica_index": machine.index,
+        "node": runtime.node_id,
+    }
+    if address := runtime.public_address(owner):
+        explanation["owner_address"] = address
+    return explanation
+
+
+def _why_unserved(runtime: Runtime, record: SessionRecord) -> str | None:
+    """Return why nobody acts for a session that is bound. Of another owner this node knows only the lease."""
+    owner = record.owner
+    if record.state != ATTACHED:
+        return None
+    if owner != runtime.node_id:
+        is_gone = is_lost(runtime.machine.nodes.get(owner), runtime.machine.clock_ms)
+        return f"its owner {owner} has no lease" if is_gone else None
+    if runtime.owned.owns(record.session_id) or runtime.owned.is_giving_up(record.session_id):
+        return None
+    if not runtime.core.lease.is_held:
+        return f"its owner {owner} has no lease"
+    if record.owner_inc != runtime.incarnation:
+        return f"a former process of {owner} has bound it; its client has to attach again"
+    return f"{owner} has stopped acting for it, for example in an outage; its program or its client has to attach again"
+
+
+def outcome(runtime: Runtime, op_id: OpId) -> Outcome | None:
+    """Return what became of an operation of this very process. None means that it is another one's, or forgotten."""
+    if (op_id.node_id, op_id.incarnation) != (runtime.node_id, runtime.incarnation):
+        return None
+    answer = runtime.core.proposals.outcome(op_id.seq)
+    if answer is None:
+        return None
+    kind: OutcomeKind
+    if not answer.decided:
+        kind = "unknown"
+    elif answer.reason is None:
+        kind = "committed"
+    else:
+        kind = "unavailable" if answer.reason in BEFORE_PROPOSAL else "rejected"
+    session = None if answer.record is None else to_session(answer.record).as_dict()
+    return {"outcome": kind, "reason": answer.reason, "session": session, "log_index": answer.log_index}
+
+
+def ready(runtime: Runtime, why_not_serving: str | None = None) -> list[tuple[str, bool, str]]:
+    """Return whether this node can take operations now. Each check has a name, a result and a detail."""
+    core = runtime.core
+    raft = runtime.core.raft
+    refusal = runtime.core.why_refused()
+    lag = raft.commit_index - raft.last_applied
+    behind = counted(lag, "committed entry", "committed entries")
+    certificates = runtime.links.certificates
+    return [
+        ("serving", core.stopped is None and not core.is_stopping, core.stopped or "ok"),
+        ("quorum", raft.has_quorum, f"leader {raft.leader_id}" if raft.has_quorum else "no leader with a majority"),
+        ("lease", core.lease.is_held, f"{core.lease.remaining_ms()} ms left"),
+        ("caught_up", lag <= runtime.config.limits.inflight_entries_max, f"{behind} not applied"),
+        ("accepting", refusal is None, "ok" if refusal is None else str(refusal)),
+        (
+            "certificate",
+            True,
+            "not used" if certificates is None else f"expires on {certificates.checked.end:%Y-%m-%d}",
+        ),
+        *([("gateway", False, why_not_serving)] if why_not_serving else []),
+    ]
+
+
+def alive(runtime: Runtime) -> list[tuple[str, bool, str]]:
+    """Return whether this process works at all, whatever the cluster does: its event loop and its disk answer."""
+    stall_ms = (runtime.clock.now_ns() - runtime.core.last_pulse_ns) // 1_000_000
+    limit_ms = runtime.config.timing.loop_stall_max_ms
+    failed = runtime.failed
+    disk_ok, disk_detail = runtime.persistence.watch.health()
+    return [
+        ("loop", stall_ms <= limit_ms, f"last turn {stall_ms} ms ago"),
+        ("disk", disk_ok, disk_detail),
+        ("node", failed is None, "ok" if failed is None else f"{failed[0]}: {failed[1]}"),
+    ]

@@ -1,0 +1,208 @@
+"""Takes over the sessions of a node that is gone.
+
+`Takeovers` leaves nobody behind when a gateway dies. With `takeover = "auto"` every node begins by itself as soon as
+another one is gone, unless an outage may be the cause (`outages.py`). With "manual" an operator orders it (`raftstore
+failover`). Both do the same, and it is nothing but many failovers at once. All nodes compute the same successor for
+each session, and each proposes the failovers of its own share. If nobody makes progress for a while, a successor may
+hang. Then every node takes what is left. No two nodes ever act for a session because of this (`_successor` in
+`raftstore/store/ownership/transitions.py`):
+
+- **The former owner** has stopped. The machine refuses the failover unless, at the time of its entry, all leases of all
+  processes of that node have ended (`is_lost`). `raftstore/store/core/lease.py` explains why the node noticed that earlier.
+- **Another successor** may ask for the same session. Both name its version, and the first failover changes that. So the
+  machine refuses the second.
+- **This node** acts only when its own replica has applied its failover while it holds its lease.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator
+from functools import partial
+from typing import TYPE_CHECKING
+
+from raftstore import ops
+from raftstore.store.core.proposals import BEFORE_PROPOSAL, Answer, Ticket
+from raftstore.errors import InvalidArgument, Rejected
+from raftstore.store.node.bridge import settle
+from raftstore.store.node.gateway_reports import GATEWAYS, GatewayReport
+from raftstore.store.node.outages import Outages
+from raftstore.store.node.session_lists import (
+    for_each,
+    living,
+    living_sessions,
+)
+from raftstore.store.node.successors import successor_rule, successors
+from raftstore.store.node.upkeep import why_not_taken
+from raftstore.store.ownership import ATTACHED, SessionRecord, to_session
+from raftstore.store.ownership.ungated import may_serve
+from raftstore.status import FailoverResult
+from raftstore.types import Reason
+
+if TYPE_CHECKING:
+    from raftstore.store.node.runtime import Runtime
+
+PATIENCE_S = 1.0  # When nobody has taken a session for so long, any node takes what is left.
+LOOK_AGAIN_S = 0.1  # how often a node that waits after an outage looks whether it may begin
+TABLE_TRIES = 20  # how often an order changes the shared table at most, because others may change it each time
+
+
+class Takeovers:
+    """Takes over from nodes that are gone. Only the node's event loop uses it."""
+
+    def __init__(self, node: Runtime) -> None:
+        self._node = node
+        self._under_way: dict[str, asyncio.Task[None]] = {}
+        self._asked_by: dict[str, str | None] = {}  # who has ordered the last takeover from each node
+        self._last_problem: str | None = None
+        self._outages = Outages()
+        self._next_tick: asyncio.TimerHandle | None = None
+
+    def note_lease(self) -> None:
+        """Take note of this node's lease, because a late renewal tells of an outage. Call this after each entry."""
+        node = self._node
+        self._outages.note_lease(node.owned.lease_until_ns // 10**6, node.clock.now_ns() // 10**6, node.core.config)
+
+    def tick(self) -> None:
+        """Begin what is to be done automatically. Call this when a node is gone, and now and then."""
+        core = self._node.core
+        machine = self._node.machine
+        if core.config.takeover != "auto" or core.stopped is not None:
+            return
+        self.note_lease()
+        wait_ms = self._outages.wait_ms(self._node.clock.now_ns() // 10**6)
+        for node_id in sorted(core.replica.gone):
+            if not self._left(node_id) or may_serve(machine, node_id):
+                continue
+            if wait_ms and not machine.nodes[node_id].left:  # It may be healthy, and about to renew its lease.
+                self._tick_in(min(wait_ms / 1_000, LOOK_AGAIN_S))
+            else:
+                self.begin(node_id, automatic=True)
+
+    def _tick_in(self, delay_s: float) -> None:
+        if self._next_tick is not None:
+            self._next_tick.cancel()
+        self._next_tick = asyncio.get_running_loop().call_later(delay_s, self.tick)
+
+    def is_gone(self, node_id: str) -> bool:
+        """Return whether all leases of that node have ended. The cluster forgets a removed node only after that."""
+        return node_id in self._node.core.replica.gone or node_id not in self._node.machine.nodes
+
+    def begin(self, gone: str, *, automatic: bool, asked_by: str | None = None) -> asyncio.Task[None] | None:
+        """Take over from this node, unless that is under way. Returns None if nothing can be taken now."""
+        task = self._under_way.get(gone)
+        if task is None and self._left(gone) and why_not_taken(self._node.core) is None:
+            self._asked_by[gone] = asked_by if ops.is_id(asked_by) else None
+            task = self._under_way[gone] = asyncio.get_running_loop().create_task(self._run(gone, automatic))
+            task.add_done_callback(lambda _: self._under_way.pop(gone))
+        return task
+
+    def cancel(self) -> None:
+        """Take nothing more, because this node stops."""
+        for task in self._under_way.values():
+            task.cancel()
+
+    async def order(self, gone: str, asked_by: str | None) -> FailoverResult:
+        """Let all nodes take over from this one, because an operator wants that. See `Node.failover_all`."""
+        core = self._node.core
+        machine = self._node.machine
+        if gone not in machine.nodes and GATEWAYS + gone not in machine.table.entries:
+            raise InvalidArgument("owner", f"there is no node {gone!r}. Use one of: {', '.join(sorted(machine.nodes))}")
+        if refusal := why_not_taken(core):
+            raise refusal
+        for left in reversed(range(TABLE_TRIES)):
+            # Ask before each attempt. The node may have come back meanwhile, and then its report must not be deleted.
+            if not self.is_gone(gone):
+                raise Rejected(Reason.OWNER_STILL_LIVE, detail=f"the lease of {gone} has not ended yet")
+            if GatewayReport.read(self._node.machine.table, gone).has_gate:
+                break
+            # The operator says that nobody has to wait.
+            fields = self._node.machine.table.version, [(GATEWAYS + gone, None)]
+            try:
+                await self._node.execute(self._node.requests.for_upkeep().make(ops.change_table, fields))
+            except Rejected as problem:
+                if problem.reason is not Reason.VERSION_MISMATCH or not left:
+                    raise  # Otherwise somebody else has changed the table in the meantime.
+        sessions = [record.session_id async for record in self._waiting(gone)]
+        core.ask_step()  # This sends the message.
+        core.exchange.tell_all({"type": "take_over", "node": gone.encode(), "asked_by": (asked_by or "").encode()})
+        self._last_problem = None
+        task = self.begin(gone, automatic=False, asked_by=asked_by)
+        if task is not None:
+            await asyncio.wait((task,))
+        owners = Counter(record.owner for one in sessions if (record := self._node.machine.sessions.get(one)))
+        refused = sum(living(self._node, one, gone) is not None for one in sessions)
+        del owners[gone]
+        return {"taken": dict(sorted(owners.items())), "refused": refused, "last_problem": self._last_problem}
+
+    def _left(self, gone: str) -> int:
+        """Return how many sessions wait for a new owner."""
+        return self._node.machine.tally.owned.get(gone, 0) if gone in self._node.core.replica.gone else 0
+
+    async def _waiting(self, gone: str) -> AsyncIterator[SessionRecord]:
+        """Iterate over the sessions that wait for a new owner. The others end by themselves at this very moment."""
+        async for record in living_sessions(self._node, gone):
+            if record.policy != "terminate":
+                yield record
+
+    async def _run(self, gone: str, automatic: bool) -> None:
+        await self._take(gone, automatic, only_own_share=True)
+        while left := self._left(gone):
+            await asyncio.sleep(PATIENCE_S)
+            if self._left(gone) == left:
+                await self._take(gone, automatic, only_own_share=False)
+                return
+
+    async def _take(self, gone: str, automatic: bool, only_own_share: bool) -> None:
+        me = self._node.node_id
+        placement = successors(self._node)
+        if me not in placement.weights:
+            return
+        successor = successor_rule(self._node, placement)
+        found = [
+            record.session_id
+            async for record in self._waiting(gone)
+            if not only_own_share or successor(record.session_id) == me
+        ]
+        found.sort(key=lambda session_id: session_id != self._node.steering.anchor)  # All others wait for it.
+        await for_each(found, partial(self._take_one, gone, automatic))
+
+    async def _take_one(self, gone: str, automatic: bool, session_id: str) -> bool:
+        async with self._node.turns.take(session_id):
+            record = living(self._node, session_id, gone)  # Somebody may have taken it since the list was made.
+            if record is None:
+                return True
+            answer = await self._failover(record, automatic)
+        if not answer.decided or answer.reason is not None:
+            self._last_problem = f"{session_id}: {answer.reason} {answer.detail}".rstrip()
+        # Otherwise this node takes no operations now, or the other one is back. So the rest would fail too.
+        return answer.reason not in BEFORE_PROPOSAL and self._left(gone) > 0
+
+    def _failover(self, record: SessionRecord, automatic: bool) -> asyncio.Future[Answer]:
+        """Propose the failover of one session. The future gets its answer.
+
+        A client that was attached is most likely still there, and the new owner can call it. So its binding stays. All
+        other sessions wait for their clients.
+        """
+        future: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+
+        def deliver(answer: Answer) -> None:
+            # The application must hear of the session in this very moment. If the session is lost again or given up a
+            # moment later, the application hears that afterwards.
+            if answer.decided and answer.reason is None:
+                self._node.dispatcher.assigned(to_session(answer.record), taken_over=True)
+            settle(future, answer)
+
+        binding = to_session(record).binding if record.state == ATTACHED else None
+        fields = (record.session_id, record.state_version, binding, automatic)
+        # The node waits as long as it may. If the leader is lost, the next one gets the same operation.
+        timeout_ms = self._node.config.timing.op_timeout_max_ms
+        request = self._node.requests.for_upkeep().make(ops.failover, fields, timeout_ms)
+        request.asked_by = self._asked_by.get(record.owner)
+        ticket = Ticket(request, deliver)
+        if automatic:
+            self._node.submit(ticket)
+        else:
+            self._node.submit_ordered(ticket)
+        return future

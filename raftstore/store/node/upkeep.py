@@ -1,0 +1,51 @@
+"""Lets a node do the work that goes with its lease, even while it refuses callers with OVERLOADED.
+
+As long as a node has a lease, no other node may touch its sessions. If it refused to renew or move them, they would end
+there although healthy nodes are ready. So an overloaded node makes two exceptions:
+
+- **Its disk is short of space, or slow.** It takes every operation on a session that it has already, and a drain. They
+  need little space, and the node stores the entries of all other nodes anyway. It takes no new sessions from callers.
+- **Callers have filled its queue.** What a gateway, a drain or a takeover asks for (`Request.is_upkeep`) has a reserve
+  beyond `limits.pending_ops_max`, which callers cannot use. Such requests pass a short disk too. A gateway with a
+  short disk reports that it is unhealthy, so it is given clients only if no other gateway is healthy.
+
+A node without a majority or without a lease makes no exception. The machine judges these operations like all others.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftstore import ops
+from raftstore.errors import Unavailable
+from raftstore.types import Reason
+
+if TYPE_CHECKING:
+    from raftstore.store.core.core import Core
+    from raftstore.store.core.proposals import Request
+
+DESPITE_THE_DISK = (
+    ops.renew,
+    ops.set_value,
+    ops.reattach,
+    ops.detach,
+    ops.terminate,
+    ops.freeze,
+    ops.resume,
+    ops.drain,
+)
+
+
+def why_not_taken(core: Core, request: Request | None = None) -> Unavailable | None:
+    """Return why the node refuses this request now, or None if it takes it. Without one, this is about any upkeep."""
+    refusal = core.why_not_taken()
+    if refusal is not None and refusal.reason is Reason.OVERLOADED and passes_overload(core, request):
+        return None
+    return refusal
+
+
+def passes_overload(core: Core, request: Request | None) -> bool:
+    """Return whether a node that holds its lease takes this request although it is overloaded."""
+    if request is None or request.is_upkeep:
+        return core.proposals.has_reserve
+    return request.op in DESPITE_THE_DISK and not core.proposals.is_full

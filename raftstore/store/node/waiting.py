@@ -1,0 +1,42 @@
+"""Waits for states of a node that have no event, by looking again and again."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from raftstore.store.core.core import Core
+
+if TYPE_CHECKING:
+    pass
+
+LOOK_AGAIN_S = 0.02  # how often a procedure looks whether what it waits for has happened
+
+
+async def has_answered_all(core: Core, within_ms: int) -> bool:
+    """Wait until no caller waits for an operation any more. Returns False if that takes longer than `within_ms`.
+
+    The caller has made sure that no new operations are taken.
+    """
+    return await becomes_true(core, lambda: not len(core.proposals), within_ms)
+
+
+async def regains_quorum(core: Core, within_ms: int) -> bool:
+    """Wait for a leader, if an election may be under way. Returns whether there is one.
+
+    A node that stops needs a leader to say goodbye.
+    """
+    raft = core.raft
+    await becomes_true(core, lambda: raft.has_quorum or not raft.sees_majority(), within_ms)
+    return raft.has_quorum
+
+
+async def becomes_true(core: Core, condition: Callable[[], bool], within_ms: int) -> bool:
+    """Wait until the condition holds. Returns False if it does not within `within_ms`, or if the core has stopped."""
+    deadline_ns = core.clock.now_ns() + within_ms * 1_000_000
+    while not condition():
+        if core.stopped is not None or core.clock.now_ns() >= deadline_ns:
+            return False
+        await asyncio.sleep(LOOK_AGAIN_S)
+    return True

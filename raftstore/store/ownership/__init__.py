@@ -1,0 +1,9 @@
+"""The ownership machine: it decides from the log alone which node owns which session.
+
+Begin with `transitions.py`, which has the rules. `machine.py` applies the entries of the log to them.
+"""
+
+from raftstore.store.ownership.machine import Machine
+from raftstore.store.ownership.records import ATTACHED, TERMINATED, SessionRecord, to_session
+
+__all__ = ["ATTACHED", "TERMINATED", "Machine", "SessionRecord", "to_session"]

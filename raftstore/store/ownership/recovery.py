@@ -1,0 +1,92 @@
+"""The state with which a restored cluster begins: what the former cluster knew, without any of its rights.
+
+A restored cluster may know less than the former one did. So nobody can say which node acts for a session at the moment
+of the restore, or which numbers receivers have seen. `begin_again` changes the state so that neither matters:
+
+- Every session gets an epoch and a version above all that the former cluster can have used.
+- No session is bound. Its client may reattach at its owner.
+- The table stays as it was, with such a version too. So no change that somebody has based on a lost one succeeds.
+- Every node of the former cluster counts as able to act for one more lease. Until all these leases have ended, `join`
+  lets nobody in. So nobody can bind, take over or create a session while a former owner may still act.
+
+docs/decisions/0017-restored-clusters.md has the whole argument.
+"""
+
+from __future__ import annotations
+
+from raftstore.members import ClusterMap
+from raftstore.store.ownership.machine import Machine
+from raftstore.store.ownership.nodes import FORMER_CLUSTER, FORMER_INCARNATIONS_MAX
+from raftstore.store.ownership.records import (
+    RECOVERING,
+    TERMINATED,
+    NodeRecord,
+    Remembered,
+    SessionRecord,
+    lease_length_ms,
+    params_of,
+)
+from raftstore.store.ownership.ungated import UNGATED_LEVEL
+
+RESTORED = "RESTORED"  # the reason in the record of each session
+
+
+def begin_again(
+    former: Machine, cluster_map: ClusterMap, *, wall_ms: int, above: int = 0, end_sessions: bool = False
+) -> Machine:
+    """Return the state with which a restored cluster begins. `former` must have a cluster map, and does not change.
+
+    `cluster_map` is the first map of the new cluster. Every number is greater than `above` and than the wall time in
+    microseconds. With `end_sessions` all sessions have ended.
+    """
+    assert former.cluster_map is not None
+    machine = Machine()
+    machine.cluster_map = cluster_map
+    machine.params = params_of(cluster_map)
+    machine.index = former.index
+    machine.head = former.head
+    machine.event_seq = former.event_seq
+    machine.sessions.had_values = former.sessions.had_values
+    # Times to live went on while the cluster stood still. The wall clock counts no further than after any other stop.
+    stopped_ms = max(0, wall_ms - former.last_wall_ms) if former.last_wall_ms else 0
+    machine.clock_ms = former.clock_ms + min(stopped_ms, int(former.params["clock_resume_max_ms"]))
+    running_ms = [max(node.lease_until_ms, node.fence_until_ms) - former.clock_ms for node in former.nodes.values()]
+    lease_ms = max(lease_length_ms(former.params), lease_length_ms(machine.params), *running_ms)
+    for node_id in dict.fromkeys((*former.nodes, *former.cluster_map.node_ids)):
+        node = former.nodes.get(node_id)
+        gone = () if node is None else (*node.former, node.incarnation)[-FORMER_INCARNATIONS_MAX:]
+        until_ms = machine.clock_ms + lease_ms
+        machine.nodes[node_id] = NodeRecord(node_id, FORMER_CLUSTER, until_ms, 0, False, False, gone)
+        machine.remembered[node_id] = Remembered()
+    greatest = max((record.state_version for record in former.sessions.values()), default=0)
+    number = machine.floor = max(wall_ms * 1_000, greatest, former.floor, former.table.version, above) + 1
+    machine.table = former.table._replace(version=number)
+    reattach_by_ms = machine.clock_ms + lease_ms + int(machine.params["reattach_window_ms"])
+    for record in former.sessions.values():
+        new = _without_owner(record, number, None if end_sessions else reattach_by_ms)
+        is_unreleased = record.state != TERMINATED or record.fence_until_ms > 0
+        if new.state == TERMINATED and is_unreleased and machine.level >= UNGATED_LEVEL:
+            new = new._replace(fence_until_ms=machine.clock_ms)  # A gateway without a gate may still serve its client.
+        machine.sessions.add((new,))
+        machine.tally.add(new, 1)
+    return machine
+
+
+def _without_owner(record: SessionRecord, number: int, reattach_by_ms: int | None) -> SessionRecord:
+    """Return the session with new numbers and without a transport. Without `reattach_by_ms` it has ended."""
+    if record.state == TERMINATED:
+        return record._replace(epoch=number, state_version=number, fence_until_ms=0)
+    return record._replace(
+        state=TERMINATED if reattach_by_ms is None else RECOVERING,
+        epoch=number,
+        state_version=number,
+        binding=None if reattach_by_ms is None else record.binding,
+        value=None if reattach_by_ms is None else record.value,
+        reattach_by_ms=reattach_by_ms,
+        freeze_by_ms=None,
+        target=None,
+        reason=RESTORED,
+        owner_inc=FORMER_CLUSTER,
+        transferred=False,
+        fence_until_ms=0,  # Until every former lease has ended, no node can join, so nobody can take the session.
+    )

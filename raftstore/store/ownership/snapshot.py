@@ -1,0 +1,278 @@
+"""The whole state of the machine as pieces of bytes, and the way back.
+
+A `FrozenState` is the state after one log entry. It does not change when the machine goes on, so another thread can
+write it to disk in the meantime. The pieces are msgpack values: a header, then sessions, remembered answers and the
+table in slices, and at the end the numbers of the first two, the sum of the state and its origin. The storage adds
+checksums. `restore` still refuses whatever cannot come from a machine, such as a session that is there twice.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+from types import MappingProxyType
+from typing import Any, Final
+from zlib import crc32
+
+import msgpack
+
+from raftstore.store.formats import DATA_FORMAT, DATA_FORMAT_WITH_VALUES, SNAPSHOT_FORMATS
+from raftstore.members import read_map
+from raftstore.ops import NUMBER_MAX, SEQ_MAX, Value, change_table, is_id, is_number
+from raftstore.store.ownership import records as r
+from raftstore.store.ownership.batches import INCARNATION_MAX, unpack
+from raftstore.store.ownership.machine import Machine
+from raftstore.store.ownership.records import VALUE_AT, NodeRecord, Remembered, Row, SessionRecord, params_of, stored_fields
+from raftstore.types import POLICIES, Reason, Table
+
+FORMAT_NAME = "raftstore-ownership"
+# So many records are packed in one step of about a millisecond, and then other threads get their turn. On a busy node
+# that turn is several times as long. So smaller slices would make a snapshot slower, and the changes that wait to be
+# merged until its end would take more memory.
+SLICE_RECORDS = 2_000
+
+HEADER = 0
+SESSIONS = 1
+RESULTS = 2
+TRAILER = 3
+TABLE = 4
+
+# The reasons with which the machine refuses. None stands for success. Snapshots hold the place of a reason in this
+# list, so never change the place of one.
+REASONS: Final = (None, *list(Reason)[:16])
+CODES: Final = {reason: code for code, reason in enumerate(REASONS)}
+
+
+class FrozenState:
+    """The state of a machine after one log entry, for another thread to read.
+
+    Making it copies no packed session, so it takes next to no time. Reading it needs no lock and disturbs nobody. Call
+    `release` afterwards.
+    """
+
+    def __init__(self, machine: Machine) -> None:
+        # `snapshot save` of earlier releases checks what it gets, so the format changes only when it has to.
+        self.data_format = DATA_FORMAT_WITH_VALUES if machine.sessions.had_values else DATA_FORMAT
+        self.index = machine.index
+        self.clock_ms = machine.clock_ms
+        self.last_wall_ms = machine.last_wall_ms
+        self.head = machine.head
+        self.event_seq = machine.event_seq
+        self.cluster_map = machine.cluster_map
+        self.floor = machine.floor
+        self.jumped_ms = machine.jumped_ms
+        self.origin = machine.origin
+        self.table = machine.table
+        self.sessions = machine.sessions.freeze()
+        self.nodes = machine.nodes.copy()
+        self.remembered = {node_id: memory.copy() for node_id, memory in machine.remembered.items()}
+
+    def release(self) -> None:
+        """Say that nobody reads this state any more. Call this on the machine's thread."""
+        self.sessions.release()
+
+    def chunks(self) -> Iterator[bytes]:
+        """Yield the state in pieces, with the sessions in the order of their creation. `restore` takes these pieces."""
+        packer = msgpack.Packer()
+        pack = packer.pack
+        pack_array_header = packer.pack_array_header
+        yield pack((HEADER, FORMAT_NAME, self.data_format, *_header(self)))
+        rows = self.sessions.packed_rows()
+        while piece := list(islice(rows, SLICE_RECORDS)):
+            yield b"".join((pack_array_header(2), pack(SESSIONS), pack_array_header(len(piece)), *piece))
+        results = 0
+        for node_id, memory in self.remembered.items():
+            results += len(memory.results)
+            items = iter(memory.results.items())
+            while part := [(seq, self._answer(*result)) for seq, result in islice(items, SLICE_RECORDS)]:
+                yield pack((RESULTS, node_id, part))
+        entries = iter(self.table.entries.items())
+        while some := list(islice(entries, SLICE_RECORDS)):
+            yield pack((TABLE, some))
+        yield pack((TRAILER, len(self.sessions), results, state_sum(self), self.origin))
+
+    def _answer(self, reason: Reason | None, record: SessionRecord | None) -> tuple[int, Row | None]:
+        """Return a remembered answer as it is stored. A dead node's answers stay, but a value ends with its session."""
+        if record is not None and record.value is not None:
+            now = self.sessions.get(record.session_id)
+            if now is None or now.state == r.TERMINATED or now.created_at_ms != record.created_at_ms:
+                record = record._replace(value=None)
+        return CODES[reason], None if record is None else stored_fields(record)
+
+
+def _header(state: Machine | FrozenState) -> tuple[object, ...]:
+    nodes = [[*node, state.remembered[node.node_id].low_seq] for node in state.nodes.values()]
+    counters = (state.index, state.clock_ms, state.last_wall_ms, state.event_seq, state.floor, state.jumped_ms)
+    return ((*counters, state.table.version), state.head, state.cluster_map, nodes)
+
+
+def state_sum(state: Machine | FrozenState) -> int:
+    """Return a number that is the same for equal states, and different for others but for a chance of one in 2^32.
+
+    It covers the sessions, the table, the nodes with their leases, the cluster map, cluster time and the audit chain.
+    """
+    table = msgpack.packb(list(state.table.entries.items()))
+    return (state.sessions.sum() + crc32(table, crc32(msgpack.packb(_header(state))))) % 2**64
+
+
+def data_format(first_chunk: bytes) -> int | None:
+    """Return the data format that the first piece of a snapshot names, or None if it is no such piece.
+
+    The header begins alike in all formats.
+    """
+    match unpack(first_chunk):
+        case [int(kind), str(name), int(version), *_] if (kind, name) == (HEADER, FORMAT_NAME):
+            return version
+        case _:
+            return None
+
+
+def restore(chunks: Iterable[bytes]) -> Machine:
+    """Return a machine with the state that the pieces hold.
+
+    Raises ValueError unless they are all pieces of one state, in their order.
+    """
+    machine = Machine()
+    reader = _Reader(machine)
+    for chunk in chunks:
+        reader.take(chunk)
+    if not reader.complete:
+        raise ValueError("the snapshot is not complete, because its last piece is missing")
+    return machine
+
+
+_FLAG = frozenset({bool})
+_NONE = frozenset({type(None)})
+_NUMBER = frozenset({int})
+_TEXT = frozenset({str})
+FIELD_TYPES = dict.fromkeys(SessionRecord._fields[:VALUE_AT], _NUMBER) | {  # in the order of a record
+    **dict.fromkeys(("session_id", "owner", "policy"), _TEXT),
+    **dict.fromkeys(("binding", "target", "reason"), _TEXT | _NONE),
+    **dict.fromkeys(("reattach_by_ms", "freeze_by_ms"), _NUMBER | _NONE),
+    "transferred": _FLAG,
+}
+_VALUE = Value()
+
+
+class _Reader:
+    """Fills a new machine from the pieces of a snapshot, which must come in their order."""
+
+    def __init__(self, machine: Machine) -> None:
+        self._machine = machine
+        self._begun = False
+        self._results = 0
+        self._field_counts = {VALUE_AT}  # that a session may have
+        self._table: dict[str, bytes] = {}
+        self.complete = False
+
+    def take(self, chunk: bytes) -> None:
+        value = unpack(chunk)
+        if type(value) is not list or not value or type(value[0]) is not int or self.complete:
+            raise ValueError("the snapshot holds a piece that does not belong to one")
+        kind = value[0]
+        if not self._begun:
+            if (version := data_format(chunk)) not in (None, *SNAPSHOT_FORMATS):
+                newest = max(SNAPSHOT_FORMATS)
+                raise ValueError(f"the snapshot has data format {version}, but this raftstore reads {newest}")
+            _check(kind == HEADER and len(value) == 7, "header")
+            self._header(value)
+        elif kind == SESSIONS and len(value) == 2 and type(value[1]) is list:
+            self._sessions(value[1])
+        elif kind == RESULTS and len(value) == 3 and type(value[2]) is list:
+            self._remembered(value[1], value[2])
+        elif kind == TABLE and len(value) == 2 and type(value[1]) is list:
+            for entry in value[1]:
+                is_new = change_table.fields[1].allows([entry]) and None not in entry and entry[0] not in self._table
+                _check(is_new, "entry of the table")
+                self._table[entry[0]] = entry[1]
+        else:
+            _check(kind == TRAILER and len(value) == 5 and is_number(value[4], 0, 2**64 - 1), "trailer")
+            _check(value[1:3] == [len(self._machine.sessions), self._results], "trailer")
+            _check(value[3] == state_sum(self._machine), "sum, so it is not the state that was written")
+            self._machine.origin = value[4]
+            self.complete = True
+
+    def _header(self, value: list[Any]) -> None:
+        _, name, version, counters, head, cluster_map, nodes = value
+        _check(name == FORMAT_NAME and version in SNAPSHOT_FORMATS, "format name or version")
+        if version == DATA_FORMAT_WITH_VALUES:
+            self._field_counts.add(VALUE_AT + 1)
+            self._machine.sessions.had_values = True
+        _check(type(counters) is list and len(counters) == 7, "number of counters")
+        _check(all(is_number(n, 0, NUMBER_MAX) for n in counters), "counter")
+        _check(type(head) is bytes and len(head) == 32, "chain head")
+        _check(type(nodes) is list, "list of nodes")
+        machine = self._machine
+        machine.index, machine.clock_ms, machine.last_wall_ms = counters[:3]
+        machine.event_seq, machine.floor, machine.jumped_ms = counters[3:6]
+        machine.table = Table(counters[6], MappingProxyType(self._table))  # Later pieces hold its entries.
+        machine.head = head
+        if cluster_map is not None:
+            machine.cluster_map = read_map(cluster_map)
+            _check(machine.cluster_map is not None, "cluster map")
+            assert machine.cluster_map is not None
+            machine.params = params_of(machine.cluster_map)
+        for fields in nodes:
+            self._node(fields)
+        self._begun = True
+
+    def _node(self, fields: Any) -> None:
+        _check(type(fields) is list and len(fields) == 8, "node")
+        node_id, incarnation, lease_ms, fence_ms, draining, left, former, low_seq = fields
+        _check(is_id(node_id) and node_id not in self._machine.nodes, "node id")
+        _check(type(former) is list, "former incarnations")
+        _check(all(is_number(n, 0, INCARNATION_MAX) for n in (incarnation, *former)), "incarnation")
+        _check(is_number(lease_ms, 0, 2 * NUMBER_MAX) and is_number(fence_ms, 0, 2 * NUMBER_MAX), "lease")
+        _check(type(draining) is bool and type(left) is bool and is_number(low_seq, 0, SEQ_MAX), "node")
+        node = NodeRecord(node_id, incarnation, lease_ms, fence_ms, draining, left, tuple(former))
+        self._machine.nodes[node_id] = node
+        self._machine.remembered[node_id] = Remembered(low_seq)
+
+    def _sessions(self, items: list[Any]) -> None:
+        rows = self._rows(items)
+        _check(self._machine.sessions.add(rows), "session, because the same id is there twice")
+        for (owner, state), count in Counter((row[2], row[1]) for row in rows).items():
+            self._machine.tally.count(owner, state, count)
+
+    def _rows(self, items: list[Any]) -> list[Row]:
+        """Check sessions, and return them as plain tuples.
+
+        There can be millions, so this looks at one field of all of them at a time, which is much faster.
+        """
+        if not items:
+            return []
+        if set(map(type, items)) != {list} or not self._field_counts.issuperset(map(len, items)):
+            raise ValueError("the snapshot holds a session with the wrong number of fields")
+        if not all(_VALUE.allows(item[VALUE_AT]) for item in items if len(item) > VALUE_AT):
+            raise ValueError("the snapshot holds a session whose value has the wrong type or length")
+        columns: dict[str, Sequence[Any]] = dict(zip(FIELD_TYPES, zip(*items, strict=False), strict=False))
+        for name, types in FIELD_TYPES.items():
+            if not types.issuperset(map(type, columns[name])):
+                raise ValueError(f"the snapshot holds a session whose {name} has the wrong type")
+        states = columns["state"]
+        if min(states) < r.ATTACHED or max(states) > r.TERMINATED or not set(columns["policy"]).issubset(POLICIES):
+            raise ValueError("the snapshot holds a session with an unknown state or policy")
+        if min(columns["epoch"]) < 1 or min(columns["state_version"]) < 1:
+            raise ValueError("the snapshot holds a session whose epoch or version is below 1")
+        if not (all(map(is_id, columns["session_id"])) and all(map(is_id, set(columns["owner"])))):
+            raise ValueError("the snapshot holds a session whose id or owner is not a valid id")
+        return list(map(tuple, items))
+
+    def _remembered(self, node_id: Any, items: list[Any]) -> None:
+        _check(type(node_id) is str and node_id in self._machine.remembered, "node of remembered results")
+        memory = self._machine.remembered[node_id]
+        for item in items:
+            _check(type(item) is list and len(item) == 2 and is_number(item[0], memory.low_seq, SEQ_MAX), "result")
+            _check(type(item[1]) is list and len(item[1]) == 2, "result")
+            _check(is_number(item[1][0], 0, len(REASONS) - 1), "result")
+        rows = iter(self._rows([record for _, (_, record) in items if record is not None]))
+        for seq, (code, record) in items:
+            _check(seq not in memory.results, "answer, because the same operation is there twice")
+            memory.results[seq] = (REASONS[code], None if record is None else SessionRecord(*next(rows)))
+            self._results += 1
+
+
+def _check(condition: bool, what: str) -> None:
+    if not condition:
+        raise ValueError(f"the snapshot holds an invalid {what}")

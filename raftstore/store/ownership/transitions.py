@@ -1,0 +1,435 @@
+"""The rules of ownership: which operation may change a session, in which state, and who may ask for it.
+
+`TABLE`, near the end, has one row for each operation that changes an existing session. Above it stand the conditions of
+each operation and the record that it leads to.
+
+The rules come from a specification, the "Consensus & Ownership Model". It is not in this repository. A list below says
+what its sections ask for, and comments elsewhere refer to these sections.
+
+**Why a session never has two owners.** A session names one owner. Only `transfer`, `failover` and `revive` replace that
+owner, and the old one has stopped acting by then. Before a transfer, the owner stopped before it asked for the freeze.
+Before a failover, the owner's lease has ended, or its process has left. The same must be true before a session that has
+ended is revived or forgotten, because others can end the session of a node that is cut off and does not know of it.
+Every replacement adds one to `epoch`, so that others can refuse what a former owner still sends. The VPN of a gateway
+without a gate outlives its lease, so `failover`, `revive` and `create` also obey `ungated.py`.
+
+Every change adds one to `state_version`, and an operation names the version that it expects. So if two nodes ask for a
+change of the same session at once, the first one in the log succeeds, and the other one is refused. All replicas decide
+alike, because they look at nothing but the state and the log entry, which also says what time it is. A refusal changes
+no session. It only leaves an audit event.
+
+**The checks.** Each operation meets these checks in this order. The first one that fails is the answer. `machine.py`
+makes checks 1 to 7, and this file makes the others.
+
+    what must be true                                          else the answer is
+     1  The operation is well-formed.                          MALFORMED
+     2  It comes from the newest process of its node.          NODE_FENCED from a replaced process, else NODE_NOT_LIVE
+     3  It has not been answered before.                       the first answer again, without a new event
+     4  Its `seq` is not below the node's `low_seq`.           REQUEST_EXPIRED
+     5  Its deadline has not passed, by the entry's time.      REQUEST_EXPIRED
+     6  The process has not left.                              NODE_NOT_LIVE
+     7  The node's lease has not ended.                        NODE_NOT_LIVE
+     8  The session exists.                                    SESSION_NOT_FOUND
+     9  It has not been terminated.                            SESSION_TERMINATED
+    10  Its TTL and its reattach window have not ended.        SESSION_EXPIRED
+    11  The node may ask for this, and expects the version     depends on who may ask, see below
+        that the session has.
+    12  The operation is possible in the session's state.      SESSION_FROZEN or INVALID_TRANSITION, see `TABLE`
+    13  The operation's own conditions are met.                REPLAY_DETECTED, NODE_DRAINING, LIMIT_EXCEEDED ...
+
+A new process passes check 2 with a `join`, and with nothing else. `join` and `renew_lease` skip check 7, because they
+are how a node gets a lease. `create` wants the opposite of check 8. If the session exists, the answer is
+SESSION_TERMINATED, SESSION_EXPIRED or SESSION_EXISTS. `revive` wants the opposite of check 9.
+
+**Who may ask (check 11).** Each row of `TABLE` names one of these:
+
+    `_owner`      The owner. Another node gets OWNERSHIP_CONFLICT, and a wrong version VERSION_MISMATCH. If an older
+                  process of the owner may still act for the session, the newer one gets OWNER_STILL_LIVE.
+    `_operator`   As `_owner`. But if an operator asks, any node may pass the request on, and only the version counts.
+    `_successor`  Any node but the owner, which gets INVALID_TRANSITION. While the owner may still act, the answer is
+                  OWNER_STILL_LIVE, or OWNERSHIP_CONFLICT if the version is wrong too, because then somebody else was
+                  faster. After that, a wrong version gets VERSION_MISMATCH. If the owner has no gate, the answer is
+                  OWNERSHIP_CONFLICT until an operator has ordered the takeover.
+
+**Where the specification is met.**
+
+    section                                              here
+    1  exactly one owner                                 `owner` in a session's record, and check 11
+    3  transfer in four steps                            `freeze`, `transfer` and `resume`. Each adds to the version
+    4  only one of two reattaches succeeds               check 11
+    5  no continuation on both sides of a partition      `_successor`. Options A and B are in `sweep.py`
+    6  versions only grow, and stale updates fail        check 11. Every new record has the next version
+    8  deterministic rejection                           the order of the checks
+    9  strict expiration, and every change is logged     check 10, and `Step.commit`, the only way to change a session
+
+Operations of nodes are in `nodes.py`. What happens when time runs out is in `sweep.py`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from raftstore import ops
+from raftstore.ops import EXPECTED_VERSION_AT, NUMBER_AT, SESSION_ID_AT
+from raftstore.store.ownership import records as r
+from raftstore.store.ownership.events import Kind
+from raftstore.store.ownership.records import (
+    ATTACHED,
+    FROZEN,
+    RECOVERING,
+    NodeRecord,
+    Op,
+    Result,
+    SessionRecord,
+    attached,
+    is_lost,
+    recovering,
+)
+from raftstore.store.ownership.sweep import MOVE_REFUSED, has_stopped, terminated
+from raftstore.store.ownership.ungated import UNGATED_LEVEL, hold_of
+from raftstore.types import POLICIES, Reason
+
+if TYPE_CHECKING:
+    from raftstore.store.ownership.machine import Step
+
+_new: Final = tuple.__new__
+_WITH_VALUE: Final = (ops.create_with_value.number, ops.revive_with_value.number)
+
+
+# -- checks 9 to 11: has the session ended, and who may ask ---------------------------------------------------------
+
+
+def standing(record: SessionRecord, now_ms: int) -> Reason | None:
+    """Check that the session has not ended: checks 9 and 10. Returns the reason for a refusal, or None.
+
+    This compares the session's times with the time of the entry. So a session ends at the very moment that its TTL
+    says, even if the sweep that terminates it comes later.
+    """
+    if record.state == r.TERMINATED:
+        return Reason.SESSION_TERMINATED
+    if now_ms >= record.expires_at_ms:
+        return Reason.SESSION_EXPIRED
+    if record.reattach_by_ms is not None and now_ms >= record.reattach_by_ms:
+        return Reason.SESSION_EXPIRED
+    return None
+
+
+def _owner(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Reason | None:
+    if record.owner != actor.node_id:
+        return Reason.OWNERSHIP_CONFLICT
+    if record.state_version != op[EXPECTED_VERSION_AT]:
+        return Reason.VERSION_MISMATCH
+    return succession(actor, record, step.now_ms)
+
+
+def succession(owner: NodeRecord, record: SessionRecord, now_ms: int) -> Reason | None:
+    """Refuse a new process of the owner while an older process may still act for the session.
+
+    That a newer process has joined does not prove that the older one is dead. Only the end of the older one's lease
+    does.
+    """
+    if record.owner_inc != owner.incarnation and now_ms < owner.fence_until_ms:
+        return Reason.OWNER_STILL_LIVE
+    return None
+
+
+def _operator(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Reason | None:
+    _, _, _, _session_id, expected_version, _reason, by_operator = op
+    if not by_operator:
+        return _owner(step, actor, op, record)
+    # This needs no proof that the owner has stopped. A terminated session gets no new owner, so there cannot be two.
+    return None if record.state_version == expected_version else Reason.VERSION_MISMATCH
+
+
+def _successor(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Reason | None:
+    if record.owner == actor.node_id:
+        return Reason.INVALID_TRANSITION
+    lost = is_lost(step.nodes.get(record.owner), step.now_ms)
+    # With a wrong version and a live owner, another node has most likely taken the session over a moment ago.
+    if record.state_version != op[EXPECTED_VERSION_AT]:
+        return Reason.VERSION_MISMATCH if lost else Reason.OWNERSHIP_CONFLICT
+    return _still_served(step, actor, record) if lost else Reason.OWNER_STILL_LIVE
+
+
+def _still_served(step: Step, actor: NodeRecord, record: SessionRecord | None) -> Reason | None:
+    """Refuse a session whose client a gateway without a gate may still serve. None stands for a new session."""
+    if step.machine.level < UNGATED_LEVEL:
+        return None
+    hold = hold_of(step.machine, actor.node_id, record, step.now_ms)
+    return None if hold is None else hold.reason
+
+
+# -- check 13, and the record that each operation leads to -----------------------------------------------------------
+
+
+def _bind(
+    step: Step,
+    actor: NodeRecord,
+    op: Op,
+    record: SessionRecord,
+    event: Kind,
+    binding: list[str] | None,
+    reason: str | None,
+) -> Result:
+    """Bind the session to the actor. It becomes ATTACHED with a binding, and RECOVERING without one.
+
+    The epoch grows if the actor was not the owner before.
+    """
+    epoch = record.epoch if record.owner == actor.node_id else record.epoch + 1
+    stored = r.join_binding(binding)
+    if stored is None:
+        by_ms = step.soon_ms("reattach_window_ms")
+        new = recovering(record, actor.node_id, epoch, actor.incarnation, by_ms, reason)
+    else:
+        new = attached(record, actor.node_id, epoch, actor.incarnation, stored, record.nonce)
+    return step.commit(op, record, new, event, reason, None if binding is None else binding[0])
+
+
+def _reattach(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
+    _, _, _, _session_id, _version, binding, nonce = op
+    # Each nonce must be greater than all before it, so that nobody can repeat a recorded request of the client.
+    if nonce is None:
+        nonce = record.nonce
+    elif nonce <= record.nonce:
+        return step.refuse(op, Reason.REPLAY_DETECTED, record)
+    new = attached(record, record.owner, record.epoch, actor.incarnation, "\n".join(binding), nonce)
+    return step.commit(op, record, new, "Reattached", None, binding[0])
+
+
+def _detach(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
+    _, _, _, _session_id, _version, reason = op
+    by_ms = step.soon_ms("reattach_window_ms")
+    new = recovering(record, record.owner, record.epoch, actor.incarnation, by_ms, reason)
+    return step.commit(op, record, new, "Detached", reason, None)
+
+
+def _renew(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
+    """Move the end of the session's TTL.
+
+    This leaves `owner_inc` alone. If an older process of the owner made the binding, the sweep must still find that
+    out.
+    """
+    _, _, _, _session_id, _version, ttl_ms = op
+    if ttl_ms > step.machine.params["ttl_max_ms"]:
+        return step.refuse(op, Reason.LIMIT_EXCEEDED, record)
+    new = record._replace(state_version=record.state_version + 1, expires_at_ms=step.now_ms + ttl_ms)
+    return step.commit(op, record, new, "Renewed", None, None)
+
+
+def _set_value(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
+    """Replace the value. Like a renewal, this leaves `owner_inc` alone. The audit event tells nothing of the value."""
+    _, _, _, _session_id, _version, value = op
+    new = record._replace(state_version=record.state_version + 1, value=value)
+    return step.commit(op, record, new, "ValueChanged", None, None)
+
+
+def _freeze(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
+    _, _, _, _session_id, _version, reason, target = op
+    if target == actor.node_id:
+        return step.refuse(op, Reason.INVALID_TRANSITION, record)
+    refusal = _can_take(step, target)
+    if refusal:
+        return step.refuse(op, refusal, record)
+    new = record._replace(
+        state=FROZEN,
+        state_version=record.state_version + 1,
+        reattach_by_ms=None,
+        freeze_by_ms=step.soon_ms("freeze_timeout_ms"),
+        target=target,
+        reason=reason,
+        owner_inc=actor.incarnation,
+    )
+    return step.commit(op, record, new, "Frozen", reason, target)
+
+
+def _can_take(step: Step, target_id: str) -> Reason | None:
+    """Check that a session may be given to that node. Returns the reason for a refusal, or None."""
+    target = step.nodes.get(target_id)
+    if target is None or target.left or target.lease_until_ms <= step.now_ms:
+        return Reason.NODE_NOT_LIVE
+    return Reason.NODE_DRAINING if target.draining else None
+
+
+def _transfer(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
+    """Make the target the owner. It gets a full freeze timeout of its own to resume the session in."""
+    target_id = record.target or ""
+    refusal = Reason.INVALID_TRANSITION if record.transferred else _can_take(step, target_id)
+    if refusal:
+        return step.refuse(op, refusal, record)
+    new = record._replace(
+        owner=target_id,
+        epoch=record.epoch + 1,
+        state_version=record.state_version + 1,
+        freeze_by_ms=step.soon_ms("freeze_timeout_ms"),
+        owner_inc=step.nodes[target_id].incarnation,  # `_can_take` has made sure that the node is known.
+        transferred=True,
+    )
+    return step.commit(op, record, new, "OwnerChanged", "TRANSFER", record.owner)
+
+
+def _resume(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
+    if not record.transferred:
+        return step.refuse(op, Reason.INVALID_TRANSITION, record)
+    _, _, _, _session_id, _version, binding = op
+    return _bind(step, actor, op, record, "Resumed", binding, None)
+
+
+def _thaw(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
+    if record.transferred:
+        return step.refuse(op, Reason.INVALID_TRANSITION, record)
+    by_ms = step.soon_ms("reattach_window_ms")
+    new = recovering(record, record.owner, record.epoch, actor.incarnation, by_ms, MOVE_REFUSED)
+    return step.commit(op, record, new, "Thawed", None, None)
+
+
+def _failover(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
+    if actor.draining:
+        return step.refuse(op, Reason.NODE_DRAINING, record)
+    _, _, _, _session_id, _version, binding, automatic = op
+    reason = "AUTOMATIC_FAILOVER" if automatic else "FAILOVER"
+    return _bind(step, actor, op, record, "OwnerChanged", binding, reason)
+
+
+def _terminate(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
+    _, _, _, _session_id, _version, reason, by_operator = op
+    detail = "OPERATOR" if by_operator else None
+    # A process stops acting for a session before it proposes to end it. See `gives_up` in `raftstore/ops.py`.
+    is_own = (actor.node_id, actor.incarnation) == (record.owner, record.owner_inc)
+    new = terminated(step, record, reason, owner_has_stopped=is_own)
+    return step.commit(op, record, new, "Terminated", reason, detail)
+
+
+# -- the table ---------------------------------------------------------------------------------------------------------
+
+Authority = Callable[["Step", NodeRecord, Op, SessionRecord], Reason | None]
+Effect = Callable[["Step", NodeRecord, Op, SessionRecord], Result]
+
+
+class Transition(NamedTuple):
+    """One row of the table: an operation on an existing session.
+
+    `authority` is check 11 and `effect` is check 13 and the change. `admits` is check 12: for each state, the reason
+    for a refusal or None. `from_states` and `to_states` are there for readers, and a test compares them with what
+    happens.
+    """
+
+    authority: Authority
+    from_states: tuple[int, ...]
+    to_states: tuple[int, ...]
+    effect: Effect
+    admits: tuple[Reason | None, ...]
+
+
+_SAME = ()  # The state stays what it was.
+_LIVE = (ATTACHED, RECOVERING)
+_ANY = (ATTACHED, RECOVERING, FROZEN)  # any state but TERMINATED
+
+
+def _row(
+    authority: Authority,
+    from_states: tuple[int, ...],
+    to_states: tuple[int, ...],
+    effect: Effect,
+    when_frozen: Reason = Reason.INVALID_TRANSITION,
+) -> Transition:
+    """Make a row. `when_frozen` is the refusal for a frozen session, if the operation is not possible in that state."""
+    refusals = {FROZEN: when_frozen, r.TERMINATED: Reason.SESSION_TERMINATED}
+    admits = (None if state in from_states else refusals.get(state, Reason.INVALID_TRANSITION) for state in range(5))
+    return Transition(authority, from_states, to_states, effect, tuple(admits))
+
+
+# In a state that is not among "from states", the answer is INVALID_TRANSITION, unless the last column names another.
+TABLE: Final[dict[int, Transition]] = {
+    # operation                who may ask  from states  to states        function      answer in the state FROZEN
+    ops.reattach.number:  _row(_owner,      _LIVE,       (ATTACHED,),     _reattach,    Reason.SESSION_FROZEN),
+    ops.detach.number:    _row(_owner,      (ATTACHED,), (RECOVERING,),   _detach,      Reason.SESSION_FROZEN),
+    ops.renew.number:     _row(_owner,      _LIVE,       _SAME,           _renew,       Reason.SESSION_FROZEN),
+    ops.set_value.number: _row(_owner,      _LIVE,       _SAME,           _set_value,   Reason.SESSION_FROZEN),
+    ops.freeze.number:    _row(_owner,      _LIVE,       (FROZEN,),       _freeze),
+    ops.transfer.number:  _row(_owner,      (FROZEN,),   (FROZEN,),       _transfer),   # once; to a new owner
+    ops.resume.number:    _row(_owner,      (FROZEN,),   _LIVE,           _resume),     # only after the transfer
+    ops.thaw.number:      _row(_owner,      (FROZEN,),   (RECOVERING,),   _thaw),       # only before the transfer
+    ops.failover.number:  _row(_successor,  _ANY,        _LIVE,           _failover),   # to a new owner
+    ops.terminate.number: _row(_operator,   _ANY,        (r.TERMINATED,), _terminate),
+}  # fmt: skip
+
+
+def change(step: Step, actor: NodeRecord, op: Op) -> Result:
+    """Apply an operation to an existing session, if it passes checks 8 to 13."""
+    sid = op[SESSION_ID_AT]
+    record = step.sessions.get(sid)
+    if record is None:
+        return step.refuse(op, Reason.SESSION_NOT_FOUND, None, sid)
+    refusal = why_refused(step, actor, op, record)
+    if refusal:
+        return step.refuse(op, refusal, record)
+    return TABLE[op[NUMBER_AT]].effect(step, actor, op, record)
+
+
+def why_refused(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Reason | None:
+    """Return the reason for a refusal if the operation fails one of the checks 9 to 12."""
+    row = TABLE[op[NUMBER_AT]]
+    return standing(record, step.now_ms) or row.authority(step, actor, op, record) or row.admits[record.state]
+
+
+def create(step: Step, actor: NodeRecord, op: Op) -> Result:
+    """Create a session, if the machine knows no session with that id.
+
+    Its version and its epoch begin above the floor. So if the id was used before and forgotten, neither goes back.
+    """
+    sid = op[SESSION_ID_AT]
+    record = step.sessions.get(sid)
+    if record is not None:
+        return step.refuse(op, standing(record, step.now_ms) or Reason.SESSION_EXISTS, record)
+    if len(step.sessions) >= int(step.machine.params["sessions_max"]):
+        return step.refuse(op, Reason.LIMIT_EXCEEDED, None, sid)
+    refusal = _still_served(step, actor, None)
+    if refusal:
+        return step.refuse(op, refusal, None, sid)
+    return _new_session(step, actor, op, None, step.machine.floor + 1, step.machine.floor + 1)
+
+
+def revive(step: Step, actor: NodeRecord, op: Op) -> Result:
+    """Begin an ended session again, if it stands at the expected version and its last owner has certainly stopped."""
+    _, _, _, sid, _binding, _ttl_ms, _policy, expected_version = op[:8]
+    record = step.sessions.get(sid)
+    if record is None:
+        return step.refuse(op, Reason.SESSION_NOT_FOUND, None, sid)
+    refusal: Reason | None = None
+    if record.state != r.TERMINATED:
+        refusal = standing(record, step.now_ms) or Reason.SESSION_EXISTS
+    elif record.state_version != expected_version:
+        refusal = Reason.VERSION_MISMATCH
+    elif not has_stopped(record, step.now_ms, step.machine.jumped_ms):
+        refusal = Reason.OWNER_STILL_LIVE
+    else:
+        refusal = _still_served(step, actor, record)
+    if refusal:
+        return step.refuse(op, refusal, record)
+    return _new_session(step, actor, op, record, record.epoch + 1, record.state_version + 1)
+
+
+def _new_session(step: Step, actor: NodeRecord, op: Op, old: SessionRecord | None, epoch: Any, version: Any) -> Result:
+    """Make the actor the owner of a session that begins. It is ATTACHED with a binding, and RECOVERING without one."""
+    _, _, _, sid, binding, ttl_ms, policy = op[:7]  # `revive` has its expected version behind these.
+    value = op[-1] if op[NUMBER_AT] in _WITH_VALUE else None
+    if actor.draining:
+        return step.refuse(op, Reason.NODE_DRAINING, old, sid)
+    params = step.machine.params
+    if ttl_ms > params["ttl_max_ms"]:
+        return step.refuse(op, Reason.LIMIT_EXCEEDED, old, sid)
+    now_ms = step.now_ms
+    stored = r.join_binding(binding)
+    state = ATTACHED if stored is not None else RECOVERING
+    by_ms = None if stored is not None else step.soon_ms("reattach_window_ms")
+    policy = str(params["partition_policy"]) if policy is None else POLICIES[policy == "terminate"]
+    new = _new(
+        SessionRecord,
+        (
+            sid, state, actor.node_id, epoch, version, stored, now_ms, now_ms + ttl_ms, by_ms, None, None, None,
+            actor.incarnation, 0 if old is None else old.nonce, False, policy, step.index, 0, value,
+        ),
+    )  # fmt: skip
+    event: Kind = "SessionCreated" if old is None else "Revived"
+    return step.commit(op, old, new, event, None, None if binding is None else binding[0])

@@ -1,0 +1,297 @@
+"""Decides who may become leader, and when (Raft paper, section 5.2).
+
+A term never has two leaders. A leader needs the votes of a majority of the seats, and two majorities always share a
+seat. Each node votes once per term and stores its vote before the answer leaves, so it cannot vote twice. A node that
+has lost its disk, and with it its votes, has lost its seat too, because the seat belongs to the data directory
+(raftstore/members/__init__.py).
+
+A candidate counts the seats of the newest cluster map in its own log. Whoever is asked votes, whatever its own map
+says, because the map of the candidate may be newer.
+
+Three more rules keep a healthy leader in office (dissertation, sections 4.2.3 and 9.6):
+
+- **Pre-vote.** A node first asks whether it could win. It begins a new term only if a majority says yes. So a node that
+  was cut off disturbs nobody when it returns.
+- **Stickiness.** A node that has just heard its leader helps no candidate for the minimum election timeout. Reads rely
+  on this too (see reads.py). A node that restarts may have forgotten what it heard, so it waits for the same time. Only
+  the leader itself can free the others from this rule, when it hands the leadership over.
+- **Fitness.** A node does not campaign while it has no seat, while its disk hangs, while its log is being replaced by a
+  snapshot, or while it is not connected to a majority.
+
+**Giving way.** If two nodes ask for pre-votes at the same time, each would get the other's yes, and then both would
+vote for themselves. That costs a second election timeout, which a short lease does not outlast. So the one with the
+smaller id gives its round up when it says yes. Not to campaign is always safe.
+
+**Back-off.** Timeouts that are too short for the network let no leader stay, and only a leader can change them. So a
+node whose elections fail doubles the time for which it waits, up to a limit. Waiting longer is always safe. What a node
+promises to its leader stays as the cluster map says.
+
+**The founding.** A cluster begins with a single entry, the first cluster map. One member, the founder, writes it when
+an operator asks for that, with `bootstrap` or with `init`, and sends it to all others. Each stores it and then connects
+anew, so that its hello names the new cluster. A node whose log ends with this first entry does not campaign. Only the
+founder does, and only when all others have connected like this. So nothing can be committed before every member knows
+to which cluster it belongs.
+
+A cluster that is restored from a snapshot begins in the same way. There the first map follows the snapshot, and only
+the founder has a seat in it. The others get theirs when they have caught up.
+
+Marks such as H4 name the holes of PySyncObj that docs/divergence.md lists.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+
+from raftstore.members import read_map_entry
+from raftstore.store.raft.journal import NEW_MAP, DiskState
+from raftstore.store.raft.messages import Message
+from raftstore.store.raft.seams import CANDIDATE, FOLLOWER, LEADER, InvariantViolation, Seams
+
+LONG_AGO_NS = -(1 << 62)  # before any time that a clock shows
+ORDINARY_FAILURES = 3  # So many elections may fail by chance. A node backs off after them.
+DOUBLINGS_MAX = 12  # They lead from the shortest timeout that a cluster can have to the longest.
+CALM_NS = 10_000_000_000  # A follower forgets failed elections when it hears a leader so long after the last one.
+FOUNDING_INDEX = FOUNDING_TERM = 1  # where the first cluster map stands in the log, and its term
+
+
+class Elections(Seams, ABC):
+    """The layer of the Raft node that campaigns and votes."""
+
+    def _prepare_elections(self, cluster_ms: Callable[[], int | None]) -> None:
+        """Set the attributes of this layer. PySyncObj's constructor uses some of them, so this must run before it."""
+        self._cluster_ms = cluster_ms
+        self.is_installing = False  # whether the state is being restored from a received snapshot
+        self._election_deadline_ns = 0  # when this node campaigns, unless it hears a leader before
+        self._helps_nobody_until_ns = LONG_AGO_NS  # until when it has promised its leader to help no candidate
+        self._is_campaigning = False  # whether it has asked for votes, and has known no leader since
+        self._failures = 0  # how many of its campaigns and leaderships have run out of time lately
+        self._failed_ns = LONG_AGO_NS  # when the last one did
+        self._pre_vote_round = 0
+        self._pre_votes: set[str] = set()  # who has said yes in this round
+        self._votes: set[str] = set()  # who has voted for this node in this term. A set, so nobody counts twice (H4).
+        # A new leader must know how long the cluster had no leader. Voters that know the cluster time tell it. This is
+        # the latest time that one of them has told, or None if none of them knew it.
+        self.voter_time_ms: int | None = None
+
+    # --- what the layers above implement --------------------------------------------------------------
+    @abstractmethod
+    def _lead(self, now: int) -> None: ...
+
+    # --- timing -----------------------------------------------------------------------------------------
+    @property
+    def patience_ns(self) -> int:
+        """How long this node waits for others at least: the minimum election timeout, or more while elections fail."""
+        timeout_ns = self.timing.election_timeout_min_ns
+        doublings = min(self._failures - ORDINARY_FAILURES, DOUBLINGS_MAX)
+        if doublings <= 0:
+            return timeout_ns
+        return max(timeout_ns, min(timeout_ns << doublings, self.timing.patience_max_ns))
+
+    def _note_failure(self, now: int) -> None:
+        """Count a campaign or a leadership that has ended because a majority did not answer in time."""
+        self._is_campaigning = False
+        self._failures += 1
+        self._failed_ns = now
+
+    def _note_leader(self, now: int) -> None:
+        """End the campaign, because a leader is heard. A leader itself keeps its patience for its whole term."""
+        self._is_campaigning = False
+        if now - self._failed_ns > CALM_NS:
+            self._failures = 0
+
+    def _reset_election_deadline(self, now: int) -> None:
+        low = self.patience_ns
+        high = self.timing.election_timeout_max_ns
+        if self._failures > ORDINARY_FAILURES:
+            high = max(high, 2 * low)  # The two timeouts may be so close that the votes are split each time.
+        self._election_deadline_ns = now + self.rng.randint(low, high)
+
+    def _tick_election(self, now: int) -> None:
+        if self.role == LEADER or now < self._election_deadline_ns:
+            return
+        if self._is_campaigning:
+            self._note_failure(now)
+        self._reset_election_deadline(now)
+        self._set_role(FOLLOWER, None)  # No leader was heard in time, so this node refuses its callers from now on.
+        if self._may_campaign():
+            self._start_pre_vote(now)
+
+    def _may_campaign(self) -> bool:
+        """Whether this node could win an election and then serve.
+
+        The disk matters because a vote for oneself must be stored too. A node whose disk hangs would begin a new term
+        in memory only. When the disk works again, that term would depose a healthy leader.
+        """
+        is_fit = self.has_seat and not self.is_installing and self.journal.disk < DiskState.STALLED
+        if self.is_beginning:
+            is_fit = is_fit and self.is_founder and self._is_founded()
+        return is_fit and self.sees_majority()
+
+    # --- the founding -----------------------------------------------------------------------------------
+    @property
+    def is_beginning(self) -> bool:
+        """Whether the log ends with the first cluster map, so that this cluster has never had a leader."""
+        journal = self.journal
+        is_first = journal.map is not None and journal.map.version == 1
+        return is_first and journal.base_index < journal.map_index == journal.last_index
+
+    @property
+    def is_founder(self) -> bool:
+        """Whether this member has founded the cluster, or must finish that. It is the one with the smallest id."""
+        return self.has_seat and self.self_id == min(self.seats)
+
+    def _is_founded(self) -> bool:
+        """Whether all other members are connected and know the cluster, so that the founder may begin to lead."""
+        return all(self.is_connected(p) and self.peers[p].cluster_id == self.cluster_id for p in self.peer_ids)
+
+    def found_cluster(self, payload: bytes) -> None:
+        """Begin a new cluster with this map entry. The log of this node must be empty, and the map must seat it."""
+        self._store_founding(payload)
+        for peer in self.peer_ids:
+            self._go_on_founding(peer)
+        self._election_deadline_ns = self.clock.now_ns()
+
+    def _store_founding(self, payload: bytes) -> None:
+        if self.journal.last_index > 0:
+            raise InvariantViolation("a cluster would be founded on a log that is not empty")
+        if self.term < FOUNDING_TERM:
+            self._set_term(FOUNDING_TERM, None)
+        self._add(NEW_MAP + payload, FOUNDING_INDEX, FOUNDING_TERM)
+
+    def _go_on_founding(self, peer: str) -> None:
+        """Send the first cluster map to a member that does not know it yet. If all know it, campaign at once.
+
+        The founder calls this at each connection. So an interrupted founding goes on after a restart.
+        """
+        if not self.is_beginning or not self.is_founder or not self.is_connected(peer):
+            return
+        if not self.peers[peer].cluster_id:
+            self._send(peer, "first_map", entry=self.journal[-1][0][1:])
+        elif self._is_founded():
+            self._election_deadline_ns = self.clock.now_ns()
+
+    def _on_first_map(self, peer: str, message: Message, now: int) -> None:
+        """Store the first cluster map, unless this node has a log already. The next hello of this node tells that."""
+        entry = read_map_entry(message["entry"])
+        member = None if entry is None else entry.cluster_map.member(self.self_id)
+        if self.journal.last_index == 0 and member is not None and member.store_id in (0, self.store_id):
+            self._store_founding(message["entry"])
+
+    def _promise_to_leader(self, now: int, election_timeout_min_ns: int) -> None:
+        """Help no candidate for the minimum election timeout. Every answer to a leader makes this promise.
+
+        The leader relies on it when it answers reads without asking anybody.
+        """
+        self._helps_nobody_until_ns = max(self._helps_nobody_until_ns, now + election_timeout_min_ns)
+
+    def _may_have_heard_leader(self, now: int) -> None:
+        """At the start, keep the promise that the process before this one may have given to a leader just now.
+
+        A leader relies only on nodes that have acknowledged an entry of its term, so one without entries owes nothing.
+        """
+        if self.journal.last_index and not self.is_beginning:
+            self._promise_to_leader(now, self.timing.election_timeout_min_ns)
+
+    def _hears_leader(self, now: int) -> bool:
+        """Whether this node must not help a candidate, because a leader relies on it."""
+        # A leader never helps. If it has lost its majority, it steps down by itself.
+        return self.role == LEADER or now < self._helps_nobody_until_ns
+
+    # --- campaigning ---------------------------------------------------------------------------------------
+    def _start_pre_vote(self, now: int) -> None:
+        """Ask the others whether this node would win. This changes nothing on disk, here or there."""
+        self._is_campaigning = True
+        self._pre_vote_round += 1
+        self._pre_votes = {self.self_id}
+        if self.quorum == 1:
+            self._campaign(now, transfer=False)
+            return
+        self._ask_voters("pre_vote", term=self.term + 1, round=self._pre_vote_round)
+
+    def _on_pre_vote(self, peer: str, message: Message, now: int) -> None:
+        granted = not self._hears_leader(now) and message["term"] > self.term and self._is_up_to_date(message)
+        if granted and peer > self.self_id:
+            self._pre_vote_round += 1  # This node gives way. Answers to its own question do not count any more.
+        self._send(peer, "pre_vote_response", granted=granted, round=message["round"])
+
+    def _on_pre_vote_response(self, peer: str, message: Message, now: int) -> None:
+        if self._follow_higher_term(message["term"]):
+            return
+        if message["round"] != self._pre_vote_round or self.role == LEADER or not message["granted"]:
+            return
+        if not self._may_campaign():
+            return  # Since it asked, this node has lost its connections, or its log is being replaced.
+        if self._is_seated(peer):
+            self._pre_votes.add(peer)
+        if len(self._pre_votes) >= self.quorum and not self._hears_leader(now):
+            self._pre_vote_round += 1  # Answers that are still on their way must not start another election.
+            self._campaign(now, transfer=False)
+
+    def _campaign(self, now: int, *, transfer: bool) -> None:
+        """Begin a new term, vote for this node, and ask the others for their votes."""
+        self._reset_election_deadline(now)
+        self._set_role(CANDIDATE, None)
+        self._set_term(self.term + 1, self.self_id)
+        self._votes = {self.self_id}
+        self.voter_time_ms = None
+        if self.quorum == 1:
+            self._lead(now)
+            return
+        self._ask_voters("request_vote", transfer=transfer)
+
+    def _ask_voters(self, kind: str, **fields: object) -> None:
+        """Tell all nodes whose votes would count how far this log is."""
+        for peer in self.peer_ids:
+            if self._is_seated(peer):
+                last = {"last_log_index": self.journal.last_index, "last_log_term": self.journal.last_term}
+                self._send(peer, kind, **last, **fields)
+
+    # --- voting ------------------------------------------------------------------------------------------
+    def _is_up_to_date(self, message: Message) -> bool:
+        """Whether the candidate's log holds everything that may be committed (Raft paper, section 5.4.1)."""
+        theirs = (message["last_log_term"], message["last_log_index"])
+        return bool(theirs >= (self.journal.last_term, self.journal.last_index))
+
+    def _on_request_vote(self, peer: str, message: Message, now: int) -> None:
+        if self._hears_leader(now) and not message["transfer"]:
+            return  # The candidate's term is not adopted either, because that would depose the leader.
+        self._follow_higher_term(message["term"])
+        granted = (
+            message["term"] == self.term
+            and self.role == FOLLOWER
+            and self.journal.voted_for in (None, peer)
+            and self._is_up_to_date(message)
+        )
+        if granted:
+            self._set_term(self.term, peer)  # The outbox holds the answer back until this vote is on disk.
+            self._reset_election_deadline(now)
+        known_ms = self._cluster_ms()
+        self._send(peer, "response_vote", granted=granted, anchored=known_ms is not None, cluster_ms=known_ms or 0)
+
+    def _on_response_vote(self, peer: str, message: Message, now: int) -> None:
+        if self._follow_higher_term(message["term"]):
+            return
+        if self.role != CANDIDATE or message["term"] != self.term or not message["granted"]:
+            return
+        if not self._is_seated(peer):
+            return
+        self._votes.add(peer)
+        if message["anchored"]:
+            self.voter_time_ms = max(self.voter_time_ms or 0, message["cluster_ms"])
+        if len(self._votes) >= self.quorum:
+            self._lead(now)
+
+    def _follow_higher_term(self, term: int) -> bool:
+        """Adopt `term` if it is higher than this node's, and follow nobody yet. Returns whether it was higher.
+
+        Every node does this at once (Raft paper, section 5.1). So an old leader stops when it hears of a new term.
+        """
+        if term <= self.term:
+            return False
+        self._step_down()
+        self._set_term(term, None)
+        return True
+
+    def _step_down(self) -> None:
+        self._set_role(FOLLOWER, None)

@@ -1,0 +1,109 @@
+"""Lets a leader answer reads that are never out of date, without writing to the log.
+
+A read must show everything that was acknowledged before it began. The danger is a leader that has been replaced without
+noticing it. There are two ways to exclude that (dissertation, sections 6.4 and 6.4.1).
+
+**Ask a majority.** The leader notes its commit index and sends a heartbeat. When a majority has answered it, and the
+noted entries are applied, the read may look at the state. If another leader had committed anything before the read
+began, a majority would have been in a newer term by then. One of them would be in the majority that was asked, and it
+would not have confirmed the old leader. The leader begins with this only when it has applied an entry of its own term.
+So its commit index covers what earlier leaders acknowledged.
+
+**The read lease.** Whoever answers a leader helps no candidate for the minimum election timeout (see election.py). So
+after a majority has answered, nobody else can be elected for that time. The leader counts from when it sent what they
+answered, and subtracts the possible drift of two clocks. Until then it answers reads from memory and asks nobody.
+
+The timeout stands in the cluster map and can change. So an answer counts for the lease only if it comes from somebody
+who has acknowledged the leader's newest map and the first entry of its term. Without the first condition the others
+might still promise less than the leader believes. Without the second, a map that an earlier leader left behind the
+entries that both logs share could still count there. After a change of the map, reads ask a majority until a majority
+has the new map.
+
+During the lease, the state of the leader must also contain everything that anybody else was told. Followers learn only
+from the leader what is committed. So the leader gives the lease up before it tells them of an entry that it has not
+applied itself, and takes it again afterwards. A leader that hands over the leadership frees the others from their
+promise. So it gets no lease for the rest of its term.
+
+A pause of the process does no harm. The reader looks at the lease first and at the state afterwards, and by then the
+state can only be newer.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+
+from raftstore.store.raft.replication import Replication, quorum_value
+from raftstore.store.raft.seams import LEADER
+
+ReadCallback = Callable[[int | None], None]  # gets the entry to wait for, or None if this node does not lead any more
+
+
+class Reads(Replication):
+    """The layer of the Raft node that confirms reads."""
+
+    def _prepare_reads(self) -> None:
+        self._reads: deque[tuple[int, int, ReadCallback]] = deque()  # (round of heartbeats, entry, callback)
+        self.read_lease_until_ns = 0  # Other threads read this number, so it is only ever replaced as a whole.
+
+    def read_index(self, callback: ReadCallback) -> bool:
+        """Find out which entry a node must have applied so that a read of its state is linearizable.
+
+        `callback` gets the index of that entry, or None if this node loses the leadership first. It is called once, on
+        the event loop, and possibly before this method returns. If this node is not ready to lead, or `reads_max` reads
+        are waiting, the method returns False and never calls back.
+        """
+        if not self.is_leader_ready or len(self._reads) >= self.timing.reads_max:
+            return False
+        if self.holds_read_lease():
+            callback(self.commit_index)
+            return True
+        self._reads.append((self._probe + 1, self.commit_index, callback))
+        return True
+
+    def holds_read_lease(self) -> bool:
+        """Return whether a read of this node's state is linearizable now, without asking other nodes.
+
+        Any thread may call this. The caller must look at the state after this call, and never before.
+        """
+        return self.clock.now_ns() < self.read_lease_until_ns
+
+    def _renew_read_lease(self, now: int) -> None:
+        """Extend the lease, or end it. Each step calls this after it has applied entries.
+
+        There is no lease while something committed is not applied yet, because a read would not show it. While more
+        than half of the lease is left, the answers are not looked at, because that would gain nothing.
+        """
+        shows_all = self.is_leader_ready and self.last_applied >= self.commit_index
+        if not shows_all or self._has_set_voters_free:
+            self.read_lease_until_ns = 0
+        elif self.read_lease_until_ns - now < self.timing.read_lease_ns // 2:
+            since = max(self._noop_index, self.journal.map_index)
+            times = [now] + [p.confirmed_ns for p in self._progress.values() if p.votes and p.match >= since]
+            confirmed_ns = quorum_value(times, self.quorum)
+            self.read_lease_until_ns = confirmed_ns and confirmed_ns + self.timing.read_lease_ns
+
+    def _use_map(self) -> None:
+        super()._use_map()
+        self.read_lease_until_ns = 0
+
+    def _flush_reads(self, now: int) -> None:
+        """Send one round of heartbeats for all reads that have come since the last round."""
+        if self._reads and self._reads[-1][0] > self._probe and self.role == LEADER:
+            self._broadcast_heartbeat(now)
+            self._confirm_reads()
+
+    def _confirm_reads(self) -> None:
+        """Answer the reads whose round of heartbeats a majority has answered."""
+        if not self._reads:
+            return
+        probes = [self._probe] + [p.acked_probe for p in self._progress.values() if p.votes]
+        confirmed = quorum_value(probes, self.quorum)
+        while self._reads and self._reads[0][0] <= confirmed:
+            _, index, callback = self._reads.popleft()
+            callback(index)
+
+    def _fail_reads(self) -> None:
+        reads, self._reads = self._reads, deque()
+        for _, _, callback in reads:
+            callback(None)

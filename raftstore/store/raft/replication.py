@@ -1,0 +1,576 @@
+"""Brings the leader's log to its followers, and decides when an entry is committed (Raft paper, section 5.3).
+
+An entry is committed when a majority has it on disk. No crash can remove it then. These rules make sure of it:
+
+- A follower acknowledges entries only when its own disk has them. The leader counts itself in the same way.
+- An acknowledgement says which term it belongs to and up to which entry both logs are equal. The leader ignores answers
+  from other terms (H3).
+- The leader counts only entries of its own term (paper, figure 8). Earlier entries are committed together with them.
+- A follower keeps entries that it has already, and removes only those that differ (H2a). If a committed entry differed,
+  something impossible would have happened, and the node stops.
+- A follower regards an entry as committed only if the present leader has confirmed that both logs are equal up to there
+  (H1).
+
+The leader sends its log to all members of the newest cluster map, but only seats count (raftstore/members/__init__.py). What a
+member has acknowledged belongs to the data directory that it had then. If the member connects with another directory,
+the leader forgets all of it.
+
+Marks such as H3 name the holes of PySyncObj that docs/divergence.md lists.
+"""
+
+from __future__ import annotations
+
+import logging
+from abc import abstractmethod
+from collections import deque
+
+from raftstore.store.raft.election import LONG_AGO_NS, Elections
+from raftstore.store.raft.journal import NO_OP, DiskState, entry_bytes
+from raftstore.store.raft.messages import Message
+from raftstore.store.raft.seams import FOLLOWER, LEADER, InvariantViolation
+
+NEVER_NS = 1 << 62
+PROBE = "probe"
+REPLICATE = "replicate"
+SNAPSHOT = "snapshot"
+LOST_ENTRIES = (
+    "%s lacks entry %d, which it had acknowledged, and gets it again. Either its data directory is an old copy, or its "
+    "disk has lost synced writes. If that happens to a majority, acknowledged changes are lost"
+)
+
+log = logging.getLogger("raftstore.node")
+
+
+class Progress:
+    """What the leader knows of one follower, and what it may send to it next. Times are those of the leader's clock.
+
+    Two numbers matter most. Up to the entry `match`, the logs of the follower and the leader are surely equal. The
+    entry `next` is the one to send next. The leader decides by `match` what is committed, so `match` grows only when
+    the follower acknowledges something. A follower is always in one of three states:
+
+    - `PROBE`: the leader does not know where the two logs differ. It sends one message and waits for the answer.
+    - `REPLICATE`: the follower takes entries. The leader sends on without waiting, up to a limit.
+    - `SNAPSHOT`: the leader's log no longer holds what the follower lacks, so it sends a snapshot.
+
+    A late rejection, from before the follower acknowledged more, is recognised and ignored (H2b). `next` never falls to
+    `match` or below. So catching up always goes forward. `match` falls only when the follower may have lost something,
+    that is after a new connection.
+    """
+
+    def __init__(self, last_index: int, now_ns: int, store_id: int = 0) -> None:
+        self.match = 0
+        self.former_match = 0  # what this data directory had acknowledged on earlier connections
+        self.next = last_index + 1
+        self.state = PROBE
+        self.paused = False  # whether a probe was sent since the last heartbeat and is not answered yet
+        self.probed = 0  # `next` of the last probe. The same probe is repeated without its entries.
+        self.inflight: deque[tuple[int, int]] = deque()  # (last entry, bytes) of each unanswered message
+        self.inflight_bytes = 0
+        self.moved_ns = now_ns  # when an answer last brought something new
+
+        # When the leader SENT the newest message that this follower has answered. At that time the follower had not
+        # left the leader's term. A new leader begins with the time of its election, so that others can answer first.
+        self.confirmed_ns = now_ns
+        self.received_ns = now_ns  # when the leader last heard of it
+        self.answer_ns = 0  # how long the follower took for its newest acknowledgement
+        self.disk_is_fine = False  # what its latest answer said. Only then may it be asked to lead.
+
+        self.acked_probe = 0  # the newest round of heartbeats that it has answered
+        self.sent_commit = 0  # how far the follower knows what is committed
+        self.wanted_commit = 0  # Somebody at the follower waits for this entry, so it hears of the commit at once.
+
+        self.store_id = store_id  # the data directory that has acknowledged all this
+        self.votes = False  # whether that directory has a seat, so that its acknowledgements count
+        self.caught_up_ns = LONG_AGO_NS  # when it last answered and had all that was committed a heartbeat before
+
+        self.snapshot_index = 0  # the last entry of the snapshot that is being sent, or 0
+        self.snapshot_sent = 0  # how many of its bytes were sent
+        self.snapshot_acked = 0  # how many of its bytes the follower has
+
+    @property
+    def is_reliable(self) -> bool:
+        """Whether the follower takes entries as they come, and its acknowledgements count."""
+        return self.votes and self.state == REPLICATE
+
+    def probe(self) -> None:
+        """Begin to look again for the point up to which both logs are equal."""
+        self.state = PROBE
+        self.paused = False
+        self.probed = 0
+        self.next = self.match + 1 if self.match else self.next
+        self._clear_inflight()
+
+    def relink(self, store_id: int) -> None:
+        """Begin anew with a new connection. The follower may be a new process, so it must acknowledge everything again.
+
+        Otherwise a follower whose disk has lost the end of its log would never get the lost entries. Its rejections
+        would all look late.
+        """
+        known = self.match
+        if store_id != self.store_id:
+            # The answers of one directory say nothing about another one.
+            self.store_id = store_id
+            known = 0
+            self.acked_probe = 0
+            self.confirmed_ns = LONG_AGO_NS
+            self.former_match = 0
+        self.former_match = max(self.former_match, known)
+        self.disk_is_fine = False
+        self.caught_up_ns = LONG_AGO_NS
+        self.match = 0
+        self.sent_commit = 0
+        self.probe()
+        self.next = known + 1 if known else self.next
+
+    def sent(self, last_index: int, size: int) -> None:
+        """Note that a message with entries up to `last_index` was sent. `size` is their size in bytes."""
+        if self.state == PROBE:
+            self.paused = True
+            self.probed = self.next
+            return
+        self.next = last_index + 1
+        self.inflight.append((last_index, size))
+        self.inflight_bytes += size
+
+    def accept(self, match: int, now_ns: int) -> bool:
+        """Note that the follower holds the leader's log up to entry `match`. Returns whether that is new."""
+        inflight = self.inflight
+        while inflight and inflight[0][0] <= match:
+            self.inflight_bytes -= inflight.popleft()[1]
+        if self.state == PROBE or (self.state == SNAPSHOT and match >= self.snapshot_index):
+            self.state = REPLICATE
+            self.paused = False
+            self.next = max(self.match, match) + 1
+            self._clear_inflight()
+        if match <= self.match:
+            return False
+        self.match = match
+        self.next = max(self.next, match + 1)
+        self.moved_ns = now_ns
+        return True
+
+    def reject(self, rejected_prev: int, hint_next: int) -> None:
+        """Note that the follower lacks the leader's entry `rejected_prev`, and wants to go on at `hint_next`."""
+        if rejected_prev <= self.match:
+            return  # This answer is late. The follower has acknowledged the entry since.
+        if self.state == REPLICATE:
+            self.probe()
+        elif self.state == PROBE and rejected_prev == self.next - 1:
+            self.next = max(self.match + 1, min(hint_next, rejected_prev))
+            self.paused = False
+
+    def is_stuck(self, now_ns: int, patience_ns: int) -> bool:
+        """Return whether messages must have been lost, because no answer has brought anything new for `patience_ns`."""
+        return bool(self.inflight) and now_ns - self.moved_ns > patience_ns
+
+    def _clear_inflight(self) -> None:
+        self.inflight.clear()
+        self.inflight_bytes = 0
+
+
+def quorum_value(values: list[int], quorum: int) -> int:
+    """Return the greatest value that at least `quorum` members have reached, or 0 if there are fewer values."""
+    return sorted(values, reverse=True)[quorum - 1] if len(values) >= quorum else 0
+
+
+class Replication(Elections):
+    """The layer of the Raft node that sends, stores and commits entries."""
+
+    def _prepare_replication(self) -> None:
+        self._progress: dict[str, Progress] = {}  # for each other member, while this node leads
+        self._heartbeat_due_ns = 0
+        self._heartbeat_index = 0  # the last entry of the log when the last heartbeat was sent
+        self._recent_commit = 0  # the last committed entry when the last regular heartbeat was sent
+        self._probe = 0  # the number of the last round of heartbeats
+        self._lone_entry = (0, 0)  # An entry that only some followers have got, and until when they have time for it.
+        self._verified = (0, 0)  # (term, entry): up to there this log equals that of the leader of this term.
+        self._noop_index = 0  # the first entry of this leader's term
+        self._has_set_voters_free = False  # whether this leader has asked somebody to take over, in this term
+
+    # --- what the layers above implement ----------------------------------------------------------------
+    @abstractmethod
+    def _send_snapshot(self, peer: str, progress: Progress) -> None: ...
+
+    # --- leading -------------------------------------------------------------------------------------------
+    def _lead(self, now: int) -> None:
+        """Become leader, and add an empty entry.
+
+        When this entry is committed, everything from earlier terms is committed too (Raft paper, sections 5.4.2 and 8).
+        """
+        self._set_role(LEADER, self.self_id)
+        self._is_campaigning = False
+        self._progress = {}
+        self._follow_members(now)
+        self._has_set_voters_free = False
+        self._heartbeat_due_ns = now
+        self._noop_index = self._heartbeat_index = self._recent_commit = self._append_own(NO_OP)
+
+    def _use_map(self) -> None:
+        super()._use_map()
+        now = self.clock.now_ns()
+        if self.role == LEADER:
+            self._follow_members(now)
+        # The map may have other timeouts. Nobody must lose patience before the next heartbeat, not even the leader.
+        self._heartbeat_due_ns = min(self._heartbeat_due_ns, now + self.timing.heartbeat_interval_ns)
+        self._reset_election_deadline(now)
+
+    def _follow_members(self, now: int) -> None:
+        """Feed exactly the members of the newest cluster map, and note whose acknowledgements count."""
+        former, self._progress = self._progress, {}
+        for peer in self.peer_ids:
+            progress = former.get(peer) or Progress(self.journal.last_index, now, self.peers[peer].store_id)
+            progress.votes = self._is_seated(peer)
+            self._progress[peer] = progress
+
+    def _append_own(self, command: bytes) -> int:
+        index = self.journal.last_index + 1
+        self._add(command, index, self.term)
+        return index
+
+    @property
+    def is_leader_ready(self) -> bool:
+        """Whether this node leads and has applied all entries of earlier terms, so that its state is up to date."""
+        return self.role == LEADER and self.last_applied >= self._noop_index
+
+    def _quorum_confirmed_ns(self, now: int) -> int:
+        """Return the latest time at which this node surely led: when it sent something that a majority has answered.
+
+        Right after an election this is the time of the election, though nobody may have answered since.
+        """
+        times = [now] + [p.confirmed_ns for p in self._progress.values() if p.votes]
+        return quorum_value(times, self.quorum)
+
+    def _tick_leader(self, now: int) -> None:
+        """Send a heartbeat when it is time. Step down if no majority has answered for too long (H10)."""
+        if self.role != LEADER or now < self._heartbeat_due_ns:
+            return
+        if now - self._quorum_confirmed_ns(now) > self.patience_ns:
+            self._step_down()
+            self._note_failure(now)
+            self._reset_election_deadline(now)
+            return
+        # Only this place moves the time of the next heartbeat. Reads send heartbeats too, but do not delay this one.
+        self._heartbeat_due_ns = now + self.timing.heartbeat_interval_ns
+        self._note_caught_up()
+        self._recent_commit = self.commit_index
+        self._broadcast_heartbeat(now)
+        for progress in self._progress.values():
+            progress.paused = False
+            if progress.is_stuck(now, self.patience_ns):
+                progress.probe()
+
+    def _note_caught_up(self) -> None:
+        """Note which members have all that was committed a heartbeat before. Silent ones get no later time."""
+        for peer, progress in self._progress.items():
+            if progress.match >= self._recent_commit and self._is_of_cluster(peer):
+                progress.caught_up_ns = progress.received_ns
+
+    def _broadcast_heartbeat(self, now: int) -> None:
+        self._probe += 1
+        self._heartbeat_index = self.journal.last_index
+        for peer in self.peer_ids:
+            if self.is_connected(peer):
+                self._send_heartbeat(peer, now, self._probe)
+
+    def _send_heartbeat(self, peer: str, now: int, probe: int) -> None:
+        """Tell a follower that this node leads, and what is committed. The follower answers unless `probe` is 0."""
+        progress = self._progress[peer]
+        # A follower may only regard as committed what its log shares with this one.
+        progress.sent_commit = min(self.commit_index, progress.match)
+        self._send(peer, "heartbeat", commit_index=progress.sent_commit, probe=probe, sent_ns=now)
+
+    def _flush_appends(self, now: int) -> None:
+        """Send every follower what it should get now. Each step calls this, so one message carries many entries."""
+        if self.role != LEADER or not self.peer_ids:
+            return
+        first = self._asked_first(now)
+        for peer in self.peer_ids:
+            if self.is_connected(peer):
+                progress = self._progress[peer]
+                if first is None or not self._may_rest(progress):
+                    self._feed(peer, progress, now, self.commit_index)
+                elif peer in first:
+                    self._feed(peer, progress, now, progress.sent_commit)
+
+    def _asked_first(self, now: int) -> list[str] | None:
+        """Choose the followers that get a single small entry before the next heartbeat. None means all of them.
+
+        Each message wakes a process, which costs far more than the few bytes that it carries. So while operations come
+        one at a time, an entry goes only to as many followers as a majority needs. Followers where somebody waits for
+        the entry come first, and then those that answered fastest the last time. The others get it with the next
+        heartbeat, which also tells everybody that it is committed.
+
+        This changes nothing about safety, because an entry is committed only when a majority has it on disk, whoever
+        they are. If the chosen followers do not answer within `lone_answer_max_ns`, the entry goes to all. If followers
+        usually take longer than that, it goes to all at once.
+        """
+        index, until_ns = self._lone_entry
+        self._lone_entry = (0, 0)
+        last = self.journal.last_index
+        if last == self.commit_index:
+            return []
+        is_lone = last == self.commit_index + 1 and len(self.journal[-1][0]) <= self.timing.lone_entry_bytes_max
+        if not is_lone or (index == last and now >= until_ns):
+            return None
+        patience_ns = self.timing.lone_answer_max_ns
+        own_disk_follows = self.journal.durable_index >= self.commit_index
+        needed = self.quorum - 1 if own_disk_follows else self.quorum
+        first = sorted(
+            (self._expected_ns(progress, now), peer)
+            for peer, progress in self._progress.items()
+            if progress.is_reliable and self.is_connected(peer)
+        )[:needed]
+        if len(first) < needed or any(expected_ns > patience_ns for expected_ns, _ in first):
+            return None
+        self._lone_entry = (last, until_ns if index == last else now + patience_ns)
+        return [peer for _, peer in first]
+
+    def _expected_ns(self, progress: Progress, now: int) -> int:
+        """Return how long a follower will probably take to answer, for a comparison with others.
+
+        A follower where somebody waits gets the entry in any case. So it has an advantage here, and is chosen unless it
+        is much slower.
+        """
+        patience_ns = self.timing.lone_answer_max_ns
+        if progress.is_stuck(now, patience_ns):
+            return NEVER_NS
+        return progress.answer_ns - (patience_ns if progress.wanted_commit > progress.sent_commit else 0)
+
+    def _may_rest(self, progress: Progress) -> bool:
+        """Whether a follower can wait for the next heartbeat.
+
+        That is so if it got everything that the log held at the last heartbeat, and if nobody there waits for more.
+        """
+        return (
+            progress.is_reliable
+            and progress.next > self._heartbeat_index
+            and progress.wanted_commit <= progress.sent_commit
+        )
+
+    def _feed(self, peer: str, progress: Progress, now: int, commit_index: int) -> None:
+        """Send a follower what it lacks: a snapshot, entries, or only the news that something is committed."""
+        if progress.state != SNAPSHOT and progress.next <= self.journal.base_index:
+            progress.state = SNAPSHOT
+            progress.snapshot_index = 0
+        if progress.state == SNAPSHOT:
+            self._send_snapshot(peer, progress)
+            return
+        while self._may_append(progress):
+            self._send_append(peer, progress, now, commit_index)
+        if self._must_tell_commit(progress):
+            self._send_heartbeat(peer, now, probe=0)
+
+    def _must_tell_commit(self, progress: Progress) -> bool:
+        """Whether somebody at the follower waits for a commit that can be told now.
+
+        If nobody waits, the follower hears of a commit with the next message.
+        """
+        return progress.sent_commit < min(progress.wanted_commit, progress.match, self.commit_index)
+
+    def want_commit(self, peer: str, index: int) -> None:
+        """Tell the leader that somebody at `peer` waits for entry `index`.
+
+        The leader sends the entry there at once, and also the news that it is committed. On other nodes this has no
+        effect.
+        """
+        progress = self._progress.get(peer)
+        if progress is not None:
+            progress.wanted_commit = max(progress.wanted_commit, index)
+
+    def _has_to_send(self) -> bool:
+        """Whether a step would send anything to a follower now."""
+        is_busy = self.journal.last_index > self.commit_index + 1
+        connected = [self._progress[peer] for peer in self.peer_ids if self.is_connected(peer)]
+        due = [p for p in connected if is_busy or not self._may_rest(p)]
+        return any(self._may_append(p) or self._must_tell_commit(p) for p in due)
+
+    def _may_append(self, progress: Progress) -> bool:
+        if progress.state == PROBE:
+            return not progress.paused
+        return (
+            progress.state == REPLICATE
+            and progress.next <= self.journal.last_index
+            and len(progress.inflight) < self.timing.inflight_appends_max
+            and progress.inflight_bytes < self.timing.inflight_bytes_max
+        )
+
+    def _send_append(self, peer: str, progress: Progress, now: int, commit_index: int) -> None:
+        previous = progress.next - 1
+        is_repeated_probe = progress.state == PROBE and progress.probed == progress.next
+        # A repeated probe has no entries, so that copies of them do not fill a slow connection.
+        if progress.next <= self.journal.last_index and not is_repeated_probe:
+            entries = self.journal.entries_from(progress.next, self.timing.append_bytes_max)
+        else:
+            entries = []
+        if not progress.inflight:
+            progress.moved_ns = now
+        progress.sent(entries[-1][1] if entries else previous, sum(entry_bytes(e) for e in entries))
+        progress.sent_commit = max(progress.sent_commit, min(commit_index, previous + len(entries)))
+        log = {"commit_index": commit_index, "prevLogIdx": previous, "prevLogTerm": self.journal.term_at(previous)}
+        self._send(peer, "append_entries", entries=entries, probe=self._probe, sent_ns=now, **log)
+
+    # --- following -----------------------------------------------------------------------------------------
+    def _follow(self, peer: str, term: int, now: int) -> bool:
+        """Follow the sender of a leader's message, and promise to help no other candidate for a while.
+
+        Returns False if the message is from an earlier term, so that its sender does not lead any more.
+        """
+        if term < self.term:
+            return False
+        if term == self.term and self.leader_id not in (None, peer):  # If this node leads, `leader_id` is its own id.
+            raise InvariantViolation(f"{peer} and {self.leader_id} are both leader in term {term}")
+        self._follow_higher_term(term)
+        self._set_role(FOLLOWER, peer)
+        self._note_leader(now)
+        self._promise_to_leader(now, self.timing.election_timeout_min_ns)
+        self._reset_election_deadline(now)
+        return True
+
+    def _answer(self, peer: str, kind: str, message: Message, **fields: object) -> None:
+        """Answer a leader's message. Each answer has this node's term and says whether its disk is fine.
+
+        The answer repeats the round and the time of the question. From them the leader learns until when this node
+        followed it. For a question of an earlier term both are 0. The process that asked it may have been restarted,
+        and may lead again now. It would take the old values for an answer to a newer question.
+        """
+        follows = message["term"] == self.term
+        if follows:
+            # Since this node has heard the message, it may have got a cluster map with a longer timeout from it.
+            self._promise_to_leader(self.clock.now_ns(), self.timing.election_timeout_min_ns)
+        self._send(
+            peer,
+            kind,
+            probe=message["probe"] if follows else 0,
+            sent_ns=message["sent_ns"] if follows else 0,
+            disk_is_fine=self.journal.disk is DiskState.FINE,
+            **fields,
+        )
+
+    def _on_heartbeat(self, peer: str, message: Message, now: int) -> None:
+        if self._follow(peer, message["term"], now):
+            self._set_commit(min(message["commit_index"], self._verified_index()))
+            if message["probe"] == 0:
+                return
+        self._answer(peer, "heartbeat_response", message)
+
+    def _verified_index(self) -> int:
+        """Return up to which entry this log surely equals the log of the present leader.
+
+        A heartbeat cannot commit anything beyond (H1). What the leader remembers of this member is no proof, because it
+        may remember a former process that had another disk.
+        """
+        term, index = self._verified
+        return index if term == self.term else 0
+
+    def _verify(self, index: int) -> None:
+        self._verified = (self.term, max(index, self._verified_index()))
+
+    def _on_append_entries(self, peer: str, message: Message, now: int) -> None:
+        previous = message["prevLogIdx"]
+        if not self._follow(peer, message["term"], now):
+            self._answer(peer, "next_node_idx", message, success=False, rejected=previous, next_node_idx=1)
+            return
+        if self.is_installing or (message["entries"] and not self.journal.has_room):
+            return  # This log is being replaced, or the disk takes no more. The leader will send the entries again.
+        hint = self._conflict_hint(previous, message["prevLogTerm"])
+        if hint is not None:
+            self._answer(peer, "next_node_idx", message, success=False, rejected=previous, next_node_idx=hint)
+            return
+        self._store_entries(message["entries"])
+        verified = previous + len(message["entries"])
+        self._verify(verified)
+        self._set_commit(max(self.commit_index, min(message["commit_index"], verified)))
+        self._answer(peer, "next_node_idx", message, success=True, rejected=0, next_node_idx=verified + 1)
+
+    def _conflict_hint(self, previous: int, previous_term: int) -> int | None:
+        """Return None if this log has the leader's entry `previous`. Otherwise return where the leader should go on."""
+        if previous > self.journal.last_index:
+            return self.journal.last_index + 1
+        if previous < self.journal.base_index:
+            return None  # A snapshot covers it, so it is committed, and every leader has it (Raft paper, 5.4.3).
+        if self.journal.term_at(previous) == previous_term:
+            return None
+        self._check_replaceable(previous)
+        return max(self.journal.first_index_of_term_at(previous), self.commit_index + 1)
+
+    def _check_replaceable(self, index: int) -> None:
+        """Stop this node if the leader has another entry in the place of a committed one."""
+        if index <= self.commit_index:
+            raise InvariantViolation(f"the leader {self.leader_id} has another entry {index} than the committed one")
+
+    def _store_entries(self, entries: list[tuple[bytes, int, int]]) -> None:
+        """Add the entries that this log lacks. Remove own entries only if they differ (Raft paper, section 5.3).
+
+        A late message may hold fewer entries than this log. What follows them must stay, because this node may have
+        acknowledged it (H2a).
+        """
+        journal = self.journal
+        for position, (_, index, term) in enumerate(entries):
+            if index <= journal.base_index:
+                continue
+            held = journal.term_at(index)
+            if held == term:
+                continue
+            if held is not None:
+                self._check_replaceable(index)
+                journal.truncate_from(index)
+            for entry in entries[position:]:
+                self._add(*entry)
+            return
+
+    # --- answers at the leader ----------------------------------------------------------------------------------
+    def _hear(self, peer: str, message: Message, now: int) -> Progress | None:
+        """Note what every answer tells of its sender. Returns None if the rest of the answer must be ignored (H3)."""
+        if self._follow_higher_term(message["term"]):
+            return None
+        if self.role != LEADER or message["term"] != self.term:
+            return None
+        progress = self._progress.get(peer)
+        if progress is None:
+            return None  # It is no member any more.
+        progress.received_ns = now
+        progress.disk_is_fine = message["disk_is_fine"]
+        # The time and the round come back from the follower. So a wrong value must not reach beyond the present.
+        progress.confirmed_ns = max(progress.confirmed_ns, min(message["sent_ns"], now))
+        progress.acked_probe = max(progress.acked_probe, min(message["probe"], self._probe))
+        return progress
+
+    def _on_heartbeat_response(self, peer: str, message: Message, now: int) -> None:
+        self._hear(peer, message, now)
+
+    def _on_next_node_idx(self, peer: str, message: Message, now: int) -> None:
+        progress = self._hear(peer, message, now)
+        if progress is None:
+            return
+        if not message["success"]:
+            if progress.match < message["rejected"] <= progress.former_match:
+                log.warning(LOST_ENTRIES, peer, message["rejected"])
+                progress.former_match = 0
+            progress.reject(message["rejected"], message["next_node_idx"])
+            return
+        match = message["next_node_idx"] - 1
+        if match > self.journal.last_index:
+            raise InvariantViolation(
+                f"{peer} acknowledged entry {match}, but this leader's log ends with entry {self.journal.last_index}"
+            )
+        if progress.accept(match, now) and message["sent_ns"]:
+            progress.answer_ns = now - message["sent_ns"]
+        self._advance_commit()
+
+    def _held_by_majority(self) -> int:
+        """Return the last entry that a majority has on disk."""
+        matches = [self.journal.durable_index]  # what this leader has on disk, and not what its list holds
+        matches += [p.match for p in self._progress.values() if p.votes]
+        return quorum_value(matches, self.quorum)
+
+    def _advance_commit(self) -> None:
+        """Commit what a majority has on disk. Called whenever some member has more on disk than before.
+
+        This happens only if the last such entry is of the present term. An entry of an earlier term could still be
+        replaced by another leader, even if a majority has it (Raft paper, figure 8).
+        """
+        if self.role != LEADER or self.commit_index == self.journal.last_index:
+            return
+        index = self._held_by_majority()
+        if index > self.commit_index and self.journal.term_at(index) == self.term:
+            self._set_commit(index)

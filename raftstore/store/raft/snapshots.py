@@ -1,0 +1,168 @@
+"""Sends a whole snapshot to a follower that is too far behind for the log.
+
+The leader sends a snapshot file in pieces. Each piece says where in the file it belongs, and the follower answers how
+much it has. So a transfer goes on where it was interrupted.
+
+The follower writes the pieces to a file of its own. When it has all of them, it compares the checksum, makes the file
+durable, and restores the state from it. Only then does it acknowledge the snapshot. So a damaged transfer changes
+nothing, and an acknowledged snapshot survives a crash.
+
+A follower can never be set back. If it knows that everything in a snapshot is committed already, it answers that it has
+these entries, and does not install the snapshot (H20 in docs/divergence.md).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Protocol
+
+from raftstore.members import ClusterMap
+from raftstore.store.raft.journal import DiskState
+from raftstore.store.raft.messages import Message
+from raftstore.store.raft.reads import Reads
+from raftstore.store.raft.replication import PROBE, Progress
+from raftstore.store.raft.seams import InvariantViolation
+from raftstore.store.storage.values import SnapshotInfo
+
+
+class SnapshotStore(Protocol):
+    """What the Raft node needs from storage to send and receive snapshots. The event loop calls these methods."""
+
+    def latest(self) -> SnapshotInfo | None:
+        """Return the newest snapshot that is on disk, or None."""
+
+    def read(self, snapshot: SnapshotInfo, offset: int, size: int) -> bytes:
+        """Return a piece of a snapshot, or nothing if the file has been deleted in the meantime."""
+
+    def receive(self, snapshot: SnapshotInfo, offset: int, data: bytes) -> int:
+        """Store a piece of an incoming snapshot. Returns how many bytes from its start are there now."""
+
+    def install(self, snapshot: SnapshotInfo, done: Callable[[ClusterMap | None], None]) -> None:
+        """Check the received snapshot, make it durable and restore the state from it. Another thread does the work.
+
+        Calls `done` on the event loop afterwards, with the cluster map that the snapshot holds, or with None if the
+        snapshot was damaged.
+        """
+
+
+class Snapshots(Reads):
+    """The layer of the Raft node that sends and installs snapshots."""
+
+    def _prepare_snapshots(self, snapshots: SnapshotStore) -> None:
+        self._snapshots = snapshots
+        self._sending: dict[str, SnapshotInfo] = {}  # the last snapshot that was sent to each follower
+        self.snapshots_installed = 0
+
+    # --- leader ------------------------------------------------------------------------------------------
+    def _send_snapshot(self, peer: str, progress: Progress) -> None:
+        """Send the next pieces, as many as may be unanswered at a time."""
+        if not progress.snapshot_index:
+            self._begin_snapshot(peer, progress)
+        snapshot = self._sending[peer]
+        now = self.clock.now_ns()
+        if progress.snapshot_sent == progress.snapshot_acked:
+            progress.moved_ns = now
+        elif now - progress.moved_ns > self.timing.election_timeout_max_ns:
+            progress.snapshot_sent = progress.snapshot_acked  # The pieces were lost, or the follower did not take them.
+            progress.moved_ns = now
+        chunk_bytes = min(self.timing.snapshot_chunk_bytes, self.timing.append_bytes_max)
+        window_bytes = self.timing.snapshot_window_chunks * chunk_bytes
+        while progress.snapshot_sent < min(snapshot.size_bytes, progress.snapshot_acked + window_bytes):
+            data = self._snapshots.read(snapshot, progress.snapshot_sent, chunk_bytes)
+            if not data:
+                progress.snapshot_index = 0  # The file has been deleted. The next step begins with the newest snapshot.
+                return
+            file = {"index": snapshot.index, "snapshot_term": snapshot.term, "sha256": snapshot.sha256}
+            piece = {"size": snapshot.size_bytes, "offset": progress.snapshot_sent, "data": data}
+            self._send(peer, "install_snapshot", probe=self._probe, sent_ns=now, **file, **piece)
+            progress.snapshot_sent += len(data)
+
+    def _begin_snapshot(self, peer: str, progress: Progress) -> None:
+        """Choose the snapshot to send.
+
+        The leader goes on with the one that it had begun, as long as its log still has what follows. If it changed to
+        each newer snapshot, a transfer that takes longer than the time between two snapshots would never end.
+        """
+        chosen = self._sending.get(peer)
+        if chosen is None or chosen.index < self.journal.base_index or not self._snapshots.read(chosen, 0, 1):
+            chosen = self._snapshots.latest()
+        if chosen is None:
+            raise InvariantViolation("the beginning of the log was deleted, but there is no snapshot that replaces it")
+        self._sending[peer] = chosen
+        progress.snapshot_index = chosen.index
+        progress.snapshot_sent = progress.snapshot_acked = 0
+
+    def _on_snapshot_response(self, peer: str, message: Message, now: int) -> None:
+        progress = self._hear(peer, message, now)
+        if progress is None:
+            return
+        if message["match"]:
+            progress.accept(min(message["match"], self.journal.last_index), now)
+            self._advance_commit()
+            return
+        if message["index"] != progress.snapshot_index:
+            return
+        if message["offset"] > progress.snapshot_acked:
+            progress.moved_ns = now
+        # The follower may have less than before, because it had to begin again. Pieces that it did not take are sent
+        # again only after a while. Otherwise a follower that cannot take anything would be flooded.
+        progress.snapshot_acked = message["offset"]
+        progress.snapshot_sent = max(progress.snapshot_sent, message["offset"])
+
+    # --- follower ----------------------------------------------------------------------------------------
+    def _on_install_snapshot(self, peer: str, message: Message, now: int) -> None:
+        if not self._follow(peer, message["term"], now):
+            self._answer_snapshot(peer, message, match=0, offset=0)
+            return
+        if self.is_installing or self.journal.disk >= DiskState.STALLED:
+            return  # The leader will send the piece again.
+        if message["index"] <= self.commit_index:
+            # This log holds everything up to its commit index, and so does every leader (Raft paper, section 5.4.3). So
+            # both logs are equal up to there, and the leader can go on with entries.
+            self._answer_snapshot(peer, message, match=self.commit_index, offset=0)
+            return
+        snapshot = SnapshotInfo(message["index"], message["snapshot_term"], message["size"], message["sha256"])
+        held = self._snapshots.receive(snapshot, message["offset"], message["data"])
+        if held < snapshot.size_bytes:
+            self._answer_snapshot(peer, message, match=0, offset=held)
+            return
+        self.is_installing = True
+        self.journal.submit()  # Storage must know the same log as this node before it replaces it.
+        self._snapshots.install(snapshot, lambda found: self._on_installed(peer, message, snapshot, found))
+
+    def _on_installed(self, peer: str, message: Message, snapshot: SnapshotInfo, found: ClusterMap | None) -> None:
+        self.is_installing = False
+        if found is None:
+            return  # Storage has thrown the damaged pieces away, so the leader begins again with the first one.
+        if self.journal.term_at(snapshot.index) == snapshot.term:
+            # The log holds the last entry of the snapshot. So it equals the leader's log up to there, and what follows
+            # must stay, because this node may have acknowledged it (H6b).
+            self.journal.compact(snapshot.index)
+        else:
+            self.journal.reset(snapshot.index, snapshot.term, found)
+        self._set_commit(snapshot.index)
+        self.last_applied = snapshot.index
+        self.snapshots_installed += 1
+        self._reset_election_deadline(self.clock.now_ns())
+        if message["term"] == self.term and self.leader_id == peer:
+            self._answer_snapshot(peer, message, match=snapshot.index, offset=snapshot.size_bytes)
+
+    def _answer_snapshot(self, peer: str, message: Message, *, match: int, offset: int) -> None:
+        self._answer(peer, "snapshot_response", message, index=message["index"], match=match, offset=offset)
+
+    # --- own snapshots --------------------------------------------------------------------------------------
+    def compact(self, index: int) -> None:
+        """Remove the entries up to `index` from the log in memory. A durable snapshot must cover them."""
+        latest = self._snapshots.latest()
+        if latest is None or latest.index < index or index > self.last_applied:
+            raise InvariantViolation(f"the log would be cut behind entry {index}, but no snapshot on disk covers it")
+        self.journal.compact(index)
+
+    def _restart_probes(self, peer: str) -> None:
+        """Begin again with this follower, because everything that was on its way to it is lost."""
+        progress = self._progress.get(peer)
+        if progress is not None:
+            progress.state = PROBE
+            progress.snapshot_index = 0
+            progress.relink(self.peers[peer].store_id)
+            progress.votes = self._is_seated(peer)

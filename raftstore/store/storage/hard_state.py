@@ -1,0 +1,186 @@
+"""The node's term and its vote, in one small file that no single fault can falsify.
+
+A node that forgets its vote could vote twice in one term. Then two leaders could be elected and give one session two
+owners. Therefore the file holds two copies of the state, each with a number that grows and a checksum. A new state is
+written to copy 0 and synced, then written to copy 1 and synced, and only then does `store` return. The caller sends its
+vote after that.
+
+So while nothing is being written, both copies hold the same state, and copy 0 is never older than copy 1. After a crash
+the node reads both copies and finds one of these cases, where `n` is the number of the last acknowledged state:
+
+    copy 0     copy 1     what has happened                                        what the node does
+    n          n          Nothing.                                                 It uses n.
+    n + 1      n          The machine stopped between the two writes.              It uses n + 1. This was never
+                                                                                   acknowledged, so n would do as well.
+    damaged    n          The machine stopped while it wrote copy 0, or copy 0     It uses n.
+                          was damaged later.
+    n          damaged    The same happened to copy 1.                             It uses n.
+    damaged    damaged    There were two faults.                                   It refuses to start.
+    any other pair        A write that the disk had confirmed was lost.            It refuses to start.
+
+A damaged copy can therefore never hide an acknowledged vote, because the other copy has it too. A flipped bit cannot
+bring an older vote back, because the checksum covers the whole state.
+
+When the node starts, it writes the state that it chose to both copies again and syncs them. What it has read may be in
+the kernel's memory only, if the process before was killed between a write and its sync.
+
+The last byte of the magic is the format version. A copy of another version is not damaged, so the node neither goes by
+the other copy nor overwrites it. Data format 1 has the same version as today's, and differs by one more field.
+"""
+
+from __future__ import annotations
+
+import struct
+from contextlib import closing
+from zlib import crc32
+
+import msgpack
+
+from raftstore.store.formats import FIRST_DATA_FORMAT, other_data_format, other_format, unknown_format
+from raftstore.store.storage.values import PARTIAL_WRITE, HardState, SecurityEvent
+from raftstore.store.storage.wal_reading import corrupt
+from raftstore.system.disk import Disk, File, replace_file
+
+FILE_NAME = "hard_state"
+SLOT_BYTES = 4096
+VOTED_FOR_BYTES_MAX = 1024
+FORMAT_VERSION = 1
+MAGIC = b"RSTHARD" + bytes([FORMAT_VERSION])
+_VERSION_AT = len(MAGIC) - 1
+_HEAD = struct.Struct("<8sIQI")
+_COVERED = struct.Struct("<QI")
+
+
+class HardStateFile:
+    """Stores the hard state of one node. One thread at a time may use it. Every method may raise OSError."""
+
+    def __init__(self, disk: Disk, directory: str) -> None:
+        self._disk = disk
+        self._directory = directory
+        self._path = f"{directory}/{FILE_NAME}"
+        self._file: File | None = None
+        self._seq = 0
+        self.current: HardState | None = None
+
+    def open(self) -> list[SecurityEvent]:
+        """Read the file, set `current`, and return a security event if one of the copies was damaged.
+
+        `current` stays None if the file was never created. Raises CorruptionError if the state cannot be trusted.
+        """
+        if not self._disk.exists(self._path):
+            return []
+        self._seq, state, events = read_copies(self._disk, self._directory)
+        bad = events[0].offset // SLOT_BYTES if events else 0
+        self._file = self._disk.open(self._path)
+        # The damaged copy is written first. If the machine stops on the way, the good copy is still there.
+        self._write(self._file, _encode(self._seq, state), first=bad)
+        self.current = state
+        return events
+
+    def store(self, state: HardState) -> None:
+        """Replace the state. On return the new state is durable in both copies.
+
+        Raises ValueError if the term is lower than the stored one, because a term never goes back.
+        """
+        if self.current is not None and state.term < self.current.term:
+            raise ValueError(f"term {state.term} is lower than the stored term {self.current.term}")
+        if state.voted_for is not None and len(state.voted_for.encode("utf-8")) > VOTED_FOR_BYTES_MAX:
+            raise ValueError(f"voted_for is longer than {VOTED_FOR_BYTES_MAX} bytes")
+        self._seq += 1
+        data = _encode(self._seq, state)
+        if self._file is None:  # This is the first state. The file never stands there with less than two copies.
+            replace_file(self._disk, self._path, data + data)
+            self._file = self._disk.open(self._path)
+        else:
+            self._write(self._file, data, first=0)
+        self.current = state
+
+    def close(self) -> None:
+        """Close the file. Nothing is lost, because everything in it is durable already."""
+        if self._file is not None:
+            file, self._file = self._file, None
+            file.close()
+
+    @staticmethod
+    def _write(file: File, data: bytes, *, first: int) -> None:
+        for slot in (first, 1 - first):
+            file.pwrite(data, slot * SLOT_BYTES)
+            file.datasync()
+
+
+def read_copies(disk: Disk, directory: str) -> tuple[int, HardState, list[SecurityEvent]]:
+    """Return the number of the state that counts, the state, and an event if one copy was damaged.
+
+    The table at the top of this file says which state counts. Nothing on the disk is changed. Raises CorruptionError,
+    or FormatError if another release has written a copy.
+    """
+    path = f"{directory}/{FILE_NAME}"
+    with closing(disk.open(path, read_only=True)) as file:
+        copies = [file.pread(SLOT_BYTES, slot * SLOT_BYTES) for slot in (0, 1)]
+    _check_version(path, copies[0], copies[1])
+    _check_version(path, copies[1], copies[0])
+    first, second = (_decode(path, copy) for copy in copies)
+    found = first or second
+    if found is None:
+        raise corrupt(path, 0, "both copies of term and vote are damaged")
+    if first is not None and second is not None:
+        ahead = first[0] - second[0]
+        if ahead not in (0, 1) or (ahead == 0 and first != second):
+            problem = f"the two copies have the numbers {first[0]} and {second[0]}, so a write was lost"
+            raise corrupt(path, SLOT_BYTES, problem)
+        return *found, []
+    bad = 0 if first is None else 1
+    detail = f"copy {bad} of term and vote was damaged or half written, so copy {1 - bad} counts (term {found[1].term})"
+    return *found, [SecurityEvent(PARTIAL_WRITE, path, bad * SLOT_BYTES, detail)]
+
+
+def _encode(seq: int, state: HardState) -> bytes:
+    """Return the bytes of one copy. The empty map leaves room for fields of later versions."""
+    body: bytes = msgpack.packb([*state, {}], use_bin_type=True)
+    crc = crc32(body, crc32(_COVERED.pack(seq, len(body))))
+    return (_HEAD.pack(MAGIC, crc, seq, len(body)) + body).ljust(SLOT_BYTES, b"\0")
+
+
+def _check_version(path: str, copy: bytes, twin: bytes) -> None:
+    """Raise FormatError if `copy` has another format version. `twin` is the other copy.
+
+    The checksum does not cover the version. So if nothing else differs from a twin of today's version, a bit has
+    flipped, and the twin holds all that the copy does.
+    """
+    if len(copy) < len(MAGIC) or copy.startswith(MAGIC) or not copy.startswith(MAGIC[:_VERSION_AT]):
+        return
+    both_say_so = copy[: len(MAGIC)] == twin[: len(MAGIC)]
+    has_flipped = twin == MAGIC + copy[len(MAGIC) :]
+    if both_say_so or (_intact_body(copy) is not None and not has_flipped):
+        raise other_format(path, "the file", copy[_VERSION_AT], FORMAT_VERSION)
+
+
+def _intact_body(copy: bytes) -> tuple[int, bytes] | None:
+    """Return the number and the body of a copy of any version, or None if the checksum does not fit them."""
+    if len(copy) < SLOT_BYTES:
+        return None
+    _, crc, seq, length = _HEAD.unpack_from(copy)
+    body = copy[_HEAD.size : _HEAD.size + length]
+    return (seq, body) if len(body) == length and crc == crc32(body, crc32(_COVERED.pack(seq, length))) else None
+
+
+def _decode(path: str, copy: bytes) -> tuple[int, HardState] | None:
+    """Return the number and the state in one copy, or None if it is damaged. Raises FormatError for other fields."""
+    intact = _intact_body(copy)
+    if intact is None or not copy.startswith(MAGIC):
+        return None
+    seq, body = intact
+    match _unpack(body):
+        case [int(term), str() | None as voted_for, dict()]:
+            return seq, HardState(term, voted_for)
+        case [int(), str() | None, bool(), dict()]:
+            raise other_data_format(path, "the file", FIRST_DATA_FORMAT)
+        case _:
+            raise unknown_format(path, "the file", "a layout of format version", FORMAT_VERSION)
+
+
+def _unpack(body: bytes) -> object:
+    try:
+        return msgpack.unpackb(body, raw=False)
+    except (ValueError, msgpack.UnpackException):
+        return None

@@ -1,0 +1,37 @@
+"""Looks at the format version of every file in a data directory, before the store changes any of them.
+
+A start repairs and tidies. It writes both copies of the hard state again, removes temporary files, and cuts off the
+torn end of the log. Later the node deletes old snapshots and segments. None of this may happen to a file of another
+release, because only that release knows what the file means. So one such file is enough to refuse the whole directory.
+
+This reads only the beginning of each file, and leaves damage to the readers that come after it.
+"""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+
+from raftstore.errors import CorruptionError
+from raftstore.store.storage import hard_state, snapshot_format
+from raftstore.store.storage.wal_format import HEADER_BYTES
+from raftstore.store.storage.wal_reading import check_segment_format, list_segments, list_unfinished
+from raftstore.system.disk import Disk
+
+
+def check_formats(disk: Disk, directory: str) -> None:
+    """Raise FormatError if the hard state, a segment or a snapshot has a format that this release does not read."""
+    if disk.exists(f"{directory}/{hard_state.FILE_NAME}"):
+        with suppress(CorruptionError):
+            hard_state.read_copies(disk, directory)
+    wal = f"{directory}/wal"
+    snapshots = f"{directory}/snapshots"
+    if disk.exists(wal):
+        for path in (*list_segments(disk, wal), *list_unfinished(disk, wal)):
+            with closing(disk.open(path, read_only=True)) as file:
+                check_segment_format(path, file.pread(HEADER_BYTES, 0))
+    if disk.exists(snapshots):
+        for name in disk.listdir(snapshots):
+            if snapshot_format.parse_name(name) is not None or snapshot_format.is_temporary(name):
+                path = f"{snapshots}/{name}"
+                with closing(disk.open(path, read_only=True)) as file, suppress(CorruptionError):
+                    snapshot_format.check_format(file, path)

@@ -1,0 +1,284 @@
+"""Makes the certificates of a cluster, for `raftstore init`, `raftstore cert` and tests.
+
+Each cluster has a private certificate authority (CA), which signs all certificates. It may be one that the user has
+made with other tools. A certificate says in one URI what it is for:
+
+- `raftstore://CLUSTER/NODE` is for a node.
+- `raftstore-client://CLUSTER/NAME/ROLE` is for a person or a program that uses the HTTP API. The role says what it may
+  do there, see ROLES. Without a role it may only read, unless the cluster is converted (`raftstore/store/converted.py`).
+- `raftstore-client://CLUSTER/NAME/gateway/NODE` is for a program that steers the sessions of one node.
+
+The forms differ, so nobody can pretend to be a node with a certificate for the API. A name has no "/", so nobody gets a
+role through a name. `tls.py` reads the URIs.
+Private keys are written so that only their owner can read them.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from ipaddress import ip_address
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import NamedTuple
+
+from cryptography import x509
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from raftstore.errors import TransportError
+from raftstore.system.text_files import expanded
+from raftstore.store.transport.chains import chain_to, extension_of, is_root, may_sign
+from raftstore.store.transport.pem import certificates_in, foreign_key, key_block_in, pem_of, signing_key
+from raftstore.store.transport.revocations import read_revocations, with_lines
+from raftstore.store.transport.revocations import revoked_path as revoked_path
+from raftstore.store.transport.signatures import SigningKey, belongs_to, sign_certificate
+
+CA_LIFE = timedelta(days=3_650)
+LEAF_LIFE = timedelta(days=730)
+BACKDATE = timedelta(days=2)  # New certificates are valid from the past on, for nodes whose clock is a day behind.
+ROLES = READ, GATEWAY, OPERATOR = ("read", "gateway", "operator")  # Each may do what the ones before it may.
+NODE_URI = re.compile(r"raftstore://([A-Za-z0-9._-]{1,64})/([a-z0-9-]{1,32})\Z")
+CLIENT_URI = re.compile(
+    r"raftstore-client://([A-Za-z0-9._-]{1,64})/([A-Za-z0-9._@-]{1,64})(?:/(read|operator)|/gateway/([a-z0-9-]{1,32}))?\Z"
+)
+_CA_NAME_END = " raftstore CA"
+_COMMON_NAME_MAX = 64  # X.520 allows no longer names here. The URI always has the whole name.
+
+
+def node_uri(cluster: str, node_id: str) -> str:
+    """Return the URI in the certificate of a node."""
+    return f"raftstore://{cluster}/{node_id}"
+
+
+def client_uri(cluster: str, name: str, role: str, node_id: str | None = None) -> str:
+    """Return the URI in the certificate of a user of the HTTP API. Raises TransportError if the name is not allowed."""
+    uri = "/".join(("raftstore-client:/", cluster, name, role, *([] if node_id is None else [node_id])))
+    if CLIENT_URI.match(uri) is None:
+        raise TransportError(f"{name}: a name in a certificate must be 1 to 64 of A-Z, a-z, 0-9, '.', '_', '-' and '@'")
+    return uri
+
+
+def read_revoked(ca_path: str | Path) -> dict[str, float]:
+    """Return whose certificates are revoked. Those count no more that began to be valid before the time of their name.
+
+    `revocations.py` describes the list. Raises TransportError if it cannot be read.
+    """
+    return read_revocations(ca_path).before
+
+
+def add_revoked(ca_path: str | Path, names: Iterable[str], now: datetime) -> None:
+    """Add a line for each of these names to the list. Nobody can see a half-written file."""
+    lines = [f"{name} {now:%Y-%m-%dT%H:%M:%SZ}" for name in names]
+    _write(revoked_path(ca_path).resolve(), with_lines(ca_path, lines), 0o644)
+
+
+@dataclass(frozen=True, slots=True)
+class Issued:
+    """A certificate and its private key, both in PEM. A CA also knows what is revoked, see `read_revoked`."""
+
+    cert_pem: bytes
+    key_pem: bytes
+    revoked: Mapping[str, float] = field(default_factory=dict)
+
+    def write(self, cert_path: str | Path, key_path: str | Path, *, overwrite: bool = False) -> None:
+        """Write both files. Raises FileExistsError if one exists, unless `overwrite` is set.
+
+        Nobody can see a half-written file. But a running node may read one file before the other one is replaced. Then
+        it logs that the two do not match, keeps the former ones, and reads both again for its next connection.
+        """
+        cert_path = expanded(cert_path)
+        key_path = expanded(key_path)
+        if not overwrite:
+            for path in (cert_path, key_path):
+                if os.path.lexists(path):
+                    raise FileExistsError(f"{path} exists. Choose another name or directory, or move the file away.")
+        if cert_path == key_path:
+            _write(key_path, self.cert_pem + self.key_pem, 0o600)
+        else:
+            _write(key_path, self.key_pem, 0o600)
+            _write(cert_path, self.cert_pem, 0o644)
+
+    @classmethod
+    def read(cls, cert_path: str | Path, key_path: str | Path) -> Issued:
+        """Read a certificate and its key, usually those of the CA. Raises TransportError if they cannot be used.
+
+        The file may have several certificates. That of the key becomes the first, and of several the latest.
+        """
+        certificates = certificates_in(cert_path)
+        block = key_block_in(key_path, cert_path)
+        key = signing_key(block)
+        own = [cert for cert in certificates if belongs_to(key, cert)]
+        if not own:
+            raise foreign_key(key_path, cert_path)
+        latest = max(own, key=lambda cert: cert.not_valid_after_utc)
+        return cls(pem_of([latest, *certificates]), block.pem(), read_revoked(cert_path))
+
+    @property
+    def certificates(self) -> list[x509.Certificate]:
+        """The certificate of the key, and then the others of its file."""
+        return x509.load_pem_x509_certificates(self.cert_pem)
+
+
+class _Issuer(NamedTuple):
+    """Who signs a new certificate."""
+
+    name: x509.Name
+    key: SigningKey
+    cert: x509.Certificate | None = None  # None for a new CA, which signs itself
+    intermediates: Sequence[x509.Certificate] = ()  # The holder shows them to those who know only the root.
+
+    def identifier(self) -> x509.AuthorityKeyIdentifier:
+        """OpenSSL finds the issuer by what its certificate says, and other tools derive that in other ways."""
+        stated = None if self.cert is None else extension_of(self.cert, x509.SubjectKeyIdentifier)
+        if stated is None:
+            return x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key())
+        return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(stated)
+
+
+def create_ca(cluster: str, *, now: datetime | None = None) -> Issued:
+    """Make a new CA for a cluster. It can sign certificates of nodes and users, but no further CAs."""
+    return _issue(None, cluster + _CA_NAME_END, CA_LIFE, now)
+
+
+def has_name_of_our_ca(cert: x509.Certificate) -> bool:
+    """Return whether the certificate is named as those of `create_ca` are. One of the user's own authority is not."""
+    return is_root(cert) and cert.subject.rfc4514_string().endswith(_CA_NAME_END)
+
+
+def write_certificates(path: Path, certificates: Iterable[x509.Certificate]) -> None:
+    """Replace a file of certificates. Nobody can see a half-written one."""
+    _write(path, pem_of(certificates), 0o644)
+
+
+def issue_node(
+    ca: Issued,
+    cluster: str,
+    node_id: str,
+    hosts: Iterable[str] = (),
+    *,
+    now: datetime | None = None,
+) -> Issued:
+    """Make the certificate of a node.
+
+    `hosts` are its host names and addresses. raftstore itself does not look at them, but other clients of the HTTP API
+    do, for example curl.
+    """
+    names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(node_uri(cluster, node_id))]
+    names += [_host_name(host) for host in hosts]
+    usage = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
+    return _leaf(ca, node_id, names, usage, now)
+
+
+def issue_client(ca: Issued, cluster: str, name: str, role: str, node_id: str | None = None) -> Issued:
+    """Make a certificate for a person or a program that uses the HTTP API over TCP. Other nodes do not accept it.
+
+    The role GATEWAY needs the id of the node whose sessions the holder may steer.
+    """
+    uri = x509.UniformResourceIdentifier(client_uri(cluster, name, role, node_id))
+    return _leaf(ca, name, [uri], (ExtendedKeyUsageOID.CLIENT_AUTH,))
+
+
+def _leaf(
+    ca: Issued,
+    common_name: str,
+    names: Sequence[x509.GeneralName],
+    usage: Iterable[x509.ObjectIdentifier],
+    now: datetime | None = None,
+) -> Issued:
+    before = ca.revoked.get(common_name, 0)
+    if before >= ((now or datetime.now(UTC)) + LEAF_LIFE).timestamp():
+        raise TransportError(f"{common_name}: all certificates of this name are revoked (delete its line in the list)")
+    purpose = x509.ExtendedKeyUsage(usage)
+    holder = x509.SubjectAlternativeName(names)
+    return _issue(_load_ca(ca), common_name, LEAF_LIFE, now, purpose, holder, not_before=before)
+
+
+def _load_ca(ca: Issued) -> _Issuer:
+    try:
+        cert, *others = ca.certificates
+        key = serialization.load_pem_private_key(ca.key_pem, password=None)
+        name = cert.subject
+    except (ValueError, TypeError):
+        raise TransportError("the certificate or the key of the CA is damaged") from None
+    if not isinstance(key, SigningKey) or not belongs_to(key, cert):
+        raise TransportError(
+            "the key of the CA does not belong to its certificate (use the two files that were made together)"
+        )
+    if not may_sign(cert) and (extension_of(cert, x509.BasicConstraints) is not None or not is_root(cert)):
+        advice = "a CA needs basicConstraints with CA:TRUE, and keyCertSign if it has keyUsage"
+        raise TransportError(f"{name.rfc4514_string()!r} is no CA, so it cannot issue certificates ({advice})")
+    chain = chain_to([other for other in others if is_root(other)], [cert, *others]) or [cert]
+    return _Issuer(name, key, cert, [link for link in chain if not is_root(link)])
+
+
+def _issue(
+    ca: _Issuer | None,
+    subject: str,
+    life: timedelta,
+    now: datetime | None,
+    *extensions: x509.ExtensionType,
+    not_before: float = 0,
+) -> Issued:
+    """Make a certificate with a new key. Without a CA it signs itself, and is a CA."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, subject[:_COMMON_NAME_MAX])])
+    issuer = ca or _Issuer(name, key)
+    start = datetime.now(UTC) if now is None else now
+    usage = x509.KeyUsage(
+        digital_signature=ca is not None,
+        key_cert_sign=ca is None,
+        crl_sign=ca is None,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        encipher_only=False,
+        decipher_only=False,
+    )
+    builder = (
+        x509.CertificateBuilder()
+        .subject_name(name)
+        .issuer_name(issuer.name)
+        .public_key(key.public_key())
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(max(start - BACKDATE, datetime.fromtimestamp(not_before, UTC)))
+        .not_valid_after(start + life)
+        .add_extension(x509.BasicConstraints(ca=ca is None, path_length=0 if ca is None else None), critical=True)
+        .add_extension(usage, critical=True)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+        .add_extension(issuer.identifier(), critical=False)
+    )
+    for extension in extensions:
+        builder = builder.add_extension(extension, critical=False)
+    key_pem = key.private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
+    cert = sign_certificate(builder, issuer.key, issuer.cert)
+    return Issued(pem_of([cert, *issuer.intermediates]), key_pem)
+
+
+def _host_name(host: str) -> x509.GeneralName:
+    try:
+        return x509.IPAddress(ip_address(host))
+    except ValueError:
+        return x509.DNSName(host)
+
+
+def _write(path: Path, data: bytes, mode: int) -> None:
+    """Write a new file beside the old one, and then replace the old one in a single step.
+
+    So nobody ever reads half a certificate. The new file has its final mode from the beginning, so other users cannot
+    read a private key even for a moment.
+    """
+    with TemporaryDirectory(prefix=".new-", dir=path.parent) as aside:
+        new = Path(aside, path.name)
+        with open(os.open(new, os.O_WRONLY | os.O_CREAT, mode), "wb") as file:
+            file.write(data)
+            file.flush()
+            os.fsync(file.fileno())
+        new.replace(path)

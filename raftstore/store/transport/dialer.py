@@ -1,0 +1,158 @@
+"""Keeps this node connected with one other node, and opens a connection whenever there is none.
+
+Both nodes do this for each other, because it may be that only one of them knows where the other one is. Of the two, the
+node with the larger id waits for a while before it dials. So they seldom open two connections at the same moment.
+
+After each failure the dialer waits a little longer, so that a node that is down costs little. It looks the host names
+up for each attempt, so a node may get a new address while the others run.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ssl
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+from raftstore.system.descriptors import SHORTAGE
+from raftstore.store.transport.connection import Connection
+from raftstore.store.transport.counters import LinkEvent
+from raftstore.store.transport.hello import dials_first
+from raftstore.store.transport.interfaces import Endpoint
+from raftstore.store.transport.sockets import Resolved, connect, handshake_failure, hang_up, in_words
+
+if TYPE_CHECKING:
+    from raftstore.store.transport.links import PeerLinks
+
+QUIET_BACKOFFS = 3  # Failures are no news until there has been no connection for so many of the longest backoffs.
+INSECURE = "without certificates, nodes may use loopback addresses only (do not set insecure, and use certificates)"
+
+
+class Dialer:
+    """Keeps one other node connected, until `stop`. `addresses` are tried in this order.
+
+    Of two nodes, the one with the larger id opens a connection only if there has been none for `patience_ms`.
+    """
+
+    def __init__(self, links: PeerLinks, peer_id: str, addresses: Sequence[Endpoint]) -> None:
+        self._links = links
+        self._limits = links.limits
+        self._peer_id = peer_id
+        self._addresses = addresses
+        self._patience_ms = 0 if dials_first(links.node_id, peer_id) else links.limits.patience_ms
+        self._backoff_ms = links.limits.backoff_min_ms
+        self._alone_since_ns = links.clock.now_ns()
+        self._woken = asyncio.Event()
+        self.task = asyncio.get_running_loop().create_task(self._run())  # ends soon after `stop`
+
+    def move(self, addresses: Sequence[Endpoint]) -> None:
+        """Use other addresses from the next attempt on. It begins at once, unless the other node should dial first."""
+        if addresses != self._addresses:
+            self._addresses = addresses
+            if not self._patience_ms:
+                self._woken.set()
+
+    def wake(self) -> None:
+        """Begin the next attempt at once, because it may succeed now."""
+        self._woken.set()
+
+    def has_failed_for_long(self) -> bool:
+        """Return whether a failure is worth a warning. Nodes that start or stop together miss each other at first."""
+        alone_ms = (self._links.clock.now_ns() - self._alone_since_ns) // 1_000_000
+        return alone_ms >= QUIET_BACKOFFS * self._limits.backoff_max_ms
+
+    def stop(self) -> None:
+        """Open no more connections. This does not end a connection that is open."""
+        self.task.cancel()
+
+    async def _run(self) -> None:
+        delay_ms: float = self._patience_ms
+        while True:
+            await self._pause(delay_ms)
+            connection = self._links.current.get(self._peer_id) or await self._dial()
+            if connection is None:
+                delay_ms = self.backoff_ms(None)
+                continue
+            # Awaiting `ended` itself would cancel it when the dialer is cancelled, and others wait for it too.
+            await asyncio.wait([connection.ended])
+            self._alone_since_ns = self._links.clock.now_ns()
+            lasted_ms = (self._alone_since_ns - connection.opened_ns) // 1_000_000
+            delay_ms = max(self._patience_ms, self.backoff_ms(lasted_ms))
+
+    def backoff_ms(self, lasted_ms: int | None) -> float:
+        """Return how many milliseconds to wait before the next attempt. The time doubles, and part of it is random.
+
+        Without the random part, nodes that have lost each other at the same moment would also try again at the same
+        moment.
+
+        `lasted_ms` says how long the last connection was open, or is None if the attempt failed. Only a connection that
+        has lasted for a while makes the wait short again. Otherwise two processes with the same id, which end each
+        other's connections, would reconnect without any pause.
+        """
+        if lasted_ms is not None and lasted_ms >= self._limits.backoff_max_ms:
+            self._backoff_ms = self._limits.backoff_min_ms
+        delay_ms = self._backoff_ms
+        self._backoff_ms = min(delay_ms * 2, self._limits.backoff_max_ms)
+        return delay_ms * (0.5 + self._links.rng.random() / 2)
+
+    async def _pause(self, delay_ms: float) -> None:
+        """Wait until the time is over or somebody calls `wake`."""
+        with contextlib.suppress(TimeoutError):
+            # In Python 3.11 asyncio.wait_for can lose a cancellation, and then `stop` would have no effect.
+            async with asyncio.timeout(delay_ms / 1000):
+                await self._woken.wait()
+        self._woken.clear()
+
+    async def _dial(self) -> Connection | None:
+        """Try each address until the peer has answered there. Returns None if it has not answered anywhere."""
+        failed: tuple[Endpoint, OSError] | None = None
+        has_reached = False  # Then `PeerLinks` has logged what was wrong.
+        for endpoint in self._addresses:
+            try:
+                if self._links.tls is None and not endpoint.is_loopback():
+                    raise OSError(INSECURE)
+                resolved = await self._links.resolver.resolve(endpoint)
+            except OSError as problem:  # TimeoutError is one
+                failed = (endpoint, problem)
+                continue
+            for address in resolved:
+                connection = self._links.new_connection(self._peer_id)
+                if connection is None:
+                    return None
+                try:
+                    await self._connect(connection, address)
+                except OSError as problem:
+                    failed = (endpoint, problem)
+                    continue
+                has_reached = True
+                await asyncio.wait([connection.greeted])
+                if connection.peer is not None:
+                    return connection
+        if failed is not None and not has_reached:
+            self._failed(*failed)
+        return None
+
+    async def _connect(self, connection: Connection, resolved: Resolved) -> None:
+        timeout_s = self._limits.handshake_timeout_ms / 1000
+        sock = await connect(resolved, timeout_s)
+        tls: dict[str, Any] = {}
+        if self._links.tls is not None:
+            # `PeerLinks.transport_ready` checks the node's id instead of a host name.
+            tls = {"ssl": self._links.tls.client(), "server_hostname": "", "ssl_handshake_timeout": timeout_s}
+        try:
+            await asyncio.get_running_loop().create_connection(lambda: connection, sock=sock, **tls)
+        except BaseException:
+            hang_up(sock)
+            raise
+
+    def _failed(self, address: Endpoint, problem: OSError) -> None:
+        links = self._links
+        links.count(LinkEvent.DIAL_FAILED)
+        if isinstance(problem, ssl.SSLError):
+            links.count(handshake_failure(problem))
+        if problem.errno in SHORTAGE:
+            links.count(LinkEvent.FD_EXHAUSTED)
+        if self.has_failed_for_long():
+            text = f"this node cannot reach {address} and keeps trying: {in_words(problem)}"
+            links.notices.say(f"link to {self._peer_id}", text)

@@ -1,0 +1,291 @@
+"""Defines the first message on a connection, the hello, and decides whether to accept it.
+
+The node that opens a connection says hello, and the other one answers with its own hello. Each side compares what it
+heard with the certificate of the other one and with the newest cluster map that it has applied. The function `judge`
+makes this decision. So two nodes talk to each other only if they are who they say they are, and belong to the same
+founding of the same cluster.
+
+A node need not know the other one. If a node was off while all others were replaced, its map names none of them, and
+they must be able to reach it all the same.
+
+A node that refuses the other one sends the reason before it closes the connection. So the logs of both nodes say what
+is wrong, and an operator may read either.
+
+Both nodes may open a connection to each other at the same moment. The function `replaces` decides which one stays.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Any, NamedTuple
+
+import msgpack
+
+from raftstore.store.codec import is_u64
+from raftstore.config import CLUSTER_NAME, NODE_ID
+from raftstore.store.formats import DATA_FORMAT, FIRST_DATA_FORMAT, UPGRADE
+from raftstore.members import LEVEL_MAX, LEVEL_MIN, Hello, KnownMap
+from raftstore.store.transport.tls import PeerName
+
+PROTOCOL_VERSION = 1  # of the hello itself
+REFUSAL_DETAIL_MAX = 400  # how many characters a reason may have
+_MAGIC = "raftstore"
+# The fields of a hello that are texts. All others are numbers.
+_TEXTS = {"cluster": CLUSTER_NAME, "node_id": NODE_ID, "cluster_id": re.compile(r"([0-9a-f]{32})?\Z")}
+# The release of data format 1 names the same protocol version. Its hello and its refusal have these fields instead.
+_FIRST_HELLO = [str, int, str, str, int, str, bool, int]
+_FIRST_REFUSAL = [str, str]
+
+
+class RefusalReason(StrEnum):
+    """Why a hello is refused. These names stay the same, because metrics, logs and other releases use them."""
+
+    MALFORMED_HELLO = "MALFORMED_HELLO"
+    PROTOCOL_VERSION = "PROTOCOL_VERSION"
+    WRONG_CLUSTER = "WRONG_CLUSTER"
+    IDENTITY_MISMATCH = "IDENTITY_MISMATCH"
+    SELF_CONNECTION = "SELF_CONNECTION"
+    OTHER_FOUNDING = "OTHER_FOUNDING"
+    PROTOCOL_LEVEL = "PROTOCOL_LEVEL"
+    REMOVED = "REMOVED"
+    REVOKED = "REVOKED"
+    NOT_A_MEMBER = "NOT_A_MEMBER"
+    OTHER = "OTHER"  # The other node gave a reason that this release does not know.
+
+
+class Refusal(NamedTuple):
+    """Why a node refuses another one. `detail` tells an operator what differs between the two and what to do."""
+
+    reason: RefusalReason
+    detail: str
+    map_version: int = 0  # with REMOVED, the version of the cluster map that does not name the other node
+
+
+NEEDS_UPGRADE = Refusal(
+    RefusalReason.PROTOCOL_VERSION,
+    f"one node runs the release of data format {FIRST_DATA_FORMAT} and the other one a release of data format "
+    f"{DATA_FORMAT}, and these cannot share a cluster; {UPGRADE}",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class LocalIdentity:
+    """What this process says about itself to its peers.
+
+    `incarnation` is a random number that each process chooses, and `store_id` is the one of the data directory. `known`
+    is called for each hello, because the cluster map changes.
+    """
+
+    cluster: str
+    node_id: str
+    incarnation: int
+    store_id: int
+    known: Callable[[], KnownMap] = KnownMap
+    levels: tuple[int, int] = (LEVEL_MIN, LEVEL_MAX)
+
+    def hello(self, generation: int) -> Hello:
+        """Return the hello for a new connection. It says what the node knows at this moment."""
+        known = self.known()
+        process = (self.cluster, self.node_id, self.incarnation, self.store_id)
+        newest = max(known.version, known.newest)
+        return Hello(*process, known.cluster_id, newest, known.level, *self.levels, generation)
+
+
+def dials_first(node_id: str, peer_id: str) -> bool:
+    """Return whether `node_id` dials `peer_id` at once. Of two nodes the one with the smaller id does.
+
+    The other one dials only after it has had no connection for a while. So they seldom dial at the same moment.
+    """
+    return node_id < peer_id
+
+
+class Origin(NamedTuple):
+    """What tells a connection from the others between the same two nodes."""
+
+    incarnation: int  # of the process at the other end
+    opener: str  # the id of the node that has opened it
+    generation: int  # the number that the opener gave it
+
+
+def replaces(new: Origin, current: Origin) -> bool:
+    """Return whether a new connection to a node takes the place of the current one. If not, the new one must end.
+
+    A new process always wins, because the former one is gone. Between the same two processes both nodes must prefer the
+    same connection, in whatever order they hear of the two. Otherwise each node could end the one that the other node
+    keeps, again and again. So the connection that the node with the smaller id has opened wins. Of two that the same
+    node has opened, the later one wins.
+    """
+    if new.incarnation != current.incarnation:
+        return True
+    return (new.opener, -new.generation) < (current.opener, -current.generation)
+
+
+def encode_hello(hello: Hello) -> bytes:
+    """Return the bytes of a hello.
+
+    The protocol version stands near the beginning, in every version. So nodes of different releases can tell that.
+    """
+    packed: bytes = msgpack.packb([_MAGIC, PROTOCOL_VERSION, *hello])
+    return packed
+
+
+def decode_hello(payload: bytes) -> Hello | Refusal:
+    """Return the hello that `payload` holds, or the reason why it holds none."""
+    fields = _unpack(payload)
+    if fields is None or len(fields) < 2 or fields[0] != _MAGIC or not is_u64(fields[1]):
+        return Refusal(RefusalReason.MALFORMED_HELLO, "the first message is no hello of a raftstore node")
+    if fields[1] != PROTOCOL_VERSION:
+        detail = f"one node speaks protocol version {fields[1]} and the other one {PROTOCOL_VERSION}"
+        return Refusal(RefusalReason.PROTOCOL_VERSION, f"{detail} (run the same release on all nodes)")
+    if [type(field) for field in fields] == _FIRST_HELLO:
+        return NEEDS_UPGRADE
+    if len(fields) != 2 + len(Hello._fields):
+        detail = f"the hello has {len(fields)} fields instead of {2 + len(Hello._fields)}"
+        return Refusal(RefusalReason.MALFORMED_HELLO, detail)
+    hello = Hello(*fields[2:])
+    bad = _bad_field(hello)
+    if bad is not None:
+        return Refusal(RefusalReason.MALFORMED_HELLO, f"the hello has an invalid value in its field {bad}")
+    return hello
+
+
+def encode_refusal(refusal: Refusal) -> bytes:
+    """Return the bytes of a refusal. A node of data format 1 gets it in the layout that it can read and log."""
+    texts = [str(refusal.reason), refusal.detail[:REFUSAL_DETAIL_MAX]]
+    packed: bytes = msgpack.packb(texts if refusal == NEEDS_UPGRADE else [*texts, refusal.map_version])
+    return packed
+
+
+def decode_refusal(payload: bytes) -> Refusal:
+    """Return the refusal that the other node sent.
+
+    Its text goes to this node's log. So it is shortened, and characters that could disturb a terminal are replaced.
+    """
+    fields = _unpack(payload)
+    if fields is not None and [type(field) for field in fields] == _FIRST_REFUSAL:
+        return NEEDS_UPGRADE  # Its own reason is that it cannot read the hello of this node.
+    if fields is None or [type(field) for field in fields] != [str, str, int] or not is_u64(fields[2]):
+        return Refusal(RefusalReason.OTHER, "the other node gave a reason that this node cannot read")
+    name, detail = (
+        "".join(char if char.isprintable() else "?" for char in field[:REFUSAL_DETAIL_MAX]) for field in fields[:2]
+    )
+    if name in RefusalReason.__members__:
+        return Refusal(RefusalReason(name), detail, fields[2])
+    return Refusal(RefusalReason.OTHER, f"{name}: {detail}")
+
+
+def judge(
+    hello: Hello,
+    local: LocalIdentity,
+    founders: Collection[str],
+    *,
+    certified: PeerName | None,
+    dialed: str | None,
+) -> Refusal | None:
+    """Decide whether the node `local` may talk to the sender of `hello`. Returns None if it may, or else the reason.
+
+    `founders` are the other nodes in the `cluster.conf` of `local`. They matter only until there is a cluster map.
+    `certified` is the name in the sender's certificate, and is None only if the cluster runs without TLS. `dialed` is
+    the node that `local` wanted to reach, or None if it accepted the connection.
+    """
+    known = local.known()
+    return (
+        _wrong_cluster(hello, local, certified)
+        or _wrong_identity(hello, certified, dialed)
+        or _own_name(hello, local)
+        or _other_founding(hello, local, known)
+        or _no_common_level(hello, local, known)
+        or _not_a_member(hello, local, known, founders)
+    )
+
+
+def _wrong_cluster(hello: Hello, local: LocalIdentity, certified: PeerName | None) -> Refusal | None:
+    for what, cluster in (("belongs to", hello.cluster), ("has a certificate for", certified and certified.cluster)):
+        if cluster is not None and cluster != local.cluster:
+            detail = f"{hello.node_id} {what} cluster {cluster}, but {local.node_id} belongs to cluster {local.cluster}"
+            return Refusal(RefusalReason.WRONG_CLUSTER, f"{detail} (check cluster and the peer addresses)")
+    return None
+
+
+def _wrong_identity(hello: Hello, certified: PeerName | None, dialed: str | None) -> Refusal | None:
+    if certified is not None and certified.name != hello.node_id:
+        detail = f"{hello.node_id} has shown the certificate of {certified.name} (check cert of {hello.node_id})"
+        return Refusal(RefusalReason.IDENTITY_MISMATCH, detail)
+    if dialed is not None and dialed != hello.node_id:
+        detail = f"the address of {dialed} leads to {hello.node_id} (check the peer addresses)"
+        return Refusal(RefusalReason.IDENTITY_MISMATCH, detail)
+    return None
+
+
+def _own_name(hello: Hello, local: LocalIdentity) -> Refusal | None:
+    if hello.node_id != local.node_id:
+        return None
+    if hello.incarnation == local.incarnation:
+        detail = f"{local.node_id} has connected to itself (check the peer addresses)"
+        return Refusal(RefusalReason.SELF_CONNECTION, detail)
+    detail = f"two processes run as node {local.node_id} at the same time (stop one of them)"
+    return Refusal(RefusalReason.SELF_CONNECTION, detail)
+
+
+def _other_founding(hello: Hello, local: LocalIdentity, known: KnownMap) -> Refusal | None:
+    if "" in (hello.cluster_id, known.cluster_id) or hello.cluster_id == known.cluster_id:
+        return None
+    detail = (
+        f"{hello.node_id} belongs to another founding of the same cluster name {local.cluster}: its cluster id begins "
+        f"with {hello.cluster_id[:8]}, and that of {local.node_id} with {known.cluster_id[:8]}"
+    )
+    remedy = "find out which of the two is in the wrong cluster, and start that node with an empty data directory"
+    return Refusal(RefusalReason.OTHER_FOUNDING, f"{detail} ({remedy})")
+
+
+def _no_common_level(hello: Hello, local: LocalIdentity, known: KnownMap) -> Refusal | None:
+    """Refuse unless both releases speak the level of the newer map. The node with the older map will have to speak it.
+
+    This node may have missed that the level was raised, and then it can learn of it only over a connection.
+    """
+    _, level = max((max(known.version, known.newest), known.level), (hello.map_version, hello.level))
+    for node_id, low, high in ((hello.node_id, hello.level_min, hello.level_max), (local.node_id, *local.levels)):
+        if not low <= level <= high:
+            speaks = f"level {low}" if low == high else f"the levels {low} to {high}"
+            detail = f"the cluster speaks protocol level {level}, but the release on {node_id} speaks {speaks}"
+            remedy = f"install a release on {node_id} that speaks level {level}"
+            return Refusal(RefusalReason.PROTOCOL_LEVEL, f"{detail} ({remedy})")
+    return None
+
+
+def _not_a_member(hello: Hello, local: LocalIdentity, known: KnownMap, founders: Collection[str]) -> Refusal | None:
+    """Refuse a node that certainly does not belong to the cluster. If its map may be newer than this one, accept it."""
+    node_id = hello.node_id
+    add = f"raftstore member add {node_id} ADDRESS"
+    if node_id in known.members:
+        return None
+    if hello.cluster_id:
+        if not known.cluster_id or known.version <= hello.map_version:
+            return None
+        detail = f"{node_id} was removed from the cluster, and version {known.version} of the cluster map lacks it"
+        return Refusal(RefusalReason.REMOVED, f"{detail} (to take it back: {add})", known.version)
+    if known.cluster_id:
+        return Refusal(RefusalReason.NOT_A_MEMBER, f"{node_id} is no member of the cluster (add it: {add})")
+    if node_id in founders:
+        return None
+    detail = f"the cluster.conf of {local.node_id} has no node {node_id}"
+    return Refusal(RefusalReason.NOT_A_MEMBER, f"{detail} (found the cluster with the same file on all nodes)")
+
+
+def _bad_field(hello: Hello) -> str | None:
+    for name, value in hello._asdict().items():
+        pattern = _TEXTS.get(name)
+        if not (is_u64(value) if pattern is None else type(value) is str and pattern.match(value)):
+            return name
+    return None if hello.store_id else "store_id"
+
+
+def _unpack(payload: bytes) -> list[Any] | None:
+    try:
+        fields = msgpack.unpackb(payload, use_list=True, strict_map_key=True, max_ext_len=0)
+    except (ValueError, TypeError, RecursionError, msgpack.UnpackException):
+        return None
+    return fields if type(fields) is list else None

@@ -1,0 +1,442 @@
+"""Keeps one connection to each other node of the cluster, and decides who may connect.
+
+A connection becomes the current one of its peer in three steps. TLS proves that the other side has a certificate of
+this cluster. The certificate must name a node. Then the hello of that node must agree with the certificate and with
+what this node knows of the cluster (see hello.py).
+
+Each peer has one current connection. When another one takes its place, the former one delivers nothing from then on.
+Raft relies on that, because a late message of a former process must not count for the new one.
+
+Messages that `send` has taken arrive complete and in order. They can get lost only together with their connection, and
+then the node hears of it. `send` never waits for a peer. So one slow node cannot delay the others.
+
+Both nodes open connections to each other, and try again until one succeeds (see dialer.py). Everything runs on the
+event loop that called `start`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from math import inf
+
+from raftstore.errors import TransportError
+from raftstore.members import Hello
+from raftstore.members.revoked_names import NOBODY
+from raftstore.system.clock import Clock
+from raftstore.store.transport.connection import FAREWELL_S, Connection
+from raftstore.store.transport.counters import LinkEvent, Notices
+from raftstore.store.transport.dialer import INSECURE, Dialer
+from raftstore.store.transport.hello import NEEDS_UPGRADE, LocalIdentity, Origin, Refusal, RefusalReason, judge, replaces
+from raftstore.store.transport.interfaces import Endpoint, LinkHandler, LinkLimits, PeerInfo
+from raftstore.store.transport.listener import Listener
+from raftstore.store.transport.sockets import Resolver, in_words
+from raftstore.store.transport.tls import TlsContexts, TlsFiles, start_of
+
+log = logging.getLogger("raftstore.transport")
+
+BEATS_PER_PING_INTERVAL = 4  # how often the node looks whether it must send a PING
+_ORDINARY_ENDS = (
+    *(LinkEvent.PEER_CLOSED, LinkEvent.CLOSED_HERE, LinkEvent.SUPERSEDED, LinkEvent.ISOLATED),
+    *(LinkEvent.PEER_REMOVED, LinkEvent.GREETS_AGAIN),
+)
+
+
+class PeerLinks:
+    """The connections of one node to its peers.
+
+    `peers` maps the id of each node in `cluster.conf` to its address. These are the peers until `follow` names others.
+    `bind` is where this node listens. Without `tls` only addresses of this machine are allowed. `handler` gets the
+    messages and hears of new and ended connections. With `wait_for_address` it is no error if this machine does not
+    have the address of `bind` yet. `revoked_in_cluster` is explained at `TlsContexts`.
+    """
+
+    def __init__(
+        self,
+        *,
+        local: LocalIdentity,
+        peers: Mapping[str, Endpoint],
+        bind: Endpoint,
+        tls: TlsFiles | None,
+        handler: LinkHandler,
+        clock: Clock,
+        limits: LinkLimits,
+        wait_for_address: bool = False,
+        revoked_in_cluster: Callable[[], Mapping[str, int]] = lambda: NOBODY,
+    ) -> None:
+        self.revoked_in_cluster = revoked_in_cluster
+        self.clock = clock
+        self.limits = limits
+        self.handler = handler
+        self.node_id = local.node_id
+        # How often each event has happened since the start. `HELLO_REFUSED.REASON` counts the refusals for one reason.
+        self.counters: Counter[str] = Counter(dict.fromkeys(LinkEvent, 0))
+        self.local = local
+        self._peers: dict[str, tuple[Endpoint, ...]] = {  # with the addresses to try
+            peer_id: (peers[peer_id],) for peer_id in sorted(peers) if peer_id != local.node_id
+        }
+        self._founders = frozenset(self._peers)  # see `judge`
+        self._bind = bind
+        self._bind_key = "peer" if peers.get(local.node_id) == bind else "bind"  # of cluster.conf
+        self._wait_for_address = wait_for_address
+        self._files = tls
+        self.rng = random.Random(local.incarnation)
+        self.notices = Notices()
+        self._stranger_notices = Notices()  # on its own, so that strangers cannot suppress lines about peers
+        self.resolver = Resolver(limits.handshake_timeout_ms / 1000)
+        self._listener: Listener | None = None
+        self.tls: TlsContexts | None = None  # for the connections with peers
+        self.certificates: TlsContexts | None = None  # The same, unless only the API of this node uses certificates.
+        self._revocations = 0  # see `TlsContexts.look_again`
+        self._is_dialing = False  # whether there should be a dialer for each peer
+        self._dialers: dict[str, Dialer] = {}
+        self._dialer_tasks: set[asyncio.Task[None]] = set()  # also of dialers that were stopped and have not ended yet
+        self._dials = 0  # how many connections this node has opened. The number tells them apart.
+        self._connections: set[Connection] = set()  # all that have an open socket
+        self.current: dict[str, Connection] = {}  # the one connection of each peer that counts
+        self._isolated: frozenset[str] = frozenset()  # see `isolate`
+        self._beat_timer: asyncio.TimerHandle | None = None
+        self._beat_ns = 0
+
+    # --- what the node calls
+
+    async def start(self) -> None:
+        """Listen for other nodes, and begin to connect to them. Does not wait until they are connected.
+
+        Raises TransportError if this node cannot listen, or if a certificate cannot be used.
+        """
+        if self._files is None:
+            if not self._bind.is_loopback():
+                raise TransportError(f"{self.node_id} cannot listen on {self._bind}: {INSECURE}")
+        else:
+            self.tls = TlsContexts(self._files, self.local.cluster, self.node_id, self.revoked_in_cluster)
+            self.certificates = self.tls
+        self._listener = Listener(
+            self.node_id,
+            self._bind_key,
+            self._bind,
+            partial(Connection, self),
+            tls=None if self.tls is None else self.tls.server,
+            limits=self.limits,
+            count=self.count,
+            notices=self.notices,
+            stranger_notices=self._stranger_notices,
+            wait_for_address=self._wait_for_address,
+        )
+        await self._listener.start()
+        self._is_dialing = True
+        self._dial_peers()
+        self._beat_ns = self.clock.now_ns()
+        self._beat()
+
+    async def close(self) -> None:
+        """End all connections and stop listening.
+
+        Messages that were sent before still go out to peers that read them. The handler hears of the end of each
+        connection before this returns. If peers hang, that takes about three seconds.
+        """
+        if self._beat_timer is not None:
+            self._beat_timer.cancel()
+        self._is_dialing = False
+        for dialer in self._dialers.values():
+            dialer.stop()
+        await asyncio.gather(*self._dialer_tasks, return_exceptions=True)
+        if self._listener is not None:
+            await self._listener.close()
+        for connection in list(self._connections):
+            connection.leave(LinkEvent.CLOSED_HERE)
+        if self._connections:
+            await asyncio.wait([connection.ended for connection in self._connections], timeout=2 * FAREWELL_S)
+
+    def send(self, peer_id: str, payload: bytes) -> bool:
+        """Queue a message to a peer. It leaves with the next `flush`. Never blocks and never raises.
+
+        Returns False if the message will certainly not arrive: the peer is not connected, too much waits for it
+        already, or the message is too long. If too much waits, this also ends the connection. True means only that the
+        message may arrive.
+        """
+        connection = self.current.get(peer_id)
+        if connection is None:
+            return False
+        if len(payload) > self.limits.frame_bytes_max:
+            self.count(LinkEvent.UNSENDABLE)
+            limit = self.limits.frame_bytes_max
+            detail = f"a message of {len(payload)} bytes was not sent, because at most {limit} bytes are allowed"
+            self.notices.say(_subject(peer_id), detail)
+            return False
+        return connection.send(payload)
+
+    def flush(self) -> None:
+        """Write all queued messages. Many messages in one write cost little more than one."""
+        for connection in self.current.values():
+            connection.flush()
+
+    def drop(self, peer_id: str) -> None:
+        """End the connection to a peer, because it has sent something that is no valid message. Then connect again.
+
+        The handler hears of the end soon, but not before this returns.
+        """
+        connection = self.current.get(peer_id)
+        if connection is not None and connection.doomed is None:
+            self.notices.say(_subject(peer_id), f"this node closes the connection, {LinkEvent.MALFORMED_MESSAGE}")
+            connection.doom(LinkEvent.MALFORMED_MESSAGE)
+
+    def connected(self) -> frozenset[str]:
+        """Return the ids of all peers to which messages can be sent now."""
+        return frozenset(peer_id for peer_id, link in self.current.items() if link.doomed is None)
+
+    def peer_info(self, peer_id: str) -> PeerInfo | None:
+        """Return how the connection to a peer is, or None if there is none."""
+        link = self.current.get(peer_id)
+        if link is None or link.peer is None:
+            return None
+        return PeerInfo(link.peer.incarnation, link.address, link.rtt_us, link.queued_bytes)
+
+    def certificate_start(self, node_id: str) -> float:
+        """Return the `notBefore` of this node's certificate, or of the one with which a peer is connected.
+
+        Without TLS or without a connection it is later than all times, because no revocation could end anything.
+        """
+        if self.tls is None:
+            return inf
+        if node_id == self.node_id:
+            return self.tls.start
+        link = self.current.get(node_id)
+        return inf if link is None else start_of(link.tls)
+
+    def follow(self, addresses: Mapping[str, tuple[Endpoint, ...]]) -> None:
+        """Connect with exactly these nodes from now on. Each has the addresses that are tried, in this order.
+
+        Connections with nodes that were peers and are not named any more end. Connections with nodes that never were
+        peers stay, because such a node may have a newer cluster map, which it is about to send.
+
+        This may be called before `start`, and from a handler. It never raises. Without TLS, addresses of other machines
+        are logged and not used.
+        """
+        former = self._peers
+        self._peers = {peer_id: addresses[peer_id] for peer_id in sorted(addresses) if peer_id != self.node_id}
+        for connection in self._connections:
+            peer_id = connection.peer.node_id if connection.peer else connection.dialed
+            if peer_id in former and peer_id not in self._peers:
+                connection.doom(LinkEvent.PEER_REMOVED)
+        if self._is_dialing:
+            self._dial_peers()
+
+    def greet_again(self) -> None:
+        """End all connections, and connect again at once with a new hello, because this node has news to say in it.
+
+        When this returns, the former connections deliver nothing any more, not even the rest of the messages that have
+        arrived together. So this may be called from a handler that is getting such a message.
+        """
+        for connection in self._connections:
+            connection.doom(LinkEvent.GREETS_AGAIN)
+        for dialer in self._dialers.values():
+            dialer.wake()
+
+    def isolate(self, peer_ids: Iterable[str]) -> None:
+        """Cut this node off from exactly these peers, until the next call. For tests and for `raftstore demo`."""
+        self._isolated = frozenset(peer_ids)
+        for connection in list(self._connections):
+            if connection.peer is not None and connection.peer.node_id in self._isolated:
+                connection.doom(LinkEvent.ISOLATED)
+        for dialer in self._dialers.values():
+            dialer.wake()
+
+    # --- what connections and dialers call
+
+    def count(self, event: str) -> None:
+        """Count an event."""
+        self.counters[event] += 1
+
+    def new_connection(self, peer_id: str) -> Connection | None:
+        """Return the object for a new connection to a peer, or None while this node must not connect to it."""
+        if peer_id in self._isolated:
+            return None
+        self._dials += 1
+        return Connection(self, dialed=peer_id, generation=self._dials)
+
+    def transport_ready(self, connection: Connection) -> bool:
+        """Check the certificate on a new connection. Returns False if the connection was ended because of it.
+
+        TLS has already made sure that the certificate is from this cluster's authority. It must also be one of a node,
+        because programs that use the HTTP API have such certificates too. And if this node has dialed, it must be the
+        certificate of the node that it wanted to reach.
+        """
+        self._connections.add(connection)
+        connection.ended.add_done_callback(lambda _: self._connections.discard(connection))
+        if self.tls is None:
+            return True
+        certified = connection.certified
+        if certified is None:
+            subject = f"connection with {_host(connection)}, UNAUTHENTICATED_PEER"
+            self._stranger_notices.say(subject, "its certificate is not one of a node, so the connection was closed")
+            connection.close(LinkEvent.UNAUTHENTICATED_PEER)
+            return False
+        if connection.dialed is not None and certified.name != connection.dialed:
+            detail = f"the address of {connection.dialed} leads to {certified.name} (check the peer addresses)"
+            self._refuse(connection, Refusal(RefusalReason.IDENTITY_MISMATCH, detail))
+            return False
+        return not self._refuse_revoked(connection)
+
+    def hello_received(self, connection: Connection, hello: Hello | Refusal) -> None:
+        """Open, refuse or close a connection whose hello has come. `hello` is a Refusal if it could not be read."""
+        if isinstance(hello, Refusal):
+            self._refuse(connection, hello)
+            if hello == NEEDS_UPGRADE:
+                self.handler.upgrade_needed(hello.detail)
+            return
+        refusal = judge(hello, self.local, self._founders, certified=connection.certified, dialed=connection.dialed)
+        if refusal is not None:
+            self._refuse(connection, refusal)
+        elif hello.node_id in self._isolated:
+            connection.close(LinkEvent.ISOLATED)
+        elif self._is_better(connection, hello):
+            self._admit(connection, hello)
+        else:
+            connection.leave(LinkEvent.SUPERSEDED)
+
+    def refused_by_peer(self, connection: Connection, refusal: Refusal) -> None:
+        """Log why the other node does not want to talk to this one."""
+        peer_id = connection.dialed or (connection.peer.node_id if connection.peer else _host(connection))
+        text = f"the other node refuses the connection, {refusal.reason}: {refusal.detail}"
+        self.notices.say(_answer(peer_id), text, level=logging.ERROR)
+        if refusal.reason is RefusalReason.REMOVED:
+            self.handler.removed_by(peer_id, refusal.map_version)
+        elif refusal == NEEDS_UPGRADE:
+            self.handler.upgrade_needed(refusal.detail)
+
+    def closed(self, connection: Connection, reason: LinkEvent) -> None:
+        """Count the end of a connection. If it was the current one of its peer, tell the handler."""
+        peer = connection.peer
+        if peer is None and reason is LinkEvent.PEER_CLOSED:
+            reason = LinkEvent.HANDSHAKE_ABORTED
+        self.count(reason)
+        if peer is None:
+            self._greeting_failed(connection, reason)
+        elif self.current.get(peer.node_id) is connection:
+            del self.current[peer.node_id]
+            level = logging.INFO if reason in _ORDINARY_ENDS else logging.WARNING
+            self.notices.say(_subject(peer.node_id), f"the connection has ended, {reason}", level=level)
+            self.handler.peer_disconnected(peer.node_id, reason)
+
+    # --- inside
+
+    def _is_better(self, connection: Connection, hello: Hello) -> bool:
+        """Whether a new connection takes the place of the current one with that peer, if there is one."""
+        former = self.current.get(hello.node_id)
+        if former is None or former.peer is None or former.doomed:
+            return True
+        return replaces(self._origin(connection, hello), self._origin(former, former.peer))
+
+    def _origin(self, connection: Connection, hello: Hello) -> Origin:
+        """Return what tells a connection from the others with the same peer. `hello` is the one of the peer."""
+        opener = hello.node_id if connection.dialed is None else self.node_id
+        return Origin(hello.incarnation, opener, hello.generation)
+
+    def _admit(self, connection: Connection, hello: Hello) -> None:
+        """Make a connection the current one of its peer, after the former one has ended.
+
+        The order matters. The handler must hear that the former connection has ended before it hears of the new one.
+        """
+        peer_id = hello.node_id
+        former = self.current.get(peer_id)
+        if former is not None:
+            if former.peer is not None and former.peer.incarnation != hello.incarnation:
+                text = "link to %s: a new process has connected (if nobody restarted the node, two run with its id)"
+                log.warning(text, peer_id)
+            former.close(former.doomed or LinkEvent.SUPERSEDED)
+        if peer_id not in self._peers:
+            self._limit_unknown()
+        connection.open(hello)
+        self.current[peer_id] = connection
+        self.count(LinkEvent.CONNECTED)
+        self.notices.clear(_subject(peer_id))
+        self.notices.clear(_answer(peer_id))
+        log.info("link to %s: this node is connected with %s", peer_id, connection.address)
+        self.handler.peer_connected(peer_id, hello)
+
+    def _limit_unknown(self) -> None:
+        """Make room for a connection with a node that is no peer, so that no number of such nodes fills the memory."""
+        unknown = [connection for peer_id, connection in self.current.items() if peer_id not in self._peers]
+        if len(unknown) >= self.limits.unknown_peers_max:
+            unknown[0].close(LinkEvent.ACCEPT_LIMIT)
+
+    def _refuse(self, connection: Connection, refusal: Refusal) -> None:
+        self.count(f"{LinkEvent.HELLO_REFUSED}.{refusal.reason}")
+        if refusal.reason is RefusalReason.IDENTITY_MISMATCH and self.tls is not None:
+            self.count(LinkEvent.UNAUTHENTICATED_PEER)  # A node has used the name of another one.
+        who = connection.dialed or (connection.certified.name if connection.certified else _host(connection))
+        text = f"this node refuses the connection, {refusal.reason}: {refusal.detail}"
+        self.notices.say(_subject(who), text, level=logging.ERROR)
+        connection.refuse(refusal)
+
+    def _refuse_revoked(self, connection: Connection) -> bool:
+        """Refuse the other side if its certificate is revoked, and return whether it is."""
+        if self.tls is None or self.tls.user(connection.tls) is not None:
+            return False
+        name = connection.certified.name if connection.certified else "this node"
+        detail = f"the certificate of {name} is revoked ('raftstore cert renew {name}' makes a new one)"
+        self._refuse(connection, Refusal(RefusalReason.REVOKED, detail))
+        return True
+
+    def _greeting_failed(self, connection: Connection, reason: LinkEvent) -> None:
+        """Log that a connection which this node had opened has ended before the other side said who it is."""
+        quiet = (LinkEvent.HELLO_REFUSED, LinkEvent.REFUSED_BY_PEER, LinkEvent.UNAUTHENTICATED_PEER)
+        if reason in (*quiet, *_ORDINARY_ENDS) or connection.dialed is None or connection.dialed in self.current:
+            return  # It has been logged already, nothing is wrong, or a stranger has connected and left.
+        dialer = self._dialers.get(connection.dialed)
+        if dialer is None or not dialer.has_failed_for_long():
+            return  # A node that is starting closes connections, for example to greet again when it knows its cluster.
+        why = f" ({in_words(connection.lost)})" if connection.lost is not None else ""
+        text = f"the connection to {connection.address} ended before the first message, {reason}{why}"
+        self.notices.say(_subject(connection.dialed), f"{text}; the log over there may say why")
+
+    def _dial_peers(self) -> None:
+        """Make sure that exactly the peers have a dialer, and that each dialer knows their addresses."""
+        for peer_id in self._dialers.keys() - self._peers.keys():
+            self._dialers.pop(peer_id).stop()
+        for peer_id, addresses in self._peers.items():
+            if peer_id in self._dialers:
+                self._dialers[peer_id].move(addresses)
+            else:
+                dialer = self._dialers[peer_id] = Dialer(self, peer_id, addresses)
+                self._dialer_tasks.add(dialer.task)
+                dialer.task.add_done_callback(self._dialer_tasks.discard)
+
+    def _beat(self) -> None:
+        """Ask silent peers for a sign of life, and cut off those that gave none. Then arrange the next such look."""
+        now_ns = self.clock.now_ns()
+        interval_ns = self.limits.ping_interval_ms * 1_000_000
+        # If this process was paused, messages of the peers may still wait to be read. So the peers get more time.
+        overslept = now_ns - self._beat_ns > interval_ns
+        self._beat_ns = now_ns
+        if self.tls is not None and self._revocations != (seen := self.tls.look_again()):
+            self._revocations = seen
+            for connection in list(self._connections):
+                self._refuse_revoked(connection)
+        for connection in list(self.current.values()):
+            if overslept:
+                connection.heard_ns = now_ns
+            if now_ns - connection.heard_ns > self.limits.idle_timeout_ms * 1_000_000:
+                connection.close(LinkEvent.IDLE_PEER)
+            else:
+                connection.beat(now_ns)
+        delay_s = self.limits.ping_interval_ms / 1000 / BEATS_PER_PING_INTERVAL
+        self._beat_timer = asyncio.get_running_loop().call_later(delay_s, self._beat)
+
+
+def _subject(peer_id: str) -> str:
+    return f"link to {peer_id}"
+
+
+def _answer(peer_id: str) -> str:
+    """A subject of its own, because two nodes may refuse each other. They would log that again and again."""
+    return f"answer of {peer_id}"
+
+
+def _host(connection: Connection) -> str:
+    return connection.address.rpartition(":")[0]

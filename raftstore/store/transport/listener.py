@@ -1,0 +1,341 @@
+"""Accepts connections, from other nodes and for the HTTP API, and protects the node from too many of them.
+
+Anybody who reaches the port can open connections. Until a connection has said who it is or what it wants, it is a
+*stranger*. Strangers count from the moment when they are accepted, even before TLS. If there are too many, the oldest
+ones are closed. So nobody without a certificate can use up the node's file descriptors, and a flood from one host does
+not lock the others out.
+
+The listener accepts connections itself and does not leave that to asyncio, so that no shortage of file descriptors can
+silence the node. When the process has none left, the listener closes one connection, so that this caller notices. Then
+it waits a moment and goes on. If the listening socket fails, the listener opens a new one on the same port.
+
+The listener follows its address. It waits for a name server that is not up yet, and listens anew when its host name
+has got another address of this machine. Whenever other machines cannot reach it, the log says why.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import socket
+import ssl
+from collections import Counter
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from raftstore.errors import TransportError
+from raftstore.system.descriptors import SHORTAGE
+from raftstore.store.transport import own_address
+from raftstore.store.transport.counters import LinkEvent, Notices
+from raftstore.store.transport.interfaces import Accepted, AcceptLimits, Endpoint
+from raftstore.store.transport.sockets import (
+    AddressMissingError,
+    Resolved,
+    Resolver,
+    handshake_failure,
+    hang_up,
+    in_words,
+    listen_tcp,
+    listen_unix,
+    prepare_socket,
+)
+
+_SUBJECT = "listening"
+
+
+class Listener:
+    """Accepts connections on a TCP address or a Unix socket.
+
+    `who` and `key` appear in messages. They say who listens, and which key of cluster.conf has the address. `make`
+    returns the object for a new connection, which is a stranger until its `greeted` is done. `tls` returns the TLS
+    context for a new connection, so that renewed certificates are used at once. `count` is called for each problem.
+    With `wait_for_address` it is no error if this machine does not have the address yet.
+    """
+
+    def __init__(
+        self,
+        who: str,
+        key: str,
+        bind: Endpoint | Path,
+        make: Callable[[], Accepted],
+        *,
+        tls: Callable[[], ssl.SSLContext] | None,
+        limits: AcceptLimits,
+        count: Callable[[LinkEvent], None],
+        notices: Notices,
+        stranger_notices: Notices,
+        wait_for_address: bool = False,
+    ) -> None:
+        self.strangers: dict[socket.socket, str] = {}  # with the addresses from which they came; the oldest comes first
+        self._sources: Counter[str] = Counter()  # how many strangers each of these addresses has
+        self._who = who
+        self._key = key
+        self.bind = bind  # It gets the real port when the listener has opened it.
+        self._make = make
+        self._resolver = Resolver(limits.handshake_timeout_ms / 1000)
+        self._tls = tls
+        self._limits = limits
+        self._count = count
+        self._notices = notices
+        self._stranger_notices = stranger_notices  # on its own, so that strangers cannot suppress other lines
+        self._wait_for_address = wait_for_address
+        self._is_out_of_reach = False  # whether the log has said so last
+        self._sockets: list[socket.socket] = []
+        self._spare: int | None = None  # a file descriptor to give up when there is no other
+        self._timer: asyncio.TimerHandle | None = None
+        self._following: asyncio.Task[None] | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def start(self) -> None:
+        """Begin to listen. Raises TransportError if the address cannot be used.
+
+        If the host name cannot be looked up, this is no error. After a power cut the name server may be the last to
+        start. So this method returns, and the listener tries again until it succeeds.
+        """
+        try:
+            await self._open()
+        except AddressMissingError as problem:
+            if not self._wait_for_address:
+                raise
+            self._cannot_listen(problem)
+        self._follow_after(self._pause_ms())
+
+    async def close(self) -> None:
+        """Stop listening, and close the connections that have not said who they are."""
+        if isinstance(self.bind, Path) and self._sockets:
+            self.bind.unlink(missing_ok=True)  # First, because nobody replaces the file while this process listens.
+        self._stop_listening()
+        if self._following is not None:
+            self._following.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._spare is not None:
+            os.close(self._spare)
+            self._spare = None
+        for sock in self.strangers:
+            hang_up(sock)
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=1)
+
+    # --- the sockets
+
+    async def _open(self) -> None:
+        """Listen where the address leads now. If the host name cannot be looked up, log that and change nothing."""
+        if isinstance(self.bind, Path):
+            if not self._sockets:
+                self._sockets = [listen_unix(self.bind, self._limits.backlog)]
+                self._accept_again()
+                self._in_reach()
+            return
+        try:
+            resolved = await self._resolver.resolve(self.bind)
+        except OSError as problem:  # TimeoutError is one
+            if not self._has_address():  # Otherwise a name server that is down does no harm here.
+                text = f"{self._who} cannot resolve {self.bind.host}, which {self._key} in cluster.conf names"
+                self._out_of_reach(f"{text}, and {self._tries_again()}: {in_words(problem)} (is the name server up?)")
+            return
+        self._listen_on(self.bind, resolved)
+
+    def _listen_on(self, bind: Endpoint, resolved: list[Resolved]) -> None:
+        """Listen on those of these addresses that this machine has, and on no others.
+
+        If it has none of them, raise AddressMissingError. The sockets stay then, because their address may come back.
+        """
+        wanted = {own_address.host_of(one) for one in resolved}
+        open_now = {own_address.host_of(own_address.bound_to(sock)): sock for sock in self._sockets}
+        kept = [sock for host, sock in open_now.items() if host in wanted]
+        new = [one for one in resolved if own_address.host_of(one) not in open_now]
+        try:
+            opened = listen_tcp(self._who, self._key, bind, new, self._limits.backlog)
+        except AddressMissingError:
+            if not kept:
+                raise
+            opened = []
+        if opened or len(kept) < len(self._sockets):
+            self._is_out_of_reach |= bool(self._sockets)  # The log names the new address then.
+            self._replace_sockets(kept + opened)
+            self.bind = bind._replace(port=self._sockets[0].getsockname()[1])
+        self._tell_reach(bind)
+
+    def _replace_sockets(self, sockets: list[socket.socket]) -> None:
+        self._pause()
+        for sock in self._sockets:
+            if sock not in sockets:
+                sock.close()
+        self._sockets = sockets
+        self._accept_again()
+
+    def _has_address(self) -> bool:
+        return any(own_address.is_local(own_address.bound_to(sock)) for sock in self._sockets)
+
+    def _follow_after(self, delay_ms: int) -> None:
+        if self._following is not None:
+            self._following.cancel()
+        self._following = asyncio.get_running_loop().create_task(self._follow(delay_ms))
+
+    async def _follow(self, delay_ms: int) -> None:
+        """Open the sockets, and keep them on the right address. Each turn looks the name up, because it may change."""
+        while not self._sockets or (not isinstance(self.bind, Path) and own_address.can_change(self.bind)):
+            await asyncio.sleep(delay_ms / 1000)
+            try:
+                await self._open()
+            except TransportError as problem:
+                self._cannot_listen(problem)
+            delay_ms = self._pause_ms()
+
+    def _pause_ms(self) -> int:
+        is_well = self._sockets and not self._is_out_of_reach
+        return self._limits.check_address_ms if is_well else self._limits.resolve_again_ms
+
+    def _stop_listening(self) -> None:
+        self._pause()
+        for sock in self._sockets:
+            sock.close()
+        self._sockets = []
+
+    # --- what the log says about the address
+
+    def _tell_reach(self, bind: Endpoint) -> None:
+        bound = [own_address.bound_to(sock) for sock in self._sockets]
+        hosts = own_address.hosts_in_words(bound)
+        named = f"which {self._key} in cluster.conf names"
+        if not self._has_address():
+            self._out_of_reach(
+                f"{self._who} cannot be reached at {bind}, {named}, because this machine has lost the address {hosts} "
+                "(bring the address back, or name the new one in DNS or in cluster.conf)"
+            )
+        elif own_address.resolves_to_loopback(bind, bound):
+            self._out_of_reach(
+                f"{bind.host}, {named}, resolves to the loopback address {hosts} here, so no other machine can reach "
+                f"{self._who} ({own_address.LOOPBACK_REMEDY})"
+            )
+        else:
+            self._in_reach("" if bind.ip is not None else f", which is {hosts}")
+
+    def _cannot_listen(self, problem: TransportError) -> None:
+        self._out_of_reach(f"{problem}; {self._tries_again()}")
+
+    def _tries_again(self) -> str:
+        return f"it tries again every {self._limits.resolve_again_ms / 1000:g} s"
+
+    def _out_of_reach(self, why: str) -> None:
+        self._is_out_of_reach = True
+        self._notices.say(_SUBJECT, why)
+
+    def _in_reach(self, more: str = "") -> None:
+        if self._is_out_of_reach:
+            self._is_out_of_reach = False
+            self._notices.say(_SUBJECT, f"{self._who} listens on {self.bind} now{more}")
+
+    # --- accepting
+
+    def _pause(self) -> None:
+        for sock in self._sockets:
+            asyncio.get_running_loop().remove_reader(sock)
+
+    def _accept_later(self, delay_ms: float) -> None:
+        self._pause()
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = asyncio.get_running_loop().call_later(delay_ms / 1000, self._accept_again)
+
+    def _accept_again(self) -> None:
+        self._hold_spare()
+        for sock in self._sockets:
+            asyncio.get_running_loop().add_reader(sock, self._acceptable, sock)
+
+    def _acceptable(self, listening: socket.socket) -> None:
+        """Accept a few connections, and pause for a time that grows with their number.
+
+        A TLS handshake costs much CPU time. Because of the pause, a flood of them leaves most of it to the node.
+        """
+        taken = 0
+        while taken < self._limits.accepts_at_once_max:
+            try:
+                sock, source = listening.accept()
+            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+                break
+            except OSError as problem:
+                if problem.errno in SHORTAGE:
+                    self._out_of_descriptors(listening)
+                else:
+                    self._lost(problem)
+                return
+            self._take(sock, str(source[0]) if source else "this machine")
+            taken += 1
+        if taken and self._limits.accept_interval_ms:
+            self._accept_later(taken * self._limits.accept_interval_ms)
+
+    def _take(self, sock: socket.socket, source: str) -> None:
+        prepare_socket(sock)
+        if len(self.strangers) >= self._limits.strangers_max:
+            self._turn_out_one()
+        self.strangers[sock] = source
+        self._sources[source] += 1
+        task = asyncio.get_running_loop().create_task(self._greet(sock, source))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    def _turn_out_one(self) -> None:
+        """Close the oldest connection from the address that has the most, so that a flood from there hits no others."""
+        self._count(LinkEvent.ACCEPT_LIMIT)
+        [(source, _)] = self._sources.most_common(1)
+        oldest = next(sock for sock, its_source in self.strangers.items() if its_source == source)
+        self._forget(oldest)
+        hang_up(oldest)
+        limit = self._limits.strangers_max
+        self._stranger_notices.say(
+            f"connections from {source}",
+            f"more than {limit} connections have not said who they are, so the oldest ones are closed",
+        )
+
+    def _forget(self, sock: socket.socket) -> None:
+        if sock in self.strangers:
+            self._sources -= Counter([self.strangers.pop(sock)])
+
+    async def _greet(self, sock: socket.socket, source: str) -> None:
+        """Accompany a new connection until it is no stranger any more. Every step of that has a time limit."""
+        connection = self._make()
+        tls: dict[str, Any] = {}
+        if self._tls is not None:
+            tls = {"ssl": self._tls(), "ssl_handshake_timeout": self._limits.handshake_timeout_ms / 1000}
+        try:
+            await asyncio.get_running_loop().connect_accepted_socket(lambda: connection, sock, **tls)
+        except OSError as problem:  # TimeoutError and SSLError are ones
+            event = handshake_failure(problem)
+            self._count(event)
+            # To connect and hang up is no alarm. Health checks do it, and so does `raftstore doctor` without a key.
+            level = logging.INFO if event is LinkEvent.HANDSHAKE_ABORTED else logging.WARNING
+            self._stranger_notices.say(f"connection from {source}, {event}", in_words(problem), level=level)
+        else:
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.wait([connection.greeted])
+        self._forget(sock)
+
+    # --- trouble
+
+    def _out_of_descriptors(self, listening: socket.socket) -> None:
+        self._count(LinkEvent.FD_EXHAUSTED)
+        text = "this process is out of file descriptors, so it accepts no connections for now (raise ulimit -n)"
+        self._notices.say(_SUBJECT, text)
+        if self._spare is not None:
+            os.close(self._spare)
+            self._spare = None
+            with contextlib.suppress(OSError):
+                listening.accept()[0].close()  # So one client learns at once that it cannot connect.
+            self._hold_spare()
+        self._accept_later(self._limits.relisten_ms)
+
+    def _lost(self, problem: OSError) -> None:
+        self._count(LinkEvent.LISTEN_LOST)
+        self._out_of_reach(f"the socket on {self.bind} has failed and is opened again: {in_words(problem)}")
+        self._stop_listening()
+        self._follow_after(self._limits.relisten_ms)
+
+    def _hold_spare(self) -> None:
+        if self._spare is None:
+            with contextlib.suppress(OSError):
+                self._spare = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)

@@ -1,0 +1,82 @@
+"""Gives a TLS context the certificates and the key that `pem.py` has read, and puts OpenSSL's refusals into words."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import ssl
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+from cryptography import x509
+
+from raftstore.errors import TransportError
+from raftstore.system.text_files import expanded
+from raftstore.store.transport.pem import certificates_in, foreign_key, key_block_in, pem_of, signing_key
+from raftstore.store.transport.signatures import belongs_to
+
+_MFD_CLOEXEC = 1
+_TOO_WEAK = ("EE_KEY_TOO_SMALL", "CA_KEY_TOO_SMALL", "CA_MD_TOO_WEAK")
+
+
+def load_authorities(context: ssl.SSLContext, path: str | Path) -> None:
+    """Let the context trust the certificates in this file. Raises TransportError if it cannot be used."""
+    try:
+        context.load_verify_locations(cadata=pem_of(certificates_in(path)).decode())
+    except ssl.SSLError:
+        raise TransportError(f"{path}: a certificate in this file is damaged (copy the file again)") from None
+
+
+def load_identity(
+    context: ssl.SSLContext, cert_path: str | Path, shown: Sequence[x509.Certificate], key_path: str | Path
+) -> None:
+    """Let the context show the certificates that were read from `cert_path`. Raises TransportError if it cannot.
+
+    The ssl module takes a key only from a file. So it gets one in memory, and no copy of the key reaches a disk. Where
+    that is not possible, it reads the files themselves, and forgives less.
+    """
+    block = key_block_in(key_path, cert_path)
+    with _in_memory(pem_of(shown) + block.pem()) as clean:
+        try:
+            # With a passphrase from here, OpenSSL never asks for one at the terminal.
+            context.load_cert_chain(clean or expanded(cert_path), clean or expanded(key_path), password=lambda: "")
+        except OSError as problem:  # SSLError is one
+            if not belongs_to(signing_key(block), shown[0]):
+                raise foreign_key(key_path, cert_path) from None
+            if getattr(problem, "reason", None) in _TOO_WEAK:
+                advice = "RSA needs 2,048 bits, and a signature needs SHA-256 or better"
+            elif clean is None:
+                advice = "this system has no memfd or no /proc, so save both files as plain PEM"
+            else:
+                advice = "have it issued again"
+            what = f"OpenSSL refuses this certificate with {key_path}"
+            raise TransportError(f"{cert_path}: {what}: {reason_of(problem)} ({advice})") from None
+
+
+def reason_of(problem: OSError) -> str:
+    """Return the cause of a failure in OpenSSL, without the places in its source code."""
+    return str(getattr(problem, "reason", None) or "it cannot be parsed").lower().replace("_", " ")
+
+
+def _memfd() -> int:
+    """Ask the C library, because portable builds of Python lack `os.memfd_create`."""
+    create = getattr(ctypes.CDLL(None), "memfd_create", None)
+    descriptor: int = -1 if create is None else create(b"tls", _MFD_CLOEXEC)
+    if descriptor < 0:
+        raise OSError("this system gives no memfd")
+    return descriptor
+
+
+@contextmanager
+def _in_memory(content: bytes) -> Iterator[str | None]:
+    """Yield the path of a file with this content that exists only in memory, or None if the system has none."""
+    with ExitStack() as stack:
+        path = None
+        with suppress(OSError):  # A sandbox may forbid the call.
+            file = stack.enter_context(open(_memfd(), "wb"))
+            os.fchmod(file.fileno(), 0o600)
+            file.write(content)
+            file.flush()
+            path = f"/proc/self/fd/{file.fileno()}"
+        yield path if path is not None and os.access(path, os.R_OK) else None

@@ -1,0 +1,69 @@
+"""Tells whether other machines can reach a node at the address where it listens.
+
+A socket can be bound and still be out of reach: its host name may resolve to loopback, or the machine may have lost
+the address since. The listener logs these texts, and `raftstore doctor` prints them.
+"""
+
+from __future__ import annotations
+
+import errno
+import socket
+from collections.abc import Iterable, Sequence
+from ipaddress import ip_address
+
+from raftstore.store.transport.interfaces import Endpoint
+from raftstore.store.transport.sockets import NOT_HERE, Resolved
+
+LOOPBACK_REMEDY = "give the name this machine's network address in /etc/hosts, or remove the name from that file"
+
+
+def is_local(resolved: Resolved) -> bool:
+    """Return whether this machine has the address now. This sends nothing, and does not touch the address's port."""
+    family, (host, _port, *scope) = resolved
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.bind((host, 0, *scope))
+            if family == socket.AF_INET:  # With ip_nonlocal_bind any address can be bound, but no route begins there.
+                probe.connect(probe.getsockname())
+    except OSError as problem:
+        return problem.errno not in (*NOT_HERE, errno.ENETUNREACH)  # Others say nothing about the address.
+    return True
+
+
+def is_meant_for_loopback(endpoint: Endpoint) -> bool:
+    """Return whether whoever wrote this address wanted it to stay on one machine."""
+    return endpoint.is_loopback() or endpoint.host.endswith((".localhost", "-localhost"))
+
+
+def resolves_to_loopback(endpoint: Endpoint, resolved: Sequence[Resolved]) -> bool:
+    """Return whether a name that other machines are to use has only loopback addresses here.
+
+    Debian and cloud-init write the machine's own name into /etc/hosts as 127.0.1.1.
+    """
+    return not is_meant_for_loopback(endpoint) and all(ip_address(host_of(one)).is_loopback for one in resolved)
+
+
+def can_change(endpoint: Endpoint) -> bool:
+    """Return whether a socket on this address may get out of reach. Loopback and wildcard addresses always stay."""
+    return not endpoint.is_loopback() and not is_wildcard(endpoint)
+
+
+def is_wildcard(endpoint: Endpoint) -> bool:
+    """Return whether this stands for all addresses of a machine, as 0.0.0.0 does."""
+    return endpoint.ip is not None and endpoint.ip.is_unspecified
+
+
+def bound_to(sock: socket.socket) -> Resolved:
+    """Return the address of a listening socket."""
+    return sock.family, sock.getsockname()
+
+
+def host_of(resolved: Resolved) -> str:
+    """Return the IP address without the port."""
+    _family, (host, *_) = resolved
+    return str(host)
+
+
+def hosts_in_words(resolved: Iterable[Resolved]) -> str:
+    """Name these IP addresses in a message. Their order is fixed, because name servers shuffle their answers."""
+    return " and ".join(sorted({host_of(one) for one in resolved}))

@@ -1,0 +1,218 @@
+"""Reads certificates and private keys from PEM files, as editors, mail and secret stores leave them.
+
+Only the blocks count. Text between them, white space and what follows a "#" do not. Whatever looks like a part of a
+block and is not whole is an error, so that no certificate is dropped or trusted by accident. No message quotes a file,
+because it may hold a key.
+"""
+
+from __future__ import annotations
+
+import base64
+import re
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from cryptography import x509
+from cryptography.exceptions import InternalError, UnsupportedAlgorithm
+from cryptography.hazmat.primitives import serialization
+
+from raftstore.errors import ConfigError, TransportError
+from raftstore.system.text_files import decode, expanded, with_plain_spaces
+from raftstore.store.transport.signatures import SigningKey
+
+PEM_BYTES_MAX = 1024 * 1024
+
+_MARKER = re.compile(r"(-----(?:BEGIN|END) [A-Z0-9 ]{1,40}-----)")
+_DAMAGED_MARKER = re.compile(  # A remark such as "--- end of the chain ---" is none.
+    r"[-\u2010-\u2015]+ ?(BEGIN|END)\s*(\Z|CERT|PRIV|(X509|TRUSTED|EC|RSA|ENCRYPTED)\b)", re.IGNORECASE
+)
+_ESCAPED_LINE_END = re.compile(r"\\[nr]")  # as in a string of JSON, or in a variable of the environment
+_BASE64 = re.compile(r"[A-Za-z0-9+/=]*")
+_DER_BEGINNING = re.compile(rb"\x30(?:\x81.|\x82..|[\x20-\x7f])[\x02\x06\x30]", re.DOTALL)
+_COLUMNS = 64
+
+_CERTIFICATES = ("CERTIFICATE", "X509 CERTIFICATE")
+_KEYS = ("PRIVATE KEY", "EC PRIVATE KEY", "RSA PRIVATE KEY")
+_ENCRYPTED_KEY = "ENCRYPTED PRIVATE KEY"
+_IN_WORDS = {
+    **dict.fromkeys(_CERTIFICATES, "a certificate"),
+    **dict.fromkeys((*_KEYS, _ENCRYPTED_KEY), "a private key"),
+    "CERTIFICATE REQUEST": "a certificate signing request",
+    "PUBLIC KEY": "a public key",
+}
+
+
+class Block(NamedTuple):
+    """What stands between a BEGIN line and its END line."""
+
+    place: str  # the file and the line, for messages
+    label: str
+    der: bytes
+
+    def pem(self) -> bytes:
+        """Return the block in the strict form, which every program reads."""
+        text = base64.b64encode(self.der).decode()
+        lines = [text[start : start + _COLUMNS] for start in range(0, len(text), _COLUMNS)]
+        return "\n".join([f"-----BEGIN {self.label}-----", *lines, f"-----END {self.label}-----\n"]).encode()
+
+
+def certificates_in(path: str | Path) -> list[x509.Certificate]:
+    """Return the certificates in a file, which may also hold a key. Raises TransportError if there is none.
+
+    While the CA is changed, its file has the old one and the new one.
+    """
+    blocks = _blocks_in(path)
+    certificates = [_certificate(block) for block in blocks if block.label.endswith("CERTIFICATE")]
+    if certificates:
+        return certificates
+    if blocks:
+        raise _misplaced(blocks[0], "a certificate")
+    raise TransportError(f"{path}: this file holds no certificate in PEM")
+
+
+def key_block_in(path: str | Path, cert_path: str | Path) -> Block:
+    """Return the first private key in a file, which may also hold certificates. Raises TransportError if there is none.
+
+    `cert_path` is for messages.
+    """
+    blocks = _blocks_in(path)
+    for block in blocks:
+        if block.label == _ENCRYPTED_KEY:
+            raise _encrypted(block.place)
+        if block.label in _KEYS:
+            return block
+    if blocks:
+        raise _misplaced(blocks[0], f"the private key of {cert_path}")
+    raise TransportError(f"{path}: this file must hold the private key of {cert_path}, but it has no key in PEM")
+
+
+def signing_key(block: Block) -> SigningKey:
+    """Return the key in a block. Raises TransportError if it is damaged, or of a kind that TLS 1.3 does not use.
+
+    The primes of an RSA key are not tested, because that would stop all threads of a node for a good part of a second.
+    """
+    try:
+        key = serialization.load_pem_private_key(block.pem(), password=None, unsafe_skip_rsa_key_validation=True)
+    except (ValueError, TypeError, InternalError):
+        raise TransportError(f"{block.place}: this private key is damaged (copy the file again)") from None
+    except UnsupportedAlgorithm:
+        key = None
+    if not isinstance(key, SigningKey):
+        raise TransportError(f"{block.place}: this kind of key is not supported (use RSA, P-256, P-384 or Ed25519)")
+    return key
+
+
+def foreign_key(path: str | Path, cert_path: str | Path) -> TransportError:
+    """Return the error for a key that does not belong to the certificate."""
+    advice = "use the two files that were made together"
+    return TransportError(f"{path}: this file must hold the private key of {cert_path}, but holds another ({advice})")
+
+
+def pem_of(certificates: Iterable[x509.Certificate]) -> bytes:
+    """Return the content of a file with these certificates. Each one is there once."""
+    return b"".join(cert.public_bytes(serialization.Encoding.PEM) for cert in dict.fromkeys(certificates))
+
+
+def _certificate(block: Block) -> x509.Certificate:
+    if block.label not in _CERTIFICATES:
+        raise _misplaced(block, "a plain certificate")
+    try:
+        return x509.load_der_x509_certificate(block.der)
+    except (ValueError, x509.InvalidVersion):
+        raise TransportError(f"{block.place}: this certificate is damaged (copy the file again)") from None
+
+
+def _misplaced(block: Block, wanted: str) -> TransportError:
+    found = _IN_WORDS.get(block.label, f"a block of the kind {block.label}")
+    return TransportError(f"{block.place}: this is {found}, where {wanted} belongs")
+
+
+def _encrypted(place: str) -> TransportError:
+    advice = "'openssl pkey -in OLD -out NEW' writes it without a passphrase"
+    return TransportError(f"{place}: this private key is encrypted ({advice})")
+
+
+def _blocks_in(path: str | Path) -> list[Block]:
+    blocks = []
+    pieces = _pieces(_text_of(path), path)
+    former = _Piece("", "")
+    for piece in pieces:
+        if piece.is_marker("BEGIN"):
+            if former.place == piece.place and not former.is_marker("END") and former.text.strip("\"'"):
+                raise TransportError(f"{piece.place}: there is text before -----BEGIN (begin a new line there)")
+            block, former = _block(piece, pieces)
+            blocks.append(block)
+        elif piece.is_marker("END"):
+            raise TransportError(f"{piece.place}: a block ends here that has no BEGIN line (copy the file again)")
+        else:
+            former = piece
+    return blocks
+
+
+class _Piece(NamedTuple):
+    """A BEGIN or END marker, or the other text of a line."""
+
+    place: str
+    text: str
+
+    def is_marker(self, word: str) -> bool:
+        return self.text.startswith(f"-----{word} ")
+
+
+def _pieces(text: str, path: str | Path) -> Iterator[_Piece]:
+    for number, line in enumerate(text.replace("\r", "\n").split("\n"), start=1):
+        content = _ESCAPED_LINE_END.sub(" ", line.partition("#")[0])
+        for part in filter(None, map(str.strip, _MARKER.split(content))):
+            place = f"{path}: line {number}"
+            if _DAMAGED_MARKER.match(part) and not _MARKER.fullmatch(part):
+                raise TransportError(f"{place}: this line is damaged (it needs five hyphens at each end, and capitals)")
+            yield _Piece(place, part)
+
+
+def _block(begin: _Piece, pieces: Iterator[_Piece]) -> tuple[Block, _Piece]:
+    """Read on to the end of the block. Returns it and its END marker."""
+    label = begin.text.strip("-").removeprefix("BEGIN ")
+    body: list[_Piece] = []
+    for piece in pieces:
+        if piece.text == f"-----END {label}-----":
+            return _decoded(begin.place, label, body), piece
+        if _MARKER.fullmatch(piece.text):
+            break
+        body.append(piece)
+    raise TransportError(f"{begin.place}: this block is cut, it has no line -----END {label}----- (copy it again)")
+
+
+def _decoded(place: str, label: str, body: list[_Piece]) -> Block:
+    if body and body[0].text.startswith("Proc-Type:"):  # the form in which OpenSSL 1 encrypts keys
+        return Block(place, _ENCRYPTED_KEY, b"")
+    lines = ["".join(piece.text.split()) for piece in body]
+    for piece, line in zip(body, lines, strict=True):
+        if not _BASE64.fullmatch(line):
+            raise TransportError(f"{piece.place}: this line is inside of a block, but is no Base64 (copy it again)")
+    try:
+        return Block(place, label, base64.b64decode("".join(lines), validate=True))
+    except ValueError:
+        raise TransportError(f"{place}: this block has lost or gained characters (copy the file again)") from None
+
+
+def _text_of(path: str | Path) -> str:
+    try:
+        with expanded(path).open("rb") as file:
+            data = file.read(PEM_BYTES_MAX + 1)
+    except FileNotFoundError:
+        raise TransportError(f"{path}: there is no such file ('raftstore init' makes those of a new cluster)") from None
+    except OSError as problem:
+        raise TransportError(f"{path}: this file cannot be read: {problem.strerror}") from None
+    if len(data) > PEM_BYTES_MAX:
+        raise TransportError(f"{path}: this file has more than {PEM_BYTES_MAX:,} bytes (is it the right one?)")
+    has_narrow_block = b"-----BEGIN " in data
+    if _DER_BEGINNING.match(data) and not has_narrow_block:
+        advice = "convert it with 'openssl x509', 'openssl pkey' or 'openssl pkcs12'"
+        raise TransportError(f"{path}: this file is binary DER or PKCS #12, and not PEM ({advice})")
+    if has_narrow_block and b"-\0-\0" in data:
+        raise TransportError(f"{path}: this file is partly in UTF-16 (save its parts as UTF-8, and join them again)")
+    try:
+        return with_plain_spaces(decode(data.rstrip(b"\0") if has_narrow_block else data, str(path)))
+    except ConfigError as problem:
+        raise TransportError(str(problem)) from None

@@ -1,0 +1,200 @@
+"""Reads the file `revoked`, which people also write by hand. It concerns access, so a doubt never lets anybody in.
+
+A line has a name, and may have a time such as 2026-12-22T10:00:00Z. What follows a "#" does not count. Any other line
+is *unclear*: it is reported, and every name in it is refused until somebody mends it.
+
+A time begins with its day, and is in UTC unless it has a zone. "yesterday" or "2h" would move with each reading.
+"""
+
+from __future__ import annotations
+
+import codecs
+import heapq
+import re
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import datetime
+from math import ceil, inf
+from pathlib import Path
+
+from raftstore.errors import ConfigError, TransportError
+from raftstore.members.revoked_names import time_text
+from raftstore.system.text_files import decode, expanded, with_plain_spaces
+from raftstore.system.times import ABBREVIATIONS, parse_time
+
+REVOKED_BYTES_MAX = 4 * 1024 * 1024
+REVOKED_AT_ONCE_BYTES_MAX = 2 * 1024  # A running node reads a longer list in a thread, because that may take seconds.
+REVOKED_TOLD_MAX = 20  # how many names and unclear lines a message or the status shows
+
+_NAME = re.compile(r"[A-Za-z0-9._@-]{1,64}")
+_FILE_ENDING = re.compile(r"\.(pem|key|crt)\Z")
+_TIME_WORDS_MAX = 5  # as in "2026-12-22 at 10:00 pm UTC"
+_AS_WRITTEN = re.compile(r"2\d{3}-\d\d-\d\dT\d\d:\d\d:\d\dZ")  # by `raftstore cert revoke`
+_DAY = re.compile(r"(?=.{,64}\Z)\d{4}(?:[-/.]\d\d?[-/.]\d|-?W\d|\d{4}(?!\d))")
+_ZONE = re.compile(
+    r"(?:[:T ]\d[\d:.,]{1,20} ?(?:UTC|GMT)?[-+][\d:]{1,8}|/[A-Za-z_-]{1,32}|(?P<letters>[A-Za-z]{1,5}))\Z"
+)
+_ZONES = {"Z", "UTC", "GMT", *(name for names in ABBREVIATIONS.values() for name in names)}
+_NUMBER = re.compile(r"[-+(]?\d")
+
+
+@dataclass
+class Revocations:
+    """What the list says. A certificate is refused if it began to be valid `before` the time of its name."""
+
+    before: dict[str, float] = field(default_factory=dict)
+    problems: list[str] = field(default_factory=list)  # Each names the file, the line and the cause.
+    first_names: list[str] = field(default_factory=list)  # by the alphabet, so that no status has to sort them all
+
+    def refuse(self, name: str, before: float) -> None:
+        """Refuse the certificates of this name up to that time. Of several times the latest counts."""
+        self.before[name] = max(before, self.before.get(name, 0))
+
+    def told_names(self, also: Collection[str] = ()) -> list[str]:
+        """Return the names together with those of `also`, shortened for a message."""
+        others = [name for name in also if name not in self.before]
+        return _shortened(sorted([*self.first_names, *others]), len(self.before) + len(others))
+
+    def told_problems(self) -> list[str]:
+        """Return the problems, shortened for a message."""
+        return _shortened(self.problems, len(self.problems))
+
+
+def told_names(names: Collection[str]) -> list[str]:
+    """Return names in their alphabetical order, and after REVOKED_TOLD_MAX how many more there are."""
+    return _shortened(sorted(names), len(names))
+
+
+def revoked_path(ca_path: str | Path) -> Path:
+    """Return where the list of revoked certificates is: beside the certificate of the CA."""
+    return expanded(ca_path).with_name("revoked")
+
+
+def read_revocations(ca_path: str | Path) -> Revocations:
+    """Read the list. It is empty if there is no file. Raises TransportError if there is one that cannot be read."""
+    path = revoked_path(ca_path)
+    return revocations_in(bytes_of_list(path), path)
+
+
+def revocations_in(data: bytes, path: Path) -> Revocations:
+    """Return what a list with these bytes says. `path` is for messages."""
+    found = Revocations()
+    try:
+        _take_lines(found, decode(data, str(path)), path)
+    except ConfigError as problem:
+        found.problems.append(str(problem))
+    if found.problems and b"\0" in data:
+        # A shell may have appended UTF-16 to UTF-8, or the other way round. Names are ASCII, so this finds all of them.
+        narrow = data.replace(codecs.BOM_UTF16_LE, b"").replace(codecs.BOM_UTF16_BE, b"").replace(b"\0", b"")
+        mixed = Revocations(found.before)
+        _take_lines(mixed, narrow.decode("latin-1"), path)
+    found.first_names = heapq.nsmallest(REVOKED_TOLD_MAX, found.before)
+    return found
+
+
+def with_lines(ca_path: str | Path, lines: list[str]) -> bytes:
+    """Return the list with more lines, all in UTF-8. Raises ConfigError if it is no text."""
+    path = revoked_path(ca_path)
+    data = bytes_of_list(path)
+    present = decode(data, str(path)).splitlines()
+    if b"\0" in data:
+        present += _lines_for_lost(revocations_in(data, path), revocations_in(_joined(present), path))
+    return _joined([*present, *lines])
+
+
+def _lines_for_lost(former: Revocations, converted: Revocations) -> Iterator[str]:
+    """UTF-8 that a shell has appended to UTF-16 is decoded to other letters. Whom it names must stay revoked."""
+    for name, before in former.before.items():
+        if before > converted.before.get(name, 0):
+            yield name if before == inf else f"{name} {time_text(ceil(before))}"
+
+
+def _joined(lines: list[str]) -> bytes:
+    return "".join(f"{line}\n" for line in lines).encode()
+
+
+def bytes_of_list(path: Path) -> bytes:
+    """Return the content of the file, which may be missing. Raises TransportError if it cannot be read."""
+    try:
+        with path.open("rb") as file:
+            data = file.read(REVOKED_BYTES_MAX + 1)
+    except FileNotFoundError:
+        return b""
+    except OSError as problem:
+        raise TransportError(f"{path}: this list cannot be read: {problem.strerror}") from None
+    if len(data) > REVOKED_BYTES_MAX:
+        raise TransportError(f"{path}: this list cannot be read: it has more than {REVOKED_BYTES_MAX:,} bytes")
+    return data
+
+
+def _take_lines(found: Revocations, text: str, path: Path) -> None:
+    for number, line in enumerate(with_plain_spaces(text).splitlines(), start=1):
+        if (words := line.partition("#")[0].split()) and (cause := _take_line(found, words)):
+            found.problems.append(f"{path}: line {number}: {cause}")
+
+
+def _take_line(found: Revocations, words: list[str]) -> str | None:
+    """Refuse whom the line names. Returns what is unclear about it, or None."""
+    first, *others = words
+    before, rest = _split_time(others)
+    if _NAME.fullmatch(first) and not rest:
+        found.refuse(first, before)
+        meant = _FILE_ENDING.sub("", first if before < inf else first.lower())
+        if meant in (first, ""):
+            return None
+        found.refuse(meant, before)
+        return f"{first} may mean {meant}, so both are refused. Write the name as the certificate has it, and a time"
+    for name in _names_in(first):
+        found.refuse(name, before)
+    for name in _names_in(" ".join(rest)):
+        found.refuse(name, inf)
+    return "this is not one name and a time such as 2026-12-22T10:00:00Z, so each name in the line is refused"
+
+
+def _split_time(words: list[str]) -> tuple[float, list[str]]:
+    """Return the time with which the words begin, and the other words. Without one, it is later than all.
+
+    Other words may be a part of the time that was not understood, as in "2026-12-22 10.30" or "10:30 PST". Then the
+    time may be later than it seems. So it counts only if a zone has ended it, and no number follows.
+    """
+    if len(words) == 1 and _AS_WRITTEN.fullmatch(words[0]):
+        with suppress(ValueError):  # This is many times faster.
+            return datetime.fromisoformat(words[0]).timestamp(), []
+    if not words or not _DAY.match(words[0]):
+        return inf, words
+    for count in range(min(len(words), _TIME_WORDS_MAX), 0, -1):
+        text = " ".join(words[:count])
+        rest = words[count:]
+        if _has_zone(text) and (moment := _moment(text)) is not None:
+            return inf if rest and _NUMBER.match(rest[0]) else moment, rest
+        for with_zone in (f"{text} UTC", f"{text} 00:00 UTC"):
+            if (moment := _moment(with_zone)) is not None:
+                return inf if rest else moment, rest
+    return inf, words
+
+
+def _has_zone(text: str) -> bool:
+    """Whether the time ends in a zone that means the same on every machine. CST, for example, does not."""
+    zone = _ZONE.search(text)
+    return zone is not None and (zone["letters"] is None or zone["letters"].upper() in _ZONES)
+
+
+def _moment(text: str) -> float | None:
+    try:
+        moment_ms = parse_time(text, now_ms=0)
+    except ValueError:
+        return None
+    return moment_ms / 1000 if moment_ms >= 0 else None  # A duration would count back from 0.
+
+
+def _names_in(text: str) -> Iterator[str]:
+    """Yield each name that the text may mean. `findall` would stop all threads for as long as a long line takes."""
+    for written in _NAME.finditer(text):
+        bare = _FILE_ENDING.sub("", written[0].strip(".-"))
+        yield from filter(None, (written[0], bare, bare.lower()))
+
+
+def _shortened(texts: list[str], count: int) -> list[str]:
+    more = count - REVOKED_TOLD_MAX
+    return texts[:REVOKED_TOLD_MAX] + [f"and {more} more"] * (more > 0)

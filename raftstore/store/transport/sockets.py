@@ -1,0 +1,243 @@
+"""Opens sockets, looks host names up, and says in plain words what went wrong.
+
+These are small helpers for `dialer.py` and `listener.py`. Host names are looked up in threads, because a name server
+may take long to answer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import os
+import socket
+import ssl
+import stat
+import threading
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from raftstore.errors import TransportError
+from raftstore.system.descriptors import keep_from_children
+from raftstore.system.socket_paths import short_path
+from raftstore.store.transport.counters import LinkEvent
+from raftstore.store.transport.interfaces import Endpoint
+
+ADDRESSES_MAX = 4  # how many addresses of one host name are tried
+LOOKUPS_MAX = 4  # how many names are looked up at the same time
+ANSWER_TIMEOUT_S = 1.0  # how long another process may take to accept a connection on its Unix socket
+# The kernel notices a dead peer after 11 seconds: it asks after 5 silent seconds, and then three times every 2 seconds.
+_KEEPALIVE = ((socket.TCP_KEEPIDLE, 5), (socket.TCP_KEEPINTVL, 2), (socket.TCP_KEEPCNT, 3))
+
+Resolved = tuple[socket.AddressFamily, tuple[Any, ...]]
+
+NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+_LISTEN_REMEDIES = {
+    errno.EADDRINUSE: "the address is in use (by another raftstore? stop it, or change {key})",
+    errno.EADDRNOTAVAIL: "there is no such address on this machine (behind NAT, set {local} to a local address)",
+    errno.EACCES: "this user may not use the port (choose one above 1023)",
+}
+
+
+class AddressMissingError(TransportError):
+    """This machine does not have the address. It may get it later, for example from DHCP."""
+
+
+def prepare_socket(sock: socket.socket) -> None:
+    """Set the options of a connection's socket.
+
+    Small messages leave at once, the kernel notices a dead peer, and a forked child does not keep the connection open.
+    """
+    keep_from_children(sock)
+    sock.setblocking(False)
+    with contextlib.suppress(OSError):  # If the other side is gone already, the first use of the socket will tell.
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for option, value in _KEEPALIVE:
+            sock.setsockopt(socket.IPPROTO_TCP, option, value)
+
+
+class Resolver:
+    """Looks host names up in threads, so that a name server that hangs cannot stop the event loop.
+
+    The threads are daemons. Otherwise the process could not end before the name server has answered.
+    """
+
+    def __init__(self, timeout_s: float) -> None:
+        self._timeout_s = timeout_s
+        self._turns = asyncio.Semaphore(LOOKUPS_MAX)
+
+    async def resolve(self, endpoint: Endpoint) -> list[Resolved]:
+        """Return the addresses of an endpoint, at most `ADDRESSES_MAX`. Nothing is cached, so a host may move.
+
+        Raises OSError if the name has no address, and TimeoutError, which is an OSError, if nobody answers in time.
+        """
+        if endpoint.ip is not None:
+            return look_up(endpoint)  # This asks no name server.
+        async with asyncio.timeout(self._timeout_s):
+            await self._turns.acquire()
+            found: asyncio.Future[list[Resolved]] = asyncio.get_running_loop().create_future()
+            thread = threading.Thread(target=self._ask, args=(endpoint, found), name="raftstore-resolve", daemon=True)
+            try:
+                thread.start()
+            except RuntimeError as problem:  # This process may have no more threads now. The caller tries again later.
+                self._turns.release()
+                raise OSError(f"the name cannot be looked up: {problem}") from None
+            return await found
+
+    def _ask(self, endpoint: Endpoint, found: asyncio.Future[list[Resolved]]) -> None:
+        answer: list[Resolved] | OSError
+        try:
+            answer = look_up(endpoint)
+        except OSError as problem:
+            answer = problem
+        with contextlib.suppress(RuntimeError):  # The event loop has ended in the meantime.
+            found.get_loop().call_soon_threadsafe(self._answered, found, answer)
+
+    def _answered(self, found: asyncio.Future[list[Resolved]], answer: list[Resolved] | OSError) -> None:
+        self._turns.release()  # Only now, because a thread whose caller has given up still counts until it ends.
+        if found.done():
+            return
+        if isinstance(answer, OSError):
+            found.set_exception(answer)
+        else:
+            found.set_result(answer)
+
+
+def look_up(endpoint: Endpoint) -> list[Resolved]:
+    """Return the addresses of an endpoint, or raise OSError. For a host name this blocks, without a time limit."""
+    flags = socket.AI_ADDRCONFIG if endpoint.ip is None else socket.AI_NUMERICHOST
+    try:
+        found = socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM, flags=flags)
+    except UnicodeError as problem:
+        raise OSError(f"this is not a valid host name: {problem}") from None
+    return [(family, tuple(address)) for family, _, _, _, address in found[:ADDRESSES_MAX]]
+
+
+async def connect(resolved: Resolved, timeout_s: float) -> socket.socket:
+    """Connect to an address and return the socket. Raises OSError, or TimeoutError after `timeout_s` seconds."""
+    family, address = resolved
+    sock = socket.socket(family, socket.SOCK_STREAM)
+    try:
+        prepare_socket(sock)
+        async with asyncio.timeout(timeout_s):
+            await asyncio.get_running_loop().sock_connect(sock, address)
+    except BaseException:
+        sock.close()
+        raise
+    return sock
+
+
+def listen_tcp(who: str, key: str, bind: Endpoint, resolved: Sequence[Resolved], backlog: int) -> list[socket.socket]:
+    """Listen on all resolved addresses that this machine has. Returns one socket for each.
+
+    Raises TransportError if none can be used, which is an AddressMissingError if that may pass. `who` and `key` appear
+    in its message. They say who wants to listen, and which key of cluster.conf has the address. A socket on "::"
+    accepts IPv4 too.
+    """
+    sockets: list[socket.socket] = []
+    missing: OSError | None = None
+    for family, address in resolved:
+        try:
+            sockets.append(_listening(family, address, backlog))
+        except OSError as problem:
+            if problem.errno not in NOT_HERE:
+                for sock in sockets:
+                    sock.close()
+                raise _listen_error(who, key, bind, problem) from None
+            if missing is None or problem.errno == errno.EADDRNOTAVAIL:
+                missing = problem
+    if missing is not None and not sockets:
+        raise _listen_error(who, key, bind, missing)
+    return sockets
+
+
+def _listening(family: socket.AddressFamily, address: Any, backlog: int) -> socket.socket:
+    sock = keep_from_children(socket.socket(family, socket.SOCK_STREAM))
+    try:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if family == socket.AF_INET6:
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        sock.bind(address)
+        if family == socket.AF_UNIX:
+            os.chmod(address, 0o600)  # Before `listen`, so nobody else can have connected in between.
+        sock.listen(backlog)
+        sock.setblocking(False)
+    except BaseException:
+        sock.close()
+        raise
+    return sock
+
+
+def _listen_error(who: str, key: str, bind: Endpoint, problem: OSError) -> TransportError:
+    why = _LISTEN_REMEDIES.get(problem.errno or 0) or problem.strerror or str(problem)
+    why = why.format(key=key, local="api" if key == "api" else "bind")
+    kind = AddressMissingError if problem.errno == errno.EADDRNOTAVAIL else TransportError
+    return kind(f"{who} cannot listen on {bind}: {why}")
+
+
+def listen_unix(path: Path, backlog: int) -> socket.socket:
+    """Listen on a Unix socket that only this user can open.
+
+    If a dead process has left its socket there, this replaces it. If another process still answers on the socket, or if
+    there is another file, this raises TransportError.
+    """
+    _make_way(path)
+    try:
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with short_path(path) as address:
+            return _listening(socket.AF_UNIX, address, backlog)
+    except OSError as problem:
+        raise _unix_error(path, f"{problem.strerror} (check the directory and its owner)") from None
+
+
+def _make_way(path: Path) -> None:
+    try:
+        mode = path.lstat().st_mode
+    except FileNotFoundError:
+        return
+    except OSError as problem:
+        raise _unix_error(path, f"{problem.strerror} (check the directory)") from None
+    if not stat.S_ISSOCK(mode):
+        raise _unix_error(path, "there is a file that is no socket (move it away, or change api)")
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe, short_path(path) as address:
+        probe.settimeout(ANSWER_TIMEOUT_S)
+        # Any other error means that it is busy, or belongs to another user. In both cases somebody uses it.
+        if probe.connect_ex(address) not in (errno.ECONNREFUSED, errno.ENOENT):
+            raise _unix_error(path, "another process answers on it (is this node already running?)")
+    os.unlink(path)
+
+
+def _unix_error(path: Path, why: str) -> TransportError:
+    return TransportError(f"the API socket {path} cannot be opened: {why}")
+
+
+def hang_up(sock: socket.socket) -> None:
+    """End a connection whose socket asyncio uses. asyncio then notices the end and closes the socket itself."""
+    with contextlib.suppress(OSError):
+        sock.shutdown(socket.SHUT_RDWR)
+
+
+def handshake_failure(problem: BaseException) -> LinkEvent:
+    """Return how to count a failed TLS handshake."""
+    if isinstance(problem, TimeoutError | ConnectionAbortedError):  # asyncio raises the second for its own timeout.
+        return LinkEvent.HANDSHAKE_TIMEOUT
+    if isinstance(problem, ssl.SSLError) and not isinstance(problem, ssl.SSLEOFError):
+        return LinkEvent.UNAUTHENTICATED_PEER
+    return LinkEvent.HANDSHAKE_ABORTED
+
+
+def in_words(problem: BaseException) -> str:
+    """Describe a failure in a few words. They are the same for each attempt, so the log shows them only once."""
+    if isinstance(problem, ssl.SSLCertVerificationError):
+        return f"its certificate is not accepted: {problem.verify_message}"
+    if isinstance(problem, ssl.SSLError):
+        return f"TLS failed: {problem.reason or problem}"
+    if isinstance(problem, TimeoutError):
+        return "there was no answer in time"
+    if isinstance(problem, OSError) and problem.errno and not isinstance(problem, socket.gaierror):
+        return os.strerror(problem.errno)
+    if isinstance(problem, OSError) and problem.strerror:
+        return problem.strerror
+    return str(problem) or type(problem).__name__

@@ -1,0 +1,418 @@
+"""Makes sure that both sides of a connection have a certificate of the cluster, and reads the name in it.
+
+Each cluster has a private certificate authority (CA). Both sides must show a certificate of this CA, and only TLS 1.3
+is allowed. The certificate names a node and its cluster, and this name is what counts. Host names are not checked,
+because the address of a node may change and its id may not.
+
+The files are checked when a node starts. If one cannot be used, the error says which one and why. A running node reads
+them again when they have changed. So a renewed certificate is used from the next connection on, without a restart.
+`certs.py` makes certificates, and `pem.py` reads their files.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import ssl
+import threading
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from re import Match, Pattern
+from typing import NamedTuple, cast
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+
+from raftstore.errors import TransportError
+from raftstore.members.revoked_names import NOBODY
+from raftstore.system.text_files import expanded
+from raftstore.store.transport.certs import CLIENT_URI, GATEWAY, NODE_URI, OPERATOR, READ, has_name_of_our_ca, node_uri
+from raftstore.store.transport.chains import chain_to, extension_of, may_sign
+from raftstore.store.transport.loading import load_authorities, load_identity, reason_of
+from raftstore.store.transport.pem import certificates_in as certificates_in
+from raftstore.store.transport.revocations import (
+    REVOKED_AT_ONCE_BYTES_MAX,
+    Revocations,
+    bytes_of_list,
+    revocations_in,
+    revoked_path,
+    told_names,
+)
+
+log = logging.getLogger("raftstore.transport")
+
+RENEW_BEFORE = timedelta(days=30)  # how long before the end the log asks for a new certificate, once a day
+DAY_S = 86_400
+AGAIN_S = 60  # so soon files that cannot be used are tried again, because a clock or their permissions may be wrong
+
+_ROUND_TRIPS = 3  # The longest handshake of TLS 1.3 has so many.
+_WRONG_DATES = (9, 10)  # X509_V_ERR_CERT_NOT_YET_VALID and X509_V_ERR_CERT_HAS_EXPIRED
+_WRONG_PURPOSE = 26  # X509_V_ERR_INVALID_PURPOSE
+_PURPOSE_ADVICE = "a node needs serverAuth and clientAuth in extendedKeyUsage, and digitalSignature in keyUsage"
+
+
+class PeerName(NamedTuple):
+    """The node to which a certificate belongs, and its cluster."""
+
+    cluster: str
+    name: str
+
+
+class ApiUser(NamedTuple):
+    """Who uses the HTTP API, and what this user may do there. `certs.py` explains the roles."""
+
+    name: str  # A name from a certificate has no ":". So nobody can get one that looks like "node:vpn-1".
+    role: str
+    node_id: str | None = None  # With the role GATEWAY, the node whose sessions the user may steer.
+
+
+class Checked(NamedTuple):
+    """What is known about the files of a node that work."""
+
+    end: datetime  # when the node needs new ones at the latest
+    authority: str  # the CA that has signed the node's certificate, as `short` shows it
+    trusted: tuple[str, ...]  # all CAs whose certificates the node accepts
+
+
+@dataclass(frozen=True, slots=True)
+class TlsFiles:
+    """Where the certificate of the CA, the node's own certificate and its private key are. All are PEM files."""
+
+    ca: str | Path
+    cert: str | Path
+    key: str | Path
+
+
+def server_context(files: TlsFiles) -> ssl.SSLContext:
+    """Return the TLS context for accepted connections. It demands a certificate of the cluster's CA.
+
+    Raises TransportError, which names the file, if one cannot be used.
+    """
+    context = _context(ssl.PROTOCOL_TLS_SERVER, files)
+    context.num_tickets = 0  # Without tickets no session can be resumed, so each connection must show its certificate.
+    return context
+
+
+def client_context(files: TlsFiles) -> ssl.SSLContext:
+    """Return the TLS context for connections that this side opens.
+
+    It accepts the certificate of any node of the cluster. `peer_node_id` tells which one has answered.
+    Raises TransportError, which names the file, if one cannot be used.
+    """
+    return _context(ssl.PROTOCOL_TLS_CLIENT, files)
+
+
+def peer_node_id(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> PeerName | None:
+    """Return the node whose certificate the other side has shown, or None if it is not the certificate of a node."""
+    node = _named(ssl_object, NODE_URI)
+    return None if node is None else PeerName(node[1], node[2])
+
+
+def is_revoked(ssl_object: ssl.SSLObject | ssl.SSLSocket | None, name: str, revoked: Mapping[str, float]) -> bool:
+    """Return whether the other side has shown a certificate that `revoked` refuses. `read_revoked` returns such lists.
+
+    `name` is the name in that certificate.
+    """
+    return start_of(ssl_object) < revoked.get(name, 0)
+
+
+def start_of(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> float:
+    """Return the `notBefore` of the certificate that the other side has shown as Unix time, or 0 if there is none."""
+    shown = None if ssl_object is None else ssl_object.getpeercert()
+    return ssl.cert_time_to_seconds(str(shown["notBefore"])) if shown else 0
+
+
+class _LongList(threading.Thread):
+    """Reads a long list of revoked certificates, so that the node's event loop goes on renewing its lease."""
+
+    def __init__(self, data: bytes, path: Path) -> None:
+        super().__init__(name="raftstore-revoked", daemon=True)
+        self._data = data
+        self._path = path
+        self.found: Revocations | None = None
+
+    def run(self) -> None:
+        self.found = revocations_in(self._data, self._path)
+
+
+class TlsContexts:
+    """The two TLS contexts of a node. They are made again when a certificate file has changed.
+
+    The constructor checks the files, and raises TransportError if one cannot be used. `revoked_in_cluster` returns
+    the revocations of the cluster map. They count beside those of the file, so neither can undo the other.
+    """
+
+    def __init__(
+        self,
+        files: TlsFiles,
+        cluster: str,
+        node_id: str,
+        revoked_in_cluster: Callable[[], Mapping[str, int]] = lambda: NOBODY,
+    ) -> None:
+        self.revoked_in_cluster = revoked_in_cluster
+        self._told_of_cluster = NOBODY
+        self._files = files
+        self._cluster = cluster
+        self._node_id = node_id
+        self._seen = self._stamps()
+        self._check_at_s = 0.0  # when to read the files even if none has changed
+        self._readings = 0
+        self.revocations = Revocations()  # of the file
+        self._long_list: _LongList | None = None  # while one is being read
+        self._read(is_starting=True)
+
+    def server(self) -> ssl.SSLContext:
+        """Return the context for a connection that this node is about to accept."""
+        self._refresh()
+        return self._server
+
+    def client(self) -> ssl.SSLContext:
+        """Return the context for a connection that this node is about to open."""
+        self._refresh()
+        return self._client
+
+    def look_again(self) -> int:
+        """Read all files again if one has changed, also the list of revoked certificates.
+
+        Returns a number. When it changes, whoever holds connections has to ask again for their users. Call this about
+        once a second. Then the log also says once a day that a certificate is about to end.
+        """
+        self._refresh()
+        if (shared := self.revoked_in_cluster()) != self._told_of_cluster:
+            self._told_of_cluster = shared
+            self._readings += 1
+            self._tell(told_names(shared), "the cluster map")
+        return self._readings
+
+    def user(self, ssl_object: ssl.SSLObject | ssl.SSLSocket | None, *, is_converted: bool = False) -> ApiUser | None:
+        """Return who has shown the certificate of this connection, or None if the certificate is revoked.
+
+        Data format 1 had no roles. So in a cluster that `is_converted`, a certificate without one keeps all rights.
+        """
+        user = self._named_user(ssl_object, OPERATOR if is_converted else READ)
+        name = user.name.removeprefix("node:")
+        lists = (self.revocations.before, self.revoked_in_cluster())
+        return None if any(name in revoked and is_revoked(ssl_object, name, revoked) for revoked in lists) else user
+
+    def _named_user(self, ssl_object: ssl.SSLObject | ssl.SSLSocket | None, without_role: str) -> ApiUser:
+        """Return the user whom the certificate names, and what this user may do at the HTTP API.
+
+        A node may do what a gateway program beside it may do. Somebody who is no user of this cluster may only read.
+        """
+        node = _named(ssl_object, NODE_URI)
+        client = _named(ssl_object, CLIENT_URI)
+        if node is not None and node[1] == self._cluster:
+            return ApiUser(f"node:{node[2]}", GATEWAY, node[2])
+        if client is None or client[1] != self._cluster:
+            return ApiUser("somebody", READ)
+        return ApiUser(client[2], client[3] or (GATEWAY if client[4] else without_role), client[4])
+
+    def _refresh(self) -> None:
+        if self._long_list is not None:
+            if self._long_list.is_alive():
+                return  # A later call finds what has changed meanwhile.
+            found, self._long_list = self._long_list.found, None
+            self._take_revocations(found or self.revocations)
+        stamps = self._stamps()
+        if stamps == self._seen and time.time() < self._check_at_s:
+            return
+        has_changed = stamps != self._seen
+        self._seen = stamps  # first, so that a bad file is not logged each time
+        self._check_at_s = time.time() + AGAIN_S
+        try:
+            self._read(is_starting=False)
+        except Exception as problem:  # Files can be wrong in many ways, and none of them may stop a running node.
+            log.error("the certificate files cannot be used, so the former ones stay in use: %s", problem)
+        else:
+            if has_changed:
+                log.info("the certificate files have changed and were read again")
+
+    def _read(self, *, is_starting: bool) -> None:
+        """Read all files. The list of revoked certificates comes first, because it counts even if another is bad."""
+        path = revoked_path(self._files.ca)
+        data = bytes_of_list(path)
+        if is_starting or len(data) <= REVOKED_AT_ONCE_BYTES_MAX:
+            self._take_revocations(revocations_in(data, path))
+        else:
+            self._long_list = _LongList(data, path)
+            self._long_list.start()
+        contexts = server_context(self._files), client_context(self._files)
+        self.checked = check_contents(self._files, self._cluster, self._node_id, datetime.now(UTC))
+        if refusal := why_refused(self._files, *contexts):
+            log.warning("%s", refusal)  # It is no error, because a node without peers serves with it.
+        self.start = own_certificates(self._files.cert)[0].not_valid_before_utc.timestamp()  # of its certificate
+        self._server, self._client = contexts
+        self._check_at_s = time.time() + DAY_S
+
+    def _take_revocations(self, found: Revocations) -> None:
+        self._readings += 1
+        if found != self.revocations:
+            self._tell(found.told_names(), str(revoked_path(self._files.ca)))
+        for problem in found.told_problems():
+            log.warning("%s", problem)
+        self.revocations = found
+
+    def _tell(self, revoked: list[str], source: str) -> None:
+        names = ", ".join(revoked) or "nobody"
+        log.info("%s refuses the revoked certificates of %s, as %s says", self._node_id, names, source)
+
+    def _stamps(self) -> tuple[object, ...]:
+        files = self._files
+        return tuple(_stamp(path) for path in (files.ca, files.cert, files.key, revoked_path(files.ca)))
+
+
+def check_files(files: TlsFiles, cluster: str, node_id: str, *, now: datetime | None = None) -> Checked:
+    """Check whether a node can prove with these files that it is `node_id` of `cluster`.
+
+    Raises TransportError if it cannot. The message names the file and what to do. Files that work but need attention
+    soon are logged.
+    """
+    server = server_context(files)
+    client = client_context(files)
+    checked = check_contents(files, cluster, node_id, now or datetime.now(UTC))
+    if refusal := why_refused(files, server, client):
+        raise TransportError(refusal)
+    return checked
+
+
+def why_refused(files: TlsFiles, server: ssl.SSLContext, client: ssl.SSLContext) -> str | None:
+    """Return why nodes with the same CA refuse this node's certificate, or None. `check_contents` judges its dates.
+
+    The certificate may come from other tools, and only OpenSSL knows all of its own rules. So the node calls itself.
+    """
+    try:
+        _shake_hands(server, client)
+    except ssl.SSLCertVerificationError as problem:
+        if problem.verify_code in _WRONG_DATES:
+            return None
+        advice = _PURPOSE_ADVICE if problem.verify_code == _WRONG_PURPOSE else f"check it and {files.ca}"
+        return f"{files.cert}: other nodes refuse this certificate: {problem.verify_message} ({advice})"
+    except ssl.SSLError as problem:
+        return (
+            f"{files.cert}: TLS 1.3 fails with this certificate: {reason_of(problem)} (is its kind of key supported?)"
+        )
+    return None
+
+
+def check_contents(files: TlsFiles, cluster: str, node_id: str, now: datetime) -> Checked:
+    """Check who has signed the certificate, its dates and its name. Only a TLS context shows whether the key fits."""
+    with suppress(OSError):
+        if os.stat(expanded(files.key)).st_mode & 0o077:
+            log.warning("%s: other users may read this private key (run chmod 600 on it)", files.key)
+    shown = own_certificates(files.cert)
+    authorities = certificates_in(files.ca)
+    chain = chain_to(authorities, shown)
+    if not chain:
+        advice = f"'raftstore cert renew {node_id}' makes one; an intermediate CA must follow it in its file"
+        raise TransportError(f"{files.cert}: this certificate was not signed by {files.ca} ({advice})")
+    cert, *intermediates, ca = chain
+    check_dates(files.ca, ca, "rotate-ca", now)
+    for link in intermediates:
+        check_dates(f"{files.cert}, intermediate CA {short(link)}", link, f"renew {node_id}", now)
+    check_dates(files.cert, cert, f"renew {node_id}", now)
+    wanted = node_uri(cluster, node_id)
+    if uris_in(cert) != [wanted]:
+        names = ", ".join(uris_in(cert)) or "no node"
+        advice = f"use the certificate of {node_id}, which has that as the only URI in its subjectAltName"
+        raise TransportError(f"{files.cert}: this certificate names {names}, not {wanted} ({advice})")
+    return Checked(min(link.not_valid_after_utc for link in chain), short(ca), tuple(map(short, authorities)))
+
+
+def is_authority_of_format_1(ca_path: str | Path) -> bool:
+    """Return whether the release with data format 1 has made this CA. Its `init` wrote certificates without roles.
+
+    Its CAs have the name that ours have today, but lack the identifier of their own key as the authority's.
+    """
+    try:
+        authorities = certificates_in(ca_path)
+    except TransportError:
+        return False
+    return all(has_name_of_our_ca(ca) and extension_of(ca, x509.AuthorityKeyIdentifier) is None for ca in authorities)
+
+
+def check_dates(path: str | Path, cert: x509.Certificate, command: str, now: datetime) -> None:
+    """Raise TransportError unless the certificate is valid now. `command` of `raftstore cert` makes a new one."""
+    end = f"{cert.not_valid_after_utc:%Y-%m-%d}"
+    if now > cert.not_valid_after_utc:
+        raise TransportError(f"{path}: this certificate expired on {end} (use 'raftstore cert {command}')")
+    if now < cert.not_valid_before_utc:
+        start = f"{cert.not_valid_before_utc:%Y-%m-%d %H:%M} UTC"
+        raise TransportError(f"{path}: this certificate is not valid before {start} (set this machine's clock)")
+    if cert.not_valid_after_utc - now < RENEW_BEFORE:
+        log.warning("%s: this certificate expires on %s (use 'raftstore cert %s')", path, end, command)
+
+
+def renewal_of(cert: x509.Certificate) -> str:
+    """Return the arguments of `raftstore cert` that make the next certificate with the same name and role."""
+    for uri in uris_in(cert):
+        if node := NODE_URI.match(uri):
+            return f"renew {node[2]}"
+        if client := CLIENT_URI.match(uri):
+            _cluster, name, role, gateway_at = client.groups()
+            rights = f"{GATEWAY} --node {gateway_at}" if gateway_at else role or "ROLE"
+            return f"client {name} new/ --role {rights}"  # The command overwrites no file.
+    return "client NAME new/ --role ROLE"
+
+
+def short(cert: x509.Certificate) -> str:
+    """Return the beginning of the certificate's SHA-256, which is enough to tell a few of them apart."""
+    return cert.fingerprint(hashes.SHA256()).hex()[:16]
+
+
+def own_certificates(path: str | Path) -> list[x509.Certificate]:
+    """Return the certificate of a node or a user, and then those of the intermediate authorities in its file."""
+    first, *others = certificates_in(path)
+    if may_sign(first) and not uris_in(first) and any(map(uris_in, others)):
+        raise TransportError(f"{path}: this file begins with the certificate of a CA (put that of its holder first)")
+    return [first, *others]
+
+
+def _context(protocol: int, files: TlsFiles) -> ssl.SSLContext:
+    context = ssl.SSLContext(protocol)
+    context.minimum_version = context.maximum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False  # The name of the node in the certificate is checked instead.
+    context.verify_mode = ssl.CERT_REQUIRED
+    # An intermediate authority is trusted without its root. No default of Python counts, so all versions agree.
+    context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
+    context.options |= ssl.OP_NO_COMPRESSION | ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
+    load_authorities(context, files.ca)
+    load_identity(context, files.cert, own_certificates(files.cert), files.key)
+    return context
+
+
+def _shake_hands(server: ssl.SSLContext, client: ssl.SSLContext) -> None:
+    """Connect two sides in memory. Raises SSLError if one does not accept the other."""
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
+    caller = client.wrap_bio(to_client, to_server)
+    callee = server.wrap_bio(to_server, to_client, server_side=True)
+    for side in (caller, callee) * _ROUND_TRIPS:
+        with suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+
+
+def _stamp(path: str | Path) -> tuple[int, int, int] | None:
+    try:
+        status = os.stat(expanded(path))
+    except OSError:
+        return None
+    return status.st_mtime_ns, status.st_ino, status.st_size
+
+
+def uris_in(cert: x509.Certificate) -> list[str]:
+    """Return the URIs in the certificate's subjectAltName."""
+    names = extension_of(cert, x509.SubjectAlternativeName)
+    return [] if names is None else names.get_values_for_type(x509.UniformResourceIdentifier)
+
+
+def _named(ssl_object: ssl.SSLObject | ssl.SSLSocket | None, pattern: Pattern[str]) -> Match[str] | None:
+    certificate = None if ssl_object is None else ssl_object.getpeercert()
+    if not certificate:
+        return None
+    names = cast("tuple[tuple[str, str], ...]", certificate.get("subjectAltName", ()))
+    uris = [value for kind, value in names if kind == "URI"]
+    return pattern.match(uris[0]) if len(uris) == 1 else None
