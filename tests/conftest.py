@@ -185,7 +185,7 @@ def addresses(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 def bare_host() -> Iterator[Any]:
     """A `Namespace` whose network has nothing but loopback."""
     from jepsen_like.cluster.namespaces import why_no_namespaces  # not at the top, like those of `fast_starts`
-    from raftstore.demo.namespace import Namespace
+    from raftstore.testing.namespace import Namespace
 
     if why := why_no_namespaces():
         pytest.skip(why)

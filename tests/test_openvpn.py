@@ -17,9 +17,9 @@ from jepsen_like.cluster.namespaces import why_no_namespaces
 from jepsen_like.tunnel.user import udp, wait_until
 from jepsen_like.tunnel.waiting import until
 from raftstore import SessionState, local
-from raftstore.demo.network import PEER_PORT, SIDES, Namespace, Network
 from raftstore.local import CONFIG_NAME, ChildProcess, LocalProcesses, default_ids, python_environment
 from raftstore.system.programs import run, which
+from raftstore.testing.network import PEER_PORT, SIDES, Namespace, Network
 
 SCRIPTS = Path(__file__).parents[1] / "examples" / "openvpn"
 GUIDE = Path(__file__).parents[1] / "docs" / "hook.md"

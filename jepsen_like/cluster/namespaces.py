@@ -12,8 +12,8 @@ import socket
 import struct
 from collections.abc import Sequence
 
-from raftstore.demo.namespace import Namespace
 from raftstore.system.programs import CommandError, which
+from raftstore.testing.namespace import Namespace
 
 NODE_NET = "10.97.0"  # the network between the nodes, which can be cut
 SECOND = 100  # Each node has a second address there, whose last number is higher by this.

@@ -13,7 +13,7 @@ import sys
 
 from jepsen_like.sim.defects import patched
 from jepsen_like.sim.releases import NEW, two_releases
-from raftstore.manage import backup
+from raftstore.manage.backup import saving as backup
 from raftstore.store.core import core
 
 

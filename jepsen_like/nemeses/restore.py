@@ -16,7 +16,7 @@ import random
 from collections.abc import Sequence
 from pathlib import Path
 
-import raftstore.manage.backup
+import raftstore.manage.backup.saving
 from jepsen_like.cluster.cluster import Cluster, Restoration, has_all
 from jepsen_like.cluster.programs import Raftstore
 from jepsen_like.nemeses.disk import back
@@ -25,8 +25,8 @@ from jepsen_like.nemeses.members import adding, change
 from jepsen_like.sim.defects import patched
 from jepsen_like.sim.releases import NEW
 from jepsen_like.told import restore_told
-from raftstore.manage.backup import load_backup, stopped_node
-from raftstore.manage.recovery import CONFIRMATION
+from raftstore.manage.backup.recovery import CONFIRMATION
+from raftstore.manage.backup.saving import load_backup, stopped_node
 from raftstore.members import Member
 from raftstore.store.ownership import Machine
 
@@ -125,7 +125,7 @@ def lose(cluster: Cluster, case: Restoration) -> None:
 
 def state_in(directory: Path) -> Machine:
     """Return what a stopped node knows, whichever release it runs."""
-    with patched(raftstore.manage.backup, "LEVEL_MAX", NEW), stopped_node(directory) as found:
+    with patched(raftstore.manage.backup.saving, "LEVEL_MAX", NEW), stopped_node(directory) as found:
         return found.machine
 
 

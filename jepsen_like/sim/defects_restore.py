@@ -6,7 +6,7 @@ from typing import Any
 
 from jepsen_like.sim import faults_restore
 from jepsen_like.sim.defects import Mutant, attribute, several
-from raftstore.manage import recovery
+from raftstore.manage.backup import recovery
 from raftstore.store.ownership import nodes
 from raftstore.store.ownership.machine import Machine
 from raftstore.store.raft.hardened import HardenedSyncObj

@@ -23,9 +23,9 @@ from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
 from jepsen_like.told import restore_told
 from raftstore.errors import StorageError
-from raftstore.manage.backup import SavedState, load_backup, stopped_node
+from raftstore.manage.backup.recovery import make_directory
+from raftstore.manage.backup.saving import SavedState, load_backup, stopped_node
 from raftstore.manage.errors import ProcedureError
-from raftstore.manage.recovery import make_directory
 from raftstore.members import LEVEL_MAX, LEVEL_MIN, ClusterMap
 from raftstore.store.audit.trail import AuditTrail
 from raftstore.store.ownership.records import lease_length_ms, params_of

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from jepsen_like.tunnel.networks import RoutedNetwork, addresses
 from jepsen_like.tunnel.site import Setup
-from raftstore.demo.network import CLIENTS, PORT
+from raftstore.testing.network import CLIENTS, PORT
 
 HEALTH_PORT = 7080
 FLOW_TIMEOUT_S = 120  # When a translating balancer forgets a flow.

@@ -29,11 +29,11 @@ from jepsen_like.tunnel.trials import Laboratory, Trial
 from jepsen_like.tunnel.user import why_no_laboratory
 from jepsen_like.tunnel.waiting import TrialError
 from raftstore.config.tables import BALANCED, FLOATING, SHARED
-from raftstore.demo.devices import implementation, uses_kernel
 from raftstore.errors import ConfigError
 from raftstore.local import NodeFailed
 from raftstore.system.programs import which
 from raftstore.system.time_options import Duration
+from raftstore.testing.devices import implementation, uses_kernel
 
 LONGEST = ("silent_ms", "tcp_silent_ms", "last_ms", "later_ms")  # the fields of a trial that the table shows
 CLIENTS_MAX = 1_000  # Each has a network device, and with wireguard-go also a process with some threads.

@@ -17,10 +17,10 @@ from pathlib import Path
 from jepsen_like.tunnel.traffic import Traffic, longest_gap_ms
 from jepsen_like.tunnel.trials import FLOWING, Trial
 from jepsen_like.tunnel.user import User, plug, udp, wait_until
-from raftstore.demo.devices import make_device
-from raftstore.demo.network import CLIENTS, PORT, SERVER_KEY, SHARED, SIDES, Network
 from raftstore.local import ChildProcess
 from raftstore.system.programs import which
+from raftstore.testing.devices import make_device
+from raftstore.testing.network import CLIENTS, PORT, SERVER_KEY, SHARED, SIDES, Network
 
 FAULTS = ("crash", "off")
 INNER = ("10.20.0.99", "fd02::99")  # where the inside host sends what is for clients

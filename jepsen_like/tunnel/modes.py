@@ -12,8 +12,8 @@ from jepsen_like.tunnel.networks import CARD, VXLAN, Lan, RoutedNetwork, address
 from jepsen_like.tunnel.site import LAN, ROUTED, TRANSLATING, ModeSite, Order, Setup
 from raftstore import deploy
 from raftstore.config.tables import BALANCED, FLOATING, SHARED
-from raftstore.demo.network import CLIENTS, Network
 from raftstore.gateway_names import ADDRESS
+from raftstore.testing.network import CLIENTS, Network
 
 ANNOUNCE_ROUTE = deploy.path("announce-route")
 

@@ -2,7 +2,8 @@
 
     clients ---- NAT ---- router ---- gateways and inside host
 
-Everything has IPv4 and IPv6. The gateways and the inside host have the same addresses as in `raftstore.demo.network`.
+Everything has IPv4 and IPv6. The gateways and the inside host have the same addresses as in
+`raftstore.testing.network`.
 """
 
 from __future__ import annotations
@@ -10,8 +11,8 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 
 from jepsen_like.tunnel.user import NAT
-from raftstore.demo.namespace import Namespace
-from raftstore.demo.network import CLIENTS, INSIDE, SHARED, SIDES, Network
+from raftstore.testing.namespace import Namespace
+from raftstore.testing.network import CLIENTS, INSIDE, SHARED, SIDES, Network
 
 CARD = "eth0"
 VXLAN = "vxlan0"

@@ -11,8 +11,8 @@ import socket
 import struct
 from collections.abc import Iterator
 
-from raftstore.demo.devices import UserspaceDevice
-from raftstore.demo.namespace import Namespace
+from raftstore.testing.devices import UserspaceDevice
+from raftstore.testing.namespace import Namespace
 
 ANSWER_S = 0.1
 RECEIVE_BYTES = 1 << 16  # more than the longest netlink message

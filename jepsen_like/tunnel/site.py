@@ -11,10 +11,10 @@ import orjson
 
 from jepsen_like.tunnel.waiting import until
 from raftstore.config import Address, tables
-from raftstore.demo.network import PORT, SHARED, Network, Site
 from raftstore.store.node.gateway_reports import GATEWAYS
+from raftstore.testing.network import PORT, SHARED, Network, Site
 from raftstore.types import Session, SessionState
-from raftstore.wireguard import clients
+from raftstore.wireguard.clients import entry as clients
 
 LAN = "lan"
 ROUTED = "routed"

@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from jepsen_like.tunnel.user import Crowd, User, udp
-from raftstore.demo.network import INSIDE, Network
+from raftstore.testing.network import INSIDE, Network
 
 ECHO_PORT = 7
 SEND_EVERY_S = 0.005

@@ -14,11 +14,11 @@ from collections.abc import Callable
 from typing import Any
 
 from jepsen_like.cluster.namespaces import why_no_namespaces
-from raftstore.demo.devices import make_device, why_no_tunnel
-from raftstore.demo.namespace import Namespace
-from raftstore.demo.network import CLIENTS, INNER_NETWORKS, INSIDE, PORT, SERVER_KEY, SHARED, Network
 from raftstore.system.programs import which
-from raftstore.wireguard import clients
+from raftstore.testing.devices import make_device, why_no_tunnel
+from raftstore.testing.namespace import Namespace
+from raftstore.testing.network import CLIENTS, INNER_NETWORKS, INSIDE, PORT, SERVER_KEY, SHARED, Network
+from raftstore.wireguard.clients import entry as clients
 
 SERVER = clients.public_key(SERVER_KEY)  # what all clients expect of their gateway
 ARRIVES_S = 60.0  # how long a packet that must arrive may take

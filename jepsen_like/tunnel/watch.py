@@ -11,10 +11,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 from jepsen_like.tunnel.peers import BusyError, DeviceError, Netlink, Peers, userspace_peers
 from raftstore.config.tables import BALANCED
-from raftstore.demo.devices import UserspaceDevice, uses_kernel
-from raftstore.demo.network import Site
 from raftstore.gate import Gate
 from raftstore.system.clock import SystemClock
+from raftstore.testing.devices import UserspaceDevice, uses_kernel
+from raftstore.testing.network import Site
 
 LOOK_EVERY_S = 0.001
 LOOK_LATER_S = 0.0002  # in addition for each client, because a device tells everything about all of them

@@ -19,7 +19,7 @@ from raftstore.cli.output import shown
 from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import Target, api_command, common_options
 from raftstore.client import NoAnswer
-from raftstore.manage.audit_trails import files_of
+from raftstore.manage.audit.trails import files_of
 from raftstore.store.audit.addresses import quoted
 from raftstore.store.audit.files import archive_files
 from raftstore.store.audit.lines import GAP_EVENT

@@ -14,7 +14,7 @@ from raftstore.cli.exits import DEGRADED, Failure
 from raftstore.cli.output import show
 from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import Target, output_option
-from raftstore.manage.audit_owner import find_owner
+from raftstore.manage.audit.owner import find_owner
 from raftstore.store.audit.addresses import about_address
 from raftstore.store.audit.search import OwnerFound
 from raftstore.system.time_options import PastTime

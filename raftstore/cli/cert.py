@@ -17,17 +17,17 @@ from raftstore.cli.target import SLOW_TIMEOUT_S, Target, common_options, node_op
 from raftstore.compat.options import ca_key_option
 from raftstore.config import ClusterConfig
 from raftstore.errors import ConfigError
-from raftstore.manage.bundles import offer_bundle, refresh_bundles
-from raftstore.manage.certificates import after_revocations, certify, read_ca
-from raftstore.manage.cluster import OPERATOR
-from raftstore.manage.revocation import (
+from raftstore.manage.bundles.writing import offer_bundle, refresh_bundles
+from raftstore.manage.certificates.issuing import after_revocations, certify, read_ca
+from raftstore.manage.certificates.revocation import (
     Revoked,
     forget_revocations,
     revoke_certificates,
     revoked_for_issuing,
     share_revocations,
 )
-from raftstore.manage.rotation import rotate
+from raftstore.manage.certificates.rotation import rotate
+from raftstore.manage.cluster import OPERATOR
 from raftstore.store.transport.certs import GATEWAY, READ, ROLES, Issued, client_uri, issue_client, revoked_path
 
 

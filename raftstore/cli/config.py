@@ -24,8 +24,8 @@ from raftstore.compat.config import digest_of
 from raftstore.compat.notices import print_once
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.errors import ConfigError, TransportError
-from raftstore.manage.bundles import bundle_path, stale_bundles
-from raftstore.manage.certificate_hosts import missing_hosts
+from raftstore.manage.bundles.writing import bundle_path, stale_bundles
+from raftstore.manage.certificates.hosts import missing_hosts
 from raftstore.manage.cluster_map import read_cluster_map
 from raftstore.manage.settings import change_settings, settings_of
 from raftstore.members.revoked_names import beyond, time_text

@@ -15,7 +15,7 @@ from raftstore.cli.target import STDIN, file_or_stdin, strategy_option
 from raftstore.config import WireguardTable
 from raftstore.config.pasted_addresses import read_host
 from raftstore.config.tables import BALANCED, MODES
-from raftstore.manage.bundles import has_own_machine, how_to_install
+from raftstore.manage.bundles.writing import has_own_machine, how_to_install
 from raftstore.manage.cluster import OPERATOR
 from raftstore.manage.new_cluster import CA_NAME, CONFIG_NAME, NewCluster, create_cluster, is_on_loopback, node_tables
 from raftstore.system.plurals import counted

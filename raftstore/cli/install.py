@@ -16,7 +16,7 @@ from raftstore.cli.run import gateway_options
 from raftstore.cli.target import STDIN, Target, common_options, file_or_stdin
 from raftstore.doctor import Report, Verdict
 from raftstore.hook import GatedPlace
-from raftstore.manage.bundles import how_to_install, write_bundle
+from raftstore.manage.bundles.writing import how_to_install, write_bundle
 
 dry_run_option = click.option(
     "--dry-run", is_flag=True, help="Only show what would be done. This needs no root rights."

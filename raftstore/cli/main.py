@@ -44,7 +44,7 @@ COMMANDS = (
     LazyCommand("bundle", "raftstore.cli.install", "Write one file for each machine, with all that its node needs."),
     LazyCommand("cert", "raftstore.cli.cert", "Issue and revoke certificates of the cluster."),
     LazyCommand("config", "raftstore.cli.config", "Check the configuration, and change the shared settings."),
-    LazyCommand("demo", "raftstore.cli.demo", "Break a cluster of three real nodes and see what it promises."),
+    LazyCommand("demo", "raftstore.cli.demo.command", "Break a cluster of three real nodes and see what it promises."),
     LazyCommand("doctor", "raftstore.cli.doctor", "Examine whether this machine can run its node."),
     LazyCommand("drain", "raftstore.cli.node", "Move all sessions off a node before you stop it."),
     LazyCommand(

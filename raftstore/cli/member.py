@@ -12,8 +12,8 @@ from raftstore.cli.output import print_progress, show, table_of
 from raftstore.cli.target import Target, api_command, slow_command
 from raftstore.config import Address
 from raftstore.config.pasted_addresses import read_address, read_public_address
-from raftstore.manage import membership
 from raftstore.manage.cluster_map import member_in
+from raftstore.manage.members import membership
 from raftstore.manage.wording import sessions_wait
 from raftstore.members import ROLES, VOTER, ClusterMap, Member, map_as_dict
 

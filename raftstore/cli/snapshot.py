@@ -14,8 +14,8 @@ from raftstore.cli.output import print_progress, show, table_of_one
 from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import Target, api_command, common_options, node_option, output_option
 from raftstore.errors import ConfigError, FormatError
-from raftstore.manage.backup import SavedState, load_backup, save_backup
-from raftstore.manage.recovery import CONFIRMATION, recover_cluster, restore_cluster
+from raftstore.manage.backup.recovery import CONFIRMATION, recover_cluster, restore_cluster
+from raftstore.manage.backup.saving import SavedState, load_backup, save_backup
 from raftstore.ops import NUMBER_MAX
 from raftstore.store.ownership.records import STATE_NAMES
 from raftstore.store.storage.wal_format import digest16

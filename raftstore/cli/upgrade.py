@@ -6,13 +6,13 @@ from collections.abc import Iterator
 
 import click
 
-from raftstore import upgrade as upgrading
 from raftstore.cli.exits import Failure
 from raftstore.cli.output import show
 from raftstore.cli.target import Target, common_options, node_option, output_option
 from raftstore.config import ClusterConfig
-from raftstore.upgrade import LogEnd, LogEndsMissing, Outcome
-from raftstore.upgrade.exchange import KEPT
+from raftstore.manage import upgrade as upgrading
+from raftstore.manage.upgrade import LogEnd, LogEndsMissing, Outcome
+from raftstore.manage.upgrade.exchange import KEPT
 
 
 @click.command()

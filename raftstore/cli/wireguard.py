@@ -12,19 +12,19 @@ from raftstore.cli.output import console, print_progress, show
 from raftstore.cli.target import Target, api_command, file_or_stdin
 from raftstore.cli.wireguard_files import export, import_
 from raftstore.cli.wireguard_table import client_table
-from raftstore.manage.wireguard import (
+from raftstore.manage.wireguard.clients import (
     add_wireguard_client,
     disable_wireguard_client,
     enable_wireguard_client,
     remove_wireguard_client,
     show_wireguard_client,
 )
-from raftstore.manage.wireguard_list import list_wireguard_clients
-from raftstore.manage.wireguard_move import move_wireguard_address, move_wireguard_client
+from raftstore.manage.wireguard.listing import list_wireguard_clients
+from raftstore.manage.wireguard.moves import move_wireguard_address, move_wireguard_client
 from raftstore.system.programs import CommandError
 from raftstore.system.time_options import Duration
-from raftstore.wireguard.clients import qr_code
-from raftstore.wireguard.roster import KEEPALIVE_S_MAX
+from raftstore.wireguard.clients.entry import qr_code
+from raftstore.wireguard.clients.roster import KEEPALIVE_S_MAX
 from raftstore.wireguard.server_files.reading import read_key_file
 
 WHITE, BLACK = 231, 232  # of the 256 colours, because a terminal's theme may give the first 16 any look

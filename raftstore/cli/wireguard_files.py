@@ -9,14 +9,14 @@ import click
 from raftstore.cli.exits import DEGRADED
 from raftstore.cli.output import print_progress, show, table_of
 from raftstore.cli.target import Target, api_command, file_or_stdin
-from raftstore.manage.wireguard_files import (
+from raftstore.manage.wireguard.server_files import (
     WireguardImport,
     WireguardPeer,
     export_wireguard_server,
     import_wireguard_clients,
     preview_wireguard_import,
 )
-from raftstore.wireguard.clients import printable
+from raftstore.wireguard.clients.entry import printable
 
 HEADINGS = ("CLIENT", "LABEL", "ALLOWED IPS", "PRESHARED KEY", "ENDPOINT", "KEEPALIVE", "STATE")
 

@@ -15,9 +15,9 @@ from raftstore.doctor.report import AS_ROOT, Check, Job, Verdict
 from raftstore.errors import ConfigError
 from raftstore.gate import find_obstacle
 from raftstore.system.programs import which
-from raftstore.wireguard import inspection
-from raftstore.wireguard.clients import read_key
-from raftstore.wireguard.inspection import Finding, Severity
+from raftstore.wireguard.clients.entry import read_key
+from raftstore.wireguard.kernel import inspection
+from raftstore.wireguard.kernel.inspection import Finding, Severity
 
 VERDICTS = {
     Severity.REFUSES: Verdict.PROBLEM,

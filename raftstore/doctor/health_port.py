@@ -8,7 +8,7 @@ from http.client import HTTPConnection, HTTPException
 
 from raftstore.doctor.report import Check, Verdict
 from raftstore.store.admin.health_port import BODIES
-from raftstore.wireguard.inspection import is_port_in_use
+from raftstore.wireguard.kernel.inspection import is_port_in_use
 
 ANSWER_TIMEOUT_S = 2.0
 _BODY_BYTES_MAX = 64

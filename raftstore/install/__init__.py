@@ -10,7 +10,7 @@ the same call goes on.
 from raftstore.install.installing import Installed, install
 from raftstore.install.machine import InstallError, Machine
 from raftstore.install.uninstalling import Uninstalled, uninstall
-from raftstore.manage.bundle_format import Bundle, BundleError, read_bundle
+from raftstore.manage.bundles.file_format import Bundle, BundleError, read_bundle
 from raftstore.service.options import RunOptions
 
 __all__ = [

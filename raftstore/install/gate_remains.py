@@ -25,8 +25,8 @@ from raftstore.install.machine import locked
 from raftstore.system import error_texts
 from raftstore.system.programs import run, which
 from raftstore.system.steps import Step
-from raftstore.wireguard import kernel
-from raftstore.wireguard.inspection import is_port_in_use
+from raftstore.wireguard.kernel import state as kernel
+from raftstore.wireguard.kernel.inspection import is_port_in_use
 
 _TUNNEL = "tunnel"
 _USES = rf"{_TUNNEL}|(?:udp|tcp)-\d+|[0-9a-f_]+_\d+"  # as `Gate` names its programs

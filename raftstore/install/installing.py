@@ -18,7 +18,7 @@ from raftstore.install.machine import InstallError, Machine, no_node_running
 from raftstore.install.record import Record, checksum, read_record, record_path
 from raftstore.install.service import Service
 from raftstore.install.staging import config_in, examine_staged, staged
-from raftstore.manage.bundle_format import CONFIG, REVOKED, SERVER_KEY, Bundle
+from raftstore.manage.bundles.file_format import CONFIG, REVOKED, SERVER_KEY, Bundle
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.progress import Progress, silent
 from raftstore.manage.views import Unanswered
@@ -26,7 +26,7 @@ from raftstore.members import WITNESS
 from raftstore.service.options import RunOptions
 from raftstore.status import Status
 from raftstore.system.steps import Step, take_steps
-from raftstore.wireguard.sysctls import present_sysctls
+from raftstore.wireguard.kernel.sysctls import present_sysctls
 
 _OF_THE_BUNDLE = ("certificate", "key")  # the checks whose problems would also harm a node that runs
 

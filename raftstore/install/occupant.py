@@ -13,7 +13,7 @@ from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.errors import StorageError
 from raftstore.install.machine import InstallError, Machine
 from raftstore.install.record import Record
-from raftstore.manage.bundle_format import AUTHORITY, CERTIFICATE, Bundle
+from raftstore.manage.bundles.file_format import AUTHORITY, CERTIFICATE, Bundle
 from raftstore.store.storage.identity import FILE_NAME, read_identity
 from raftstore.store.transport.certs import node_uri
 from raftstore.store.transport.pem import certificates_in

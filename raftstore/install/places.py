@@ -10,7 +10,7 @@ from pathlib import Path
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.install.machine import InstallError, Machine
 from raftstore.install.record import record_path
-from raftstore.manage.bundle_format import AUTHORITY, CERTIFICATE, KEY, REVOKED, SERVER_KEY
+from raftstore.manage.bundles.file_format import AUTHORITY, CERTIFICATE, KEY, REVOKED, SERVER_KEY
 from raftstore.members import WITNESS
 from raftstore.store.transport.revocations import revoked_path
 

@@ -15,14 +15,14 @@ from raftstore.doctor import Check, Report, examine
 from raftstore.errors import ConfigError, TransportError
 from raftstore.install.machine import Machine
 from raftstore.install.places import file_places
-from raftstore.manage.bundle_format import AUTHORITY, CERTIFICATE, CONFIG, KEY, SERVER_KEY, Bundle, BundleError
+from raftstore.manage.bundles.file_format import AUTHORITY, CERTIFICATE, CONFIG, KEY, SERVER_KEY, Bundle, BundleError
 from raftstore.members import WITNESS
 from raftstore.service.options import RunOptions
 from raftstore.store.transport.certs import read_revoked
 from raftstore.store.transport.pem import certificates_in, key_block_in, pem_of
 from raftstore.store.transport.tls import TlsFiles, check_files
 from raftstore.system.atomic_files import write_atomically
-from raftstore.wireguard.clients import read_key
+from raftstore.wireguard.clients.entry import read_key
 
 
 def config_in(bundle: Bundle, machine: Machine) -> ClusterConfig:

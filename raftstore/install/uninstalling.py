@@ -16,11 +16,11 @@ from raftstore.install.machine import InstallError, Machine, no_node_running
 from raftstore.install.places import directories_outside
 from raftstore.install.record import Record, read_record, record_path
 from raftstore.install.service import Service
-from raftstore.manage.bundle_format import SERVER_KEY
+from raftstore.manage.bundles.file_format import SERVER_KEY
 from raftstore.manage.progress import Progress, silent
 from raftstore.members import VOTER, WITNESS
 from raftstore.system.steps import Step, take_steps
-from raftstore.wireguard.removal import removal_steps
+from raftstore.wireguard.kernel.removal import removal_steps
 
 PORT_CLOSES_S = 3.0  # `wireguard-go` closes its port a moment after its device has gone.
 _POLL_S = 0.1

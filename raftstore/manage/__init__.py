@@ -73,15 +73,23 @@ __all__ = [
 
 # Each command imports this package, and needs only a few of its modules. So a name is imported at its first use.
 if TYPE_CHECKING:
-    from raftstore.manage.audit import AuditCheck, AuditHeads, collect_audit_heads, verify_audit
-    from raftstore.manage.audit_owner import AuditOwner, find_owner
-    from raftstore.manage.backup import SavedState, load_backup, save_backup
+    from raftstore.manage.audit.owner import AuditOwner, find_owner
+    from raftstore.manage.audit.verification import AuditCheck, AuditHeads, collect_audit_heads, verify_audit
+    from raftstore.manage.backup.recovery import Recovered, Restored, recover_cluster, restore_cluster
+    from raftstore.manage.backup.saving import SavedState, load_backup, save_backup
+    from raftstore.manage.certificates.revocation import (
+        Revoked,
+        forget_revocations,
+        revoke_certificates,
+        share_revocations,
+    )
     from raftstore.manage.cluster import Cluster
     from raftstore.manage.cluster_map import read_cluster_map
     from raftstore.manage.errors import DamagedBackupError, NoNodeAnswersError, ProcedureError, RefusedError
-    from raftstore.manage.health import Health, check_health
+    from raftstore.manage.health.check import Health, check_health
+    from raftstore.manage.health.verdict import Condition, Verdict
     from raftstore.manage.maintenance import drain_node, fail_over, transfer_leadership
-    from raftstore.manage.membership import (
+    from raftstore.manage.members.membership import (
         Added,
         Bootstrapped,
         MemberList,
@@ -95,12 +103,9 @@ if TYPE_CHECKING:
         replace_member,
         update_member,
     )
-    from raftstore.manage.recovery import Recovered, Restored, recover_cluster, restore_cluster
-    from raftstore.manage.revocation import Revoked, forget_revocations, revoke_certificates, share_revocations
     from raftstore.manage.settings import change_settings, settings_of
-    from raftstore.manage.verdict import Condition, Verdict
     from raftstore.manage.views import Row, Unanswered
-    from raftstore.manage.wireguard import (
+    from raftstore.manage.wireguard.clients import (
         NewWireguardClient,
         add_wireguard_client,
         disable_wireguard_client,
@@ -108,78 +113,78 @@ if TYPE_CHECKING:
         remove_wireguard_client,
         show_wireguard_client,
     )
-    from raftstore.manage.wireguard_files import (
+    from raftstore.manage.wireguard.listing import WireguardClient, list_wireguard_clients
+    from raftstore.manage.wireguard.moves import move_wireguard_address, move_wireguard_client
+    from raftstore.manage.wireguard.server_files import (
         WireguardImport,
         WireguardPeer,
         export_wireguard_server,
         import_wireguard_clients,
         preview_wireguard_import,
     )
-    from raftstore.manage.wireguard_list import WireguardClient, list_wireguard_clients
-    from raftstore.manage.wireguard_move import move_wireguard_address, move_wireguard_client
 else:
     _HOMES = {
-        "Added": "membership",
-        "AuditCheck": "audit",
-        "AuditHeads": "audit",
-        "AuditOwner": "audit_owner",
-        "Bootstrapped": "membership",
+        "Added": "members.membership",
+        "AuditCheck": "audit.verification",
+        "AuditHeads": "audit.verification",
+        "AuditOwner": "audit.owner",
+        "Bootstrapped": "members.membership",
         "Cluster": "cluster",
-        "Condition": "verdict",
+        "Condition": "health.verdict",
         "DamagedBackupError": "errors",
-        "Health": "health",
-        "MemberList": "membership",
-        "NewWireguardClient": "wireguard",
+        "Health": "health.check",
+        "MemberList": "members.membership",
+        "NewWireguardClient": "wireguard.clients",
         "NoNodeAnswersError": "errors",
         "ProcedureError": "errors",
-        "Recovered": "recovery",
+        "Recovered": "backup.recovery",
         "RefusedError": "errors",
-        "Removed": "membership",
-        "Updated": "membership",
-        "Restored": "recovery",
-        "Revoked": "revocation",
+        "Removed": "members.membership",
+        "Updated": "members.membership",
+        "Restored": "backup.recovery",
+        "Revoked": "certificates.revocation",
         "Row": "views",
-        "SavedState": "backup",
+        "SavedState": "backup.saving",
         "Unanswered": "views",
-        "Verdict": "verdict",
-        "WireguardClient": "wireguard_list",
-        "WireguardImport": "wireguard_files",
-        "WireguardPeer": "wireguard_files",
-        "add_member": "membership",
-        "add_wireguard_client": "wireguard",
-        "bootstrap": "membership",
+        "Verdict": "health.verdict",
+        "WireguardClient": "wireguard.listing",
+        "WireguardImport": "wireguard.server_files",
+        "WireguardPeer": "wireguard.server_files",
+        "add_member": "members.membership",
+        "add_wireguard_client": "wireguard.clients",
+        "bootstrap": "members.membership",
         "change_settings": "settings",
-        "check_health": "health",
-        "collect_audit_heads": "audit",
-        "disable_wireguard_client": "wireguard",
+        "check_health": "health.check",
+        "collect_audit_heads": "audit.verification",
+        "disable_wireguard_client": "wireguard.clients",
         "drain_node": "maintenance",
-        "enable_wireguard_client": "wireguard",
-        "export_wireguard_server": "wireguard_files",
+        "enable_wireguard_client": "wireguard.clients",
+        "export_wireguard_server": "wireguard.server_files",
         "fail_over": "maintenance",
-        "find_owner": "audit_owner",
-        "forget_revocations": "revocation",
-        "import_wireguard_clients": "wireguard_files",
-        "list_members": "membership",
-        "list_wireguard_clients": "wireguard_list",
-        "load_backup": "backup",
-        "move_wireguard_address": "wireguard_move",
-        "move_wireguard_client": "wireguard_move",
-        "preview_wireguard_import": "wireguard_files",
-        "promote_member": "membership",
+        "find_owner": "audit.owner",
+        "forget_revocations": "certificates.revocation",
+        "import_wireguard_clients": "wireguard.server_files",
+        "list_members": "members.membership",
+        "list_wireguard_clients": "wireguard.listing",
+        "load_backup": "backup.saving",
+        "move_wireguard_address": "wireguard.moves",
+        "move_wireguard_client": "wireguard.moves",
+        "preview_wireguard_import": "wireguard.server_files",
+        "promote_member": "members.membership",
         "read_cluster_map": "cluster_map",
-        "recover_cluster": "recovery",
-        "remove_member": "membership",
-        "remove_wireguard_client": "wireguard",
-        "replace_member": "membership",
-        "restore_cluster": "recovery",
-        "revoke_certificates": "revocation",
-        "save_backup": "backup",
+        "recover_cluster": "backup.recovery",
+        "remove_member": "members.membership",
+        "remove_wireguard_client": "wireguard.clients",
+        "replace_member": "members.membership",
+        "restore_cluster": "backup.recovery",
+        "revoke_certificates": "certificates.revocation",
+        "save_backup": "backup.saving",
         "settings_of": "settings",
-        "share_revocations": "revocation",
-        "show_wireguard_client": "wireguard",
+        "share_revocations": "certificates.revocation",
+        "show_wireguard_client": "wireguard.clients",
         "transfer_leadership": "maintenance",
-        "update_member": "membership",
-        "verify_audit": "audit",
+        "update_member": "members.membership",
+        "verify_audit": "audit.verification",
     }
 
     def __getattr__(name: str) -> object:

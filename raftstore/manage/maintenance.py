@@ -10,7 +10,7 @@ from raftstore.errors import InvalidArgument, Rejected
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.cluster_map import present_map
 from raftstore.manage.errors import RefusedError
-from raftstore.manage.former_members import was_removed
+from raftstore.manage.members.former_members import was_removed
 from raftstore.manage.progress import Progress, reporting, silent
 from raftstore.manage.views import best_of, lease_of
 from raftstore.manage.wording import sessions_wait

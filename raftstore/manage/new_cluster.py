@@ -12,18 +12,18 @@ from typing import Any, NamedTuple
 
 from raftstore.config import GATEWAY_TIMING, Address, ClusterConfig, WireguardTable
 from raftstore.errors import ConfigError
-from raftstore.manage.bundles import ENDING, has_own_machine, write_bundle
-from raftstore.manage.certificates import certify
+from raftstore.manage.bundles.writing import ENDING, has_own_machine, write_bundle
+from raftstore.manage.certificates.issuing import certify
 from raftstore.manage.cluster import OPERATOR
 from raftstore.manage.errors import ProcedureError
-from raftstore.manage.node_files import node_table
-from raftstore.manage.old_server import Host, check_is_enough, table_for
+from raftstore.manage.members.node_files import node_table
 from raftstore.manage.progress import Progress, silent
+from raftstore.manage.wireguard.old_server import Host, check_is_enough, table_for
 from raftstore.members import WITNESS
 from raftstore.store.storage.start_mark import StartMark, is_unused, write_mark
 from raftstore.store.transport.certs import create_ca
 from raftstore.system.disk import OsDisk
-from raftstore.wireguard.clients import new_key, public_key
+from raftstore.wireguard.clients.entry import new_key, public_key
 from raftstore.wireguard.server_files.model import Server
 
 CONFIG_NAME = "cluster.conf"

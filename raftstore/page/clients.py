@@ -14,9 +14,9 @@ from collections.abc import Collection, Iterator
 from raftstore.errors import RaftstoreError
 from raftstore.gateway_names import ADDRESS, NOWHERE
 from raftstore.manage.cluster import Cluster
-from raftstore.manage.wireguard_list import WireguardClient, list_wireguard_clients
+from raftstore.manage.wireguard.listing import WireguardClient, list_wireguard_clients
 from raftstore.page.lanes import Standing, Trail
-from raftstore.wireguard.clients import printable
+from raftstore.wireguard.clients.entry import printable
 
 CLIENTS_SHOWN_MAX = 100
 CLIENTS_FRESH_S = 5.0  # For so long one list serves all browsers,

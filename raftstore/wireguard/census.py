@@ -9,8 +9,8 @@ from raftstore.errors import Unavailable
 from raftstore.gateway.loops import Loops
 from raftstore.status import GatewayStatus
 from raftstore.store.node.node import Node
-from raftstore.wireguard.clients import DISABLED
-from raftstore.wireguard.device import Peer
+from raftstore.wireguard.clients.entry import DISABLED
+from raftstore.wireguard.kernel.device import Peer
 
 STATES = ("connected", "idle", "never_seen", "refused", "disabled")
 

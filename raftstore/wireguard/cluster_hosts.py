@@ -8,8 +8,8 @@ from ipaddress import ip_address
 from raftstore.config import Address, WireguardTable
 from raftstore.errors import Unavailable
 from raftstore.store.node.node import Node
-from raftstore.wireguard import kernel
-from raftstore.wireguard.names import Names
+from raftstore.wireguard.kernel import state as kernel
+from raftstore.wireguard.resolver import Names
 
 
 class ClusterHosts:

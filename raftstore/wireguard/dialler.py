@@ -13,8 +13,8 @@ from dataclasses import dataclass, replace
 
 from raftstore.config import Address
 from raftstore.gateway.installed import DialledEndpoint
-from raftstore.wireguard.device import Peer
-from raftstore.wireguard.names import Names
+from raftstore.wireguard.kernel.device import Peer
+from raftstore.wireguard.resolver import Names
 
 FIRST_ANSWER_S = 5.0  # how long a client that has arrived may take to answer at the first place
 DIAL_EVERY_S = 15.0

@@ -26,16 +26,16 @@ from raftstore.gateway.loops import COMPARE_S
 from raftstore.store.node.node import Node
 from raftstore.system.programs import CommandError, run
 from raftstore.types import Session
-from raftstore.wireguard import inspection
-from raftstore.wireguard.batches import Batches
 from raftstore.wireguard.census import Census
-from raftstore.wireguard.clients import CLIENTS
+from raftstore.wireguard.clients.entry import CLIENTS
 from raftstore.wireguard.cluster_hosts import ClusterHosts
-from raftstore.wireguard.device import AGAIN_AFTER_S, AT_ONCE, Peer, usable_endpoint
 from raftstore.wireguard.dialler import Dialler
-from raftstore.wireguard.findings import Finding, Severity
-from raftstore.wireguard.kernel import has_link
-from raftstore.wireguard.modes import side_of
+from raftstore.wireguard.kernel import inspection
+from raftstore.wireguard.kernel.batches import Batches
+from raftstore.wireguard.kernel.device import AGAIN_AFTER_S, AT_ONCE, Peer, usable_endpoint
+from raftstore.wireguard.kernel.findings import Finding, Severity
+from raftstore.wireguard.kernel.state import has_link
+from raftstore.wireguard.modes.sides import side_of
 
 RESTORE_EVERY_S = 5
 INSPECT_EVERY_S = 5

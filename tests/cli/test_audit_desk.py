@@ -11,7 +11,7 @@ import pytest
 from raftstore import manage
 from raftstore.client import RequestFailed
 from raftstore.errors import InvalidArgument, Unavailable
-from raftstore.manage import audit_trails
+from raftstore.manage.audit import trails as audit_trails
 from raftstore.store.admin import audit_files
 from raftstore.store.audit.files import archive_files
 from raftstore.store.audit.read import list_files

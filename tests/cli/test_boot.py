@@ -14,15 +14,15 @@ import pytest
 
 from jepsen_like.tunnel.user import wait_until
 from raftstore import Binding, Node, local
-from raftstore.demo.devices import make_device, why_no_tunnel
-from raftstore.demo.namespace import Namespace
 from raftstore.errors import TransportError
 from raftstore.local import CONFIG_NAME, LocalProcesses, free_ports, python_environment
 from raftstore.service import boot
 from raftstore.store.transport.certs import BACKDATE, Issued, issue_node
 from raftstore.system import programs
 from raftstore.system.programs import which
-from raftstore.wireguard.clients import new_key
+from raftstore.testing.devices import make_device, why_no_tunnel
+from raftstore.testing.namespace import Namespace
+from raftstore.wireguard.clients.entry import new_key
 
 UNIT = Path(__file__).parents[2] / "deploy" / "raftstore@.service"
 LATE = "192.0.2.1"

@@ -11,10 +11,10 @@ from click.testing import CliRunner
 from rich.console import Console
 
 from jepsen_like.cluster.namespaces import why_no_namespaces
-from raftstore.cli import demo as command
+from raftstore.cli.demo import command
+from raftstore.cli.demo.scenes import DemoFailed, Promise, Stage, Watcher
 from raftstore.cli.main import main
-from raftstore.demo import devices
-from raftstore.demo.scenes import DemoFailed, Promise, Stage, Watcher
+from raftstore.testing import devices
 
 PATIENCE_S = 120.0
 NODES = ("vpn-1", "vpn-2", "vpn-3")
@@ -37,7 +37,7 @@ def test_wireguard(monkeypatch: pytest.MonkeyPatch) -> None:
     """Real gateways and a real client keep all promises."""
     if why := devices.why_no_tunnel() or why_no_namespaces():
         pytest.skip(why)
-    monkeypatch.setattr("raftstore.demo.scenes.WAIT_S", PATIENCE_S)
+    monkeypatch.setattr("raftstore.cli.demo.scenes.WAIT_S", PATIENCE_S)
     monkeypatch.setattr("raftstore.local.READY_WAIT_S", PATIENCE_S)
     result = CliRunner().invoke(main, ["demo", "--wireguard"])
     assert result.exit_code == 0, result.output

@@ -18,7 +18,7 @@ from raftstore.cli.target import Target
 from raftstore.config import ClusterConfig
 from raftstore.errors import ChangeUnknown
 from raftstore.manage import progress
-from raftstore.manage.node_files import forget, prepare
+from raftstore.manage.members.node_files import forget, prepare
 from raftstore.members import LEARNER, VOTER, WITNESS, ClusterMap, Member
 from raftstore.service.process import _notify_when_ready
 from raftstore.store.transport.tls import TlsFiles, check_files

@@ -4,7 +4,7 @@ import pytest
 
 from raftstore.config import Address, ClusterConfig
 from raftstore.manage import Cluster
-from raftstore.manage.changed_node import plan_change, write_change
+from raftstore.manage.members.changed_node import plan_change, write_change
 from tests.support.fake_cluster import CONFIG, cli
 from tests.support.fake_node import first_map
 

@@ -11,8 +11,8 @@ from raftstore.cli.target import Target
 from raftstore.config import ClusterConfig
 from raftstore.doctor.certificates import check_certificates
 from raftstore.doctor.report import Verdict
-from raftstore.manage import rotation
-from raftstore.manage.node_files import prepare
+from raftstore.manage.certificates import rotation
+from raftstore.manage.members.node_files import prepare
 from raftstore.members import Member
 from raftstore.store.audit.heads import read_heads, sign_head
 from raftstore.store.transport.certs import create_ca

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftstore.cli.target import Target
-from raftstore.manage.node_files import forget
+from raftstore.manage.members.node_files import forget
 from raftstore.store.transport import certs
 from raftstore.store.transport.certs import OPERATOR, Issued, create_ca, issue_client, issue_node
 from raftstore.store.transport.tls import TlsContexts, TlsFiles, certificates_in, short

@@ -14,8 +14,8 @@ from raftstore.client import Client
 from raftstore.config import ClusterConfig
 from raftstore.config.tables import AuditTable
 from raftstore.errors import Unavailable
-from raftstore.manage import recovery
-from raftstore.manage.backup import stopped_node
+from raftstore.manage.backup import recovery
+from raftstore.manage.backup.saving import stopped_node
 from raftstore.members import Member, read_map_entry
 from raftstore.store.audit.read import read_events
 from raftstore.store.audit.trail import AuditTrail
@@ -186,7 +186,7 @@ def test_a_log_of_a_newer_level_is_not_read(conf, monkeypatch):
     store.set_hard_state(HardState(1, None))
     store.append([(b"\x02" + entries()[0], 1, 1)])
     store.close()
-    monkeypatch.setattr("raftstore.manage.backup.LEVEL_MAX", 0)
+    monkeypatch.setattr("raftstore.manage.backup.saving.LEVEL_MAX", 0)
     refused = cli("recover", "--node", "vpn-1", "-c", str(conf))
     assert "uses protocol level 1, but this release knows only level 0" in refused.stderr
     assert refused.exit_code == 1 and [path.name for path in directory.parent.iterdir()] == ["vpn-1"]
@@ -217,7 +217,7 @@ def test_a_backup_of_another_release_is_not_called_damaged(conf, saved, version,
 
 
 def test_a_backup_of_a_newer_level_is_not_restored(conf, saved, monkeypatch):
-    monkeypatch.setattr("raftstore.manage.backup.LEVEL_MAX", 0)
+    monkeypatch.setattr("raftstore.manage.backup.saving.LEVEL_MAX", 0)
     refused = cli("snapshot", "restore", str(saved), "--node", "vpn-1", "-c", str(conf))
     assert refused.exit_code == 1 and "uses protocol level 1, but this release knows only level 0" in refused.stderr
     assert sorted(conf.parent.iterdir()) == [conf, saved]

@@ -21,11 +21,13 @@ from raftstore.config import GATEWAY_TIMING, ClusterConfig
 from raftstore.errors import Rejected
 from raftstore.gateway import NOWHERE
 from raftstore.gateway_names import ADDRESS
-from raftstore.manage import wireguard, wireguard_list, wireguard_move
+from raftstore.manage.wireguard import clients as wireguard
+from raftstore.manage.wireguard import listing as wireguard_list
+from raftstore.manage.wireguard import moves as wireguard_move
 from raftstore.types import Binding, Reason, Session, SessionState
-from raftstore.wireguard import clients
-from raftstore.wireguard.clients import CLIENTS, DISABLED, ClientEntry, clients_in
-from raftstore.wireguard.sealing import Seal
+from raftstore.wireguard.clients import entry as clients
+from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry, clients_in
+from raftstore.wireguard.clients.preshared_keys import Seal
 from tests.support.fake_cluster import cli
 from tests.support.fake_node import first_map
 

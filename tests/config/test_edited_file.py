@@ -13,7 +13,7 @@ from raftstore.config import ClusterConfig
 from raftstore.config.file import ConfigFile
 from raftstore.errors import ConfigError
 from raftstore.manage.cluster import Cluster
-from raftstore.manage.node_files import check_new, forget, prepare
+from raftstore.manage.members.node_files import check_new, forget, prepare
 from raftstore.members import Member
 from tests.support.editors import ENCODINGS, as_edited
 

@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 
 from raftstore import ClusterConfig
-from raftstore.demo.devices import why_no_tunnel
-from raftstore.demo.namespace import Namespace
 from raftstore.doctor import Report, Verdict, examine, kernel
 from raftstore.local import temporary_directory, write_cluster, write_config
 from raftstore.system import programs
-from raftstore.wireguard.clients import new_key
+from raftstore.testing.devices import why_no_tunnel
+from raftstore.testing.namespace import Namespace
+from raftstore.wireguard.clients.entry import new_key
 from tests.doctor.test_examine import problems, saying
 
 NETWORK = """

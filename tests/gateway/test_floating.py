@@ -11,8 +11,8 @@ from raftstore import Unavailable, local_cluster
 from raftstore.gateway import announcement, floating
 from raftstore.gateway.floating import Floating
 from raftstore.gateway_names import ADDRESS
-from raftstore.manage.remarks import remarks
-from raftstore.manage.verdict import Condition, verdict
+from raftstore.manage.health.remarks import remarks
+from raftstore.manage.health.verdict import Condition, verdict
 from tests.support.data_path import (
     PATIENCE_S,
     POLL_S,

@@ -8,7 +8,7 @@ import pytest
 
 from raftstore import local_cluster
 from raftstore.gateway import guard, health
-from raftstore.manage.verdict import verdict
+from raftstore.manage.health.verdict import verdict
 from raftstore.manage.views import rows
 from tests.support.data_path import TIMING, DataPath, gateways
 from tests.support.waiting import until

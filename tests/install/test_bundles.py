@@ -13,9 +13,9 @@ import tarfile
 import pytest
 
 from raftstore.install import BundleError, read_bundle
-from raftstore.manage.bundle_format import ARCHIVE_BYTES_MAX, armoured, pack
+from raftstore.manage.bundles.file_format import ARCHIVE_BYTES_MAX, armoured, pack
 from raftstore.manage.cluster import Cluster
-from raftstore.manage.node_files import forget
+from raftstore.manage.members.node_files import forget
 from tests.support.fake_cluster import cli
 
 HOSTS = ("--host", "10.0.0.1", "--host", "10.0.0.2", "--witness", "10.0.0.9")  # Nothing here sends to them.

@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 
 from raftstore.config import ClusterConfig
-from raftstore.demo.network import CLIENTS, PORT, SHARED
 from raftstore.gate import FOR_GOOD, Gate
 from raftstore.install import InstallError
 from raftstore.install.uninstalling import clear_kernel
 from raftstore.system.clock import SystemClock
 from raftstore.system.programs import which
-from raftstore.wireguard.clients import new_key, public_key
-from raftstore.wireguard.sysctls import present_sysctls
+from raftstore.testing.network import CLIENTS, PORT, SHARED
+from raftstore.wireguard.clients.entry import new_key, public_key
+from raftstore.wireguard.kernel.sysctls import present_sysctls
 from tests.wireguard.conftest import made_site
 
 PLAIN = ClusterConfig.from_dict({"cluster": "vpn", "node": [{"id": "vpn-1", "peer": "10.20.0.1:7000"}]})

@@ -11,7 +11,7 @@ import subprocess
 import pytest
 
 from raftstore.local import LocalProcesses
-from raftstore.manage.recovery import CONFIRMATION
+from raftstore.manage.backup.recovery import CONFIRMATION
 from tests.integration.real_waiting import WAIT_S, binding, created, until
 from tests.support import prepared
 

@@ -7,8 +7,8 @@ import pytest
 from raftstore import Binding, manage
 from raftstore.config import ClusterConfig
 from raftstore.local import local_cluster
-from raftstore.manage import recovery
-from raftstore.manage.backup import stopped_node
+from raftstore.manage.backup import recovery
+from raftstore.manage.backup.saving import stopped_node
 from raftstore.members import CLIENT_ADDRESSES, Member
 from raftstore.store.ownership import Machine
 from raftstore.store.ownership.snapshot import FrozenState

@@ -94,7 +94,7 @@ def test_without_a_majority_the_file_counts_and_is_committed_later(run, monkeypa
         await site.stop("vpn-2", "vpn-3")
         await until(lambda: site.nodes["vpn-1"].status()["leader"] is None)
         with monkeypatch.context() as patch:
-            patch.setattr("raftstore.manage.revocation.REVOKE_RETRY_MAX_S", 0)
+            patch.setattr("raftstore.manage.certificates.revocation.REVOKE_RETRY_MAX_S", 0)
             told = await site.type("cert", "revoke", "alice", "vpn-2", "vpn-3")
             assert told.exit_code == 0 and "NOT confirmed" in told.stdout and "Copy it to all nodes" in told.stdout
         assert await site.refusing("operator") == []

@@ -6,8 +6,8 @@ from contextlib import asynccontextmanager
 import pytest
 
 from raftstore import Binding, RaftstoreError, SessionState, local_cluster
-from raftstore.manage.remarks import remarks
-from raftstore.manage.verdict import Condition, verdict
+from raftstore.manage.health.remarks import remarks
+from raftstore.manage.health.verdict import Condition, verdict
 from tests.support.waiting import until
 
 HOME = Binding("t1", "udp", "198.51.100.7:51820")

@@ -7,7 +7,7 @@ import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-from raftstore.demo.network import INSIDE
+from raftstore.testing.network import INSIDE
 from tests.released.api import PATIENCE_S, until
 
 BLOCK_BYTES = 16_384

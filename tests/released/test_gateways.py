@@ -6,8 +6,8 @@ import re
 import pytest
 
 from jepsen_like.tunnel.user import why_no_laboratory
-from raftstore.demo.devices import make_device
-from raftstore.demo.network import CLIENTS, INNER_NETWORKS, SHARED, Network
+from raftstore.testing.devices import make_device
+from raftstore.testing.network import CLIENTS, INNER_NETWORKS, SHARED, Network
 from tests.released import audit_files
 from tests.released.api import PATIENCE_S, until
 from tests.released.cluster import SETTINGS, Cluster
@@ -23,7 +23,7 @@ REPLACED_LINES = re.compile(r"(?m)^(api = |\[timing\]|lease_ttl_ms = |election_t
 def network(monkeypatch):
     if why := why_no_laboratory():
         pytest.skip(why)
-    monkeypatch.setattr("raftstore.demo.namespace.READY_WAIT_S", PATIENCE_S)
+    monkeypatch.setattr("raftstore.testing.namespace.READY_WAIT_S", PATIENCE_S)
     with contextlib.closing(Network(gateways=3)) as made:
         yield made
 

@@ -1,7 +1,7 @@
 """A whole Raft cluster in memory, with virtual time, seeded randomness, and disks and links that obey the test.
 
-It uses only the ports of `raftstore.store.raft` and the names that a node shows. Each message has the bytes that production
-sends and passes the same outbox. A crash loses everything that was not durable.
+It uses only the ports of `raftstore.store.raft` and the names that a node shows. Each message has the bytes that
+production sends and passes the same outbox. A crash loses everything that was not durable.
 """
 
 from __future__ import annotations

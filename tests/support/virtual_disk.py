@@ -1,7 +1,7 @@
 """The storage of one node in the virtual cluster. After a crash only the durable parts of it are left.
 
-It holds a log, a hard state and a snapshot, and replaces `raftstore.store.storage` and the node's own code for snapshots
-(`SnapshotStore`). Jobs become durable in order, about `sync_ms` after the last one.
+It holds a log, a hard state and a snapshot, and replaces `raftstore.store.storage` and the node's own code for
+snapshots (`SnapshotStore`). Jobs become durable in order, about `sync_ms` after the last one.
 """
 
 from __future__ import annotations

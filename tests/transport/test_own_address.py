@@ -8,9 +8,9 @@ import socket
 
 import pytest
 
-from raftstore.demo.namespace import Namespace
 from raftstore.store.transport.interfaces import Endpoint
 from raftstore.system import programs
+from raftstore.testing.namespace import Namespace
 from tests.support.links import QUICK, Pki, make, running
 from tests.support.waiting import until
 

@@ -17,11 +17,11 @@ import termios
 from pathlib import Path
 
 from jepsen_like.tunnel.user import ARRIVES_S, SERVER, wait_until
-from raftstore.demo.devices import make_device
-from raftstore.demo.namespace import Namespace
-from raftstore.demo.network import PORT
 from raftstore.gateway.api import parts_of
-from raftstore.wireguard import clients
+from raftstore.testing.devices import make_device
+from raftstore.testing.namespace import Namespace
+from raftstore.testing.network import PORT
+from raftstore.wireguard.clients import entry as clients
 from tests.wireguard.rig import Gateway, sh
 
 VIRTUAL_IP = "10.0.0.10"

@@ -15,10 +15,10 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 from raftstore import install
-from raftstore.demo.namespace import Namespace
 from raftstore.local import python_environment
 from raftstore.system import error_texts
 from raftstore.system.programs import run
+from raftstore.testing.namespace import Namespace
 from tests.support.prepared import PreparedProcess
 
 PUBLIC, WEB, PRINTER, ROUTER = "203.0.113.1", "203.0.113.80", "192.168.7.2", "10.0.0.254"

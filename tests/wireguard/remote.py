@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 from jepsen_like.tunnel.user import SERVER, received, udp, wait_until
-from raftstore.demo.devices import make_device
-from raftstore.demo.namespace import Namespace
-from raftstore.demo.network import INNER_NETWORKS, INSIDE, PORT, SERVER_KEY, SHARED
-from raftstore.wireguard import clients
-from raftstore.wireguard.sealing import Seal
+from raftstore.testing.devices import make_device
+from raftstore.testing.namespace import Namespace
+from raftstore.testing.network import INNER_NETWORKS, INSIDE, PORT, SERVER_KEY, SHARED
+from raftstore.wireguard.clients import entry as clients
+from raftstore.wireguard.clients.preshared_keys import Seal
 from tests.wireguard.rig import Gateway, sh
 
 ADDRESSES = ("10.20.128.2", "fd02::8:2")

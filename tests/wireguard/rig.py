@@ -18,16 +18,16 @@ from jepsen_like.tunnel.user import (
 )
 from raftstore import Binding, Node, Session, SessionState
 from raftstore.config import WireguardTable
-from raftstore.demo.devices import make_device
-from raftstore.demo.network import CLIENTS, PORT, SERVER_KEY, SHARED, Namespace, Network
 from raftstore.gateway.installed import InstalledClient
 from raftstore.local import loopback_nodes, write_config
 from raftstore.system.programs import run
-from raftstore.wireguard import clients
-from raftstore.wireguard.device import Peer
+from raftstore.testing.devices import make_device
+from raftstore.testing.network import CLIENTS, PORT, SERVER_KEY, SHARED, Namespace, Network
+from raftstore.wireguard.clients import entry as clients
 from raftstore.wireguard.gateway import WireguardGateway
-from raftstore.wireguard.source_routes import SourceRoutes
-from raftstore.wireguard.virtual_ip import SharedIp
+from raftstore.wireguard.kernel.device import Peer
+from raftstore.wireguard.kernel.source_routes import SourceRoutes
+from raftstore.wireguard.kernel.virtual_ip import SharedIp
 
 T = TypeVar("T")
 Part = TypeVar("Part", "Gateway", "User", "SlowPath")

@@ -6,15 +6,15 @@ import pytest
 
 from jepsen_like.tunnel.user import SERVER, received, udp, wait_until
 from raftstore.config import Address
-from raftstore.demo.network import INSIDE, PORT, SERVER_KEY, SHARED
 from raftstore.gate import BpfDeniedError
 from raftstore.gateway.api import parts_of
 from raftstore.gateway.installed import DialledEndpoint
 from raftstore.system import bpf
-from raftstore.wireguard import balanced_path, standby
-from raftstore.wireguard.clients import ClientEntry, new_key
-from raftstore.wireguard.device import Device, Peer
-from raftstore.wireguard.sealing import Seal
+from raftstore.testing.network import INSIDE, PORT, SERVER_KEY, SHARED
+from raftstore.wireguard.clients.entry import ClientEntry, new_key
+from raftstore.wireguard.clients.preshared_keys import Seal
+from raftstore.wireguard.kernel.device import Device, Peer
+from raftstore.wireguard.modes import balanced_path, standby
 from tests.wireguard.conftest import made_site
 from tests.wireguard.messages import INITIATION, RESPONSE, forged_data, next_message
 from tests.wireguard.remote import ADDRESSES, LISTENS, Remote, some_key

@@ -6,9 +6,9 @@ from http.client import HTTPConnection
 import pytest
 
 from jepsen_like.tunnel.user import wait_until, why_no_laboratory
-from raftstore.demo.network import SHARED, Site
-from raftstore.manage.wireguard import change_table
-from raftstore.wireguard import clients
+from raftstore.manage.wireguard.clients import change_table
+from raftstore.testing.network import SHARED, Site
+from raftstore.wireguard.clients import entry as clients
 from tests.support.waiting import BUSY_TIMING
 from tests.wireguard.remote import Remote
 from tests.wireguard.rig import sh

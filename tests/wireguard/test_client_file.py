@@ -3,8 +3,8 @@
 import pytest
 
 from raftstore.config import WireguardTable
-from raftstore.wireguard.client_file import allowed_ips
-from raftstore.wireguard.clients import ClientEntry
+from raftstore.wireguard.clients.client_file import allowed_ips
+from raftstore.wireguard.clients.entry import ClientEntry
 
 RANGE = "10.8.0.0/24"
 

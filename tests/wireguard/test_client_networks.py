@@ -8,10 +8,10 @@ import pytest
 
 from jepsen_like.tunnel.user import SERVER, received, udp, wait_until
 from raftstore.config import Address
-from raftstore.demo.network import INSIDE, PORT
 from raftstore.gate import Gate
 from raftstore.system.programs import CommandError
-from raftstore.wireguard.clients import ClientEntry
+from raftstore.testing.network import INSIDE, PORT
+from raftstore.wireguard.clients.entry import ClientEntry
 from tests.wireguard.remote import ADDRESSES, Remote, some_key, talk
 from tests.wireguard.rig import sh
 

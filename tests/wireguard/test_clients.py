@@ -8,7 +8,7 @@ import pytest
 
 from raftstore.errors import InvalidArgument
 from raftstore.system.programs import CommandError, run
-from raftstore.wireguard import clients
+from raftstore.wireguard.clients import entry as clients
 
 # The example of RFC 7748, section 6.1
 ALICE_PRIVATE = "dwdtCnMYpX08FsFyUbJmRd9ML4frwJkqsXf7pR25LCo="

@@ -23,12 +23,12 @@ from jepsen_like.tunnel.user import (
     udp,
     wait_until,
 )
-from raftstore.demo.network import INSIDE, PORT, SERVER_KEY, SHARED, Namespace
 from raftstore.system.programs import CommandError, run, which
-from raftstore.wireguard import clients
-from raftstore.wireguard.device import AT_ONCE, Device, Peer
+from raftstore.testing.network import INSIDE, PORT, SERVER_KEY, SHARED, Namespace
+from raftstore.wireguard.clients import entry as clients
 from raftstore.wireguard.gateway import PINGS
-from raftstore.wireguard.kernel import has_link, links
+from raftstore.wireguard.kernel.device import AT_ONCE, Device, Peer
+from raftstore.wireguard.kernel.state import has_link, links
 from tests.wireguard.rig import Site
 
 # --- clients that move -----------------------------------------------------------------------------------------------

@@ -11,12 +11,12 @@ import pytest
 
 from jepsen_like.tunnel.user import ARRIVES_S
 from raftstore.config import WireguardTable
-from raftstore.demo.network import INSIDE
 from raftstore.system.programs import which
-from raftstore.wireguard import inspection
-from raftstore.wireguard.findings import Severity
-from raftstore.wireguard.firewall.checks import findings_in
-from raftstore.wireguard.firewall.iptables import parse_table
+from raftstore.testing.network import INSIDE
+from raftstore.wireguard.kernel import inspection
+from raftstore.wireguard.kernel.findings import Severity
+from raftstore.wireguard.kernel.firewall.checks import findings_in
+from raftstore.wireguard.kernel.firewall.iptables import parse_table
 
 PAGE = Path(__file__).parents[2] / "docs" / "firewalls.md"
 # Each host has its own mounts, so ufw works on a copy of its files.

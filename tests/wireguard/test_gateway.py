@@ -14,9 +14,9 @@ from jepsen_like.tunnel.traffic import Traffic
 from jepsen_like.tunnel.user import User, why_no_laboratory
 from raftstore import RaftstoreError
 from raftstore.client import Client
-from raftstore.demo.network import PORT, SHARED, Site
-from raftstore.manage.wireguard import change_table
-from raftstore.wireguard import clients
+from raftstore.manage.wireguard.clients import change_table
+from raftstore.testing.network import PORT, SHARED, Site
+from raftstore.wireguard.clients import entry as clients
 from tests.support.waiting import BUSY_TIMING
 
 PATIENCE_S = 60.0

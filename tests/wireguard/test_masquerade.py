@@ -5,12 +5,12 @@ from dataclasses import replace
 import pytest
 
 from jepsen_like.tunnel.user import SERVER, received, udp, wait_until
-from raftstore.demo.devices import make_device
-from raftstore.demo.network import INNER_NETWORKS, INSIDE, PORT, SHARED
 from raftstore.system.programs import CommandError
-from raftstore.wireguard import masquerade
-from raftstore.wireguard.clients import configuration, new_key, public_key
-from raftstore.wireguard.masquerade import check_masquerade, restore_masquerade
+from raftstore.testing.devices import make_device
+from raftstore.testing.network import INNER_NETWORKS, INSIDE, PORT, SHARED
+from raftstore.wireguard.clients.entry import configuration, new_key, public_key
+from raftstore.wireguard.kernel import masquerade
+from raftstore.wireguard.kernel.masquerade import check_masquerade, restore_masquerade
 from tests.wireguard.rig import sh
 
 CHANGED = ["the nftables table inet raftstore-wg0"]

@@ -14,7 +14,7 @@ from jepsen_like.tunnel.user import ARRIVES_S, received, udp, wait_until, why_no
 from raftstore.manage import Cluster
 from raftstore.manage.views import answers
 from raftstore.system.programs import which
-from raftstore.wireguard.clients import CLIENTS, ClientEntry, new_key, new_preshared_key, public_key
+from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry, new_key, new_preshared_key, public_key
 from tests.wireguard.office import NODES, PRINTER, PUBLIC, ROUTER, WEB, Office
 
 GUIDE = Path(__file__).parents[2] / "docs" / "move-in.md"

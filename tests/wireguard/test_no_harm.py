@@ -6,10 +6,11 @@ import socket
 import pytest
 
 from jepsen_like.tunnel.user import received, udp, wait_until
-from raftstore.demo.devices import make_device
-from raftstore.demo.network import INSIDE, PORT, SERVER_KEY, SHARED
 from raftstore.system.programs import CommandError, NotReadyYet, run
-from raftstore.wireguard import clients, inspection
+from raftstore.testing.devices import make_device
+from raftstore.testing.network import INSIDE, PORT, SERVER_KEY, SHARED
+from raftstore.wireguard.clients import entry as clients
+from raftstore.wireguard.kernel import inspection
 from tests.wireguard.rig import sh
 
 NEAR = ("203.0.113.201", "fd01::201")

@@ -7,13 +7,13 @@ import subprocess
 import threading
 
 from jepsen_like.tunnel.user import SERVER, received, udp, wait_until
-from raftstore.demo.network import SERVER_KEY
 from raftstore.store.admin.metrics import ApiMetrics
 from raftstore.system.programs import CommandError
+from raftstore.testing.network import SERVER_KEY
 from raftstore.types import Table
-from raftstore.wireguard import clients
-from raftstore.wireguard.clients import ClientEntry
-from raftstore.wireguard.sealing import Seal
+from raftstore.wireguard.clients import entry as clients
+from raftstore.wireguard.clients.entry import ClientEntry
+from raftstore.wireguard.clients.preshared_keys import Seal
 from tests.wireguard.remote import LISTENS, Remote, some_key
 from tests.wireguard.rig import sh
 
@@ -156,7 +156,7 @@ def test_a_client_that_falls_silent_is_dialled_again_and_keeps_its_counters(lone
     client.come_to(gateway, f"{NEAR}:{LISTENS}")
     client.talk_to(lone.net.inside)
     before = gateway.peers()[client.key]
-    monkeypatch.setattr("raftstore.wireguard.device.HANDSHAKE_EVERY_S", -1)
+    monkeypatch.setattr("raftstore.wireguard.kernel.device.HANDSHAKE_EVERY_S", -1)
     with udp(client.host, NEAR, 4001) as new_place:
         poll_until(gateway, lambda: received(new_place))
     after = gateway.peers()[client.key]

@@ -6,11 +6,11 @@ import logging
 import pytest
 
 from jepsen_like.tunnel.user import behind_nat, udp, wait_until
-from raftstore.demo.network import INSIDE, PORT, SHARED
 from raftstore.system.programs import which
-from raftstore.wireguard import clients
-from raftstore.wireguard.answers import UNANSWERED_LOOKS
+from raftstore.testing.network import INSIDE, PORT, SHARED
+from raftstore.wireguard.clients import entry as clients
 from raftstore.wireguard.gateway import PINGS
+from raftstore.wireguard.kernel.answers import UNANSWERED_LOOKS
 from tests.wireguard.rig import sh
 
 STATE = """

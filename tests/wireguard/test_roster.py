@@ -5,9 +5,9 @@ import pytest
 from raftstore.config import ClusterConfig
 from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.system.programs import CommandError
-from raftstore.wireguard import roster as roster_module
-from raftstore.wireguard.clients import CLIENTS, DISABLED, ClientEntry, free_addresses, new_key, printable
-from raftstore.wireguard.roster import Roster, check_level
+from raftstore.wireguard.clients import roster as roster_module
+from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry, free_addresses, new_key, printable
+from raftstore.wireguard.clients.roster import Roster, check_level
 from tests.support.fake_node import first_map
 
 SERVER, ALICE, BOB, NEW = (new_key() for _ in range(4))

@@ -5,8 +5,8 @@ from base64 import b64decode, b64encode
 import pytest
 
 from raftstore.system.programs import CommandError
-from raftstore.wireguard.clients import new_key, public_key
-from raftstore.wireguard.sealing import Seal
+from raftstore.wireguard.clients.entry import new_key, public_key
+from raftstore.wireguard.clients.preshared_keys import Seal
 
 SERVER, CLIENT, PRESHARED = new_key(), public_key(new_key()), new_key()
 

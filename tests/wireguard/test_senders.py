@@ -9,11 +9,11 @@ import pytest
 
 from jepsen_like.tunnel.user import udp, wait_until
 from raftstore.config import Address
-from raftstore.demo.network import PORT
 from raftstore.gate import Gate
 from raftstore.system.clock import SystemClock
-from raftstore.wireguard import senders
-from raftstore.wireguard.senders import SenderWatch
+from raftstore.testing.network import PORT
+from raftstore.wireguard.kernel import senders
+from raftstore.wireguard.kernel.senders import SenderWatch
 from tests.wireguard.messages import next_message
 
 GATEWAY = {4: "203.0.113.1", 6: "fd01::1"}
@@ -104,7 +104,9 @@ def test_it_hears_nothing_behind_a_shut_gate(scene):
 
 def test_the_capabilities_of_the_systemd_unit_are_enough(lone):
     """Without CAP_PERFMON the kernel's verifier is stricter."""
-    program = f"from raftstore.wireguard.senders import SenderWatch; SenderWatch('outer', {PORT}).close(); print('ok')"
+    program = (
+        f"from raftstore.wireguard.kernel.senders import SenderWatch; SenderWatch('outer', {PORT}).close(); print('ok')"
+    )
     assert (
         lone.first.sh(f'setpriv --bounding-set -all,+net_admin,+net_raw,+bpf {sys.executable} -c "{program}"') == "ok\n"
     )

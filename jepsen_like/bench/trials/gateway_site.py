@@ -25,12 +25,12 @@ from typing import TypeVar
 from jepsen_like.bench.caller_process import BenchFailed
 from jepsen_like.tunnel import waiting
 from jepsen_like.tunnel.site import LabSite, Setup
-from raftstore.demo.network import CLIENTS, PORT, SERVER_KEY, SIDES, Network
 from raftstore.gateway import ASLEEP
 from raftstore.local import CONFIG_NAME, dies_with_parent, python_environment
 from raftstore.system.programs import run
+from raftstore.testing.network import CLIENTS, PORT, SERVER_KEY, SIDES, Network
 from raftstore.types import Binding
-from raftstore.wireguard.clients import new_key, public_key
+from raftstore.wireguard.clients.entry import new_key, public_key
 
 T = TypeVar("T")
 

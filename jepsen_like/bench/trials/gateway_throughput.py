@@ -13,11 +13,11 @@ from typing import Any
 
 from jepsen_like.bench.caller_process import BenchFailed
 from jepsen_like.bench.trials.gateway_site import GatewaySite, client_address, client_name, output_of, until
-from raftstore.demo.devices import make_device
-from raftstore.demo.namespace import wait_started
-from raftstore.demo.network import INNER_NETWORKS, INSIDE, SERVER_KEY
 from raftstore.local import ChildProcess
-from raftstore.wireguard import clients
+from raftstore.testing.devices import make_device
+from raftstore.testing.namespace import wait_started
+from raftstore.testing.network import INNER_NETWORKS, INSIDE, SERVER_KEY
+from raftstore.wireguard.clients import entry as clients
 
 IPERF = "iperf3"
 WARM_UP_S = 1  # which iperf3 leaves out

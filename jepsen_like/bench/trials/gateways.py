@@ -22,10 +22,10 @@ from jepsen_like.bench.trials.gateway_site import CLIENTS_MAX, GatewaySite, clie
 from jepsen_like.bench.trials.gateway_throughput import IPERF, gate_cost
 from jepsen_like.cluster.namespaces import why_no_namespaces
 from raftstore.config.tables import FLOATING, SHARED
-from raftstore.demo.devices import UserspaceDevice, implementation, why_no_tunnel
-from raftstore.demo.network import SERVER_KEY
 from raftstore.system.programs import which
-from raftstore.wireguard.clients import CLIENTS, ClientEntry, new_key, public_key
+from raftstore.testing.devices import UserspaceDevice, implementation, why_no_tunnel
+from raftstore.testing.network import SERVER_KEY
+from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry, new_key, public_key
 
 MODES = (SHARED, FLOATING)
 MEASUREMENTS = ("import", "rest", "list", "add", "change", "takeover", "gate")  # in the order in which they are made

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from raftstore.wireguard.clients import printable
+from raftstore.wireguard.clients.entry import printable
 
 HIDDEN = "(hidden)"
 SHOWN_CHARS_MAX = 200  # of one piece of the file in a message

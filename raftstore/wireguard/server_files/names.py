@@ -14,7 +14,7 @@ from itertools import count
 
 from raftstore.errors import InvalidArgument
 from raftstore.system.text_files import DOUBLE_QUOTES
-from raftstore.wireguard.clients import check_name
+from raftstore.wireguard.clients.entry import check_name
 from raftstore.wireguard.server_files.hiding import holds_key
 from raftstore.wireguard.server_files.model import Peer
 from raftstore.wireguard.server_files.sections import Comments

@@ -14,9 +14,9 @@ from raftstore.cli.main import main
 from raftstore.config import ClusterConfig
 from raftstore.errors import Unavailable
 from raftstore.types import Reason
-from raftstore.wireguard.clients import CLIENTS, DISABLED, ClientEntry, clients_in, public_key
-from raftstore.wireguard.roster import Roster
-from raftstore.wireguard.sealing import Seal
+from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry, clients_in, public_key
+from raftstore.wireguard.clients.preshared_keys import Seal
+from raftstore.wireguard.clients.roster import Roster
 from raftstore.wireguard.server_files.model import Peer
 from raftstore.wireguard.server_files.reading import read_server_file
 from tests.support.fake_cluster import FakeCluster, cli
@@ -181,7 +181,7 @@ def test_an_interrupted_import_can_be_typed_again(gateways, monkeypatch):
 
     with monkeypatch.context() as patch:
         patch.setattr(gateways.node, "change_table", fail_later)
-        patch.setattr("raftstore.manage.wireguard_files.CHANGE_ATTEMPTS_MAX", 2)
+        patch.setattr("raftstore.manage.wireguard.server_files.CHANGE_ATTEMPTS_MAX", 2)
         result = gateways.import_(many(60))
     begun = dict(gateways.node.shared_table.entries)
     assert result.exit_code == 3 and f"{len(begun)} of 60 clients are added. To add the rest" in result.stderr

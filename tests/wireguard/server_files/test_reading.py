@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from raftstore.errors import ConfigError
-from raftstore.wireguard.clients import check_name
+from raftstore.wireguard.clients.entry import check_name
 from raftstore.wireguard.server_files import reading
 from raftstore.wireguard.server_files.reading import read_server_file
 from tests.support.editors import ENCODINGS, as_edited

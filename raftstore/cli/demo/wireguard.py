@@ -1,0 +1,161 @@
+"""The demo of WireGuard gateways: a client's download goes on although its gateway is killed."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import itertools
+import os
+import socket
+import time
+from collections.abc import Sequence
+from functools import partial
+
+from raftstore.cli.demo.scenes import WAIT_S, Scene, Stage
+from raftstore.testing.devices import implementation, make_device
+from raftstore.testing.namespace import Namespace
+from raftstore.testing.network import INSIDE, SHARED, Site
+
+CLIENT = "alice"
+BLOCK_BYTES = 16_384
+SEND_EVERY_S = 0.01  # This is slow enough to leave the CPU to the gateways.
+FLOWING_BYTES = 500_000  # When so much more has arrived, the download goes on.
+
+
+class Download:
+    """A TCP connection through the tunnel. Small packets beside it show for how long the tunnel is silent."""
+
+    def __init__(self, site: Site, address: str) -> None:
+        self.size = 0
+        self.heard = [0.0]  # when each small packet has arrived
+        self.blocks = [0.0]  # when each part of the download has arrived
+        self.is_over = False
+        self.sent = hashlib.sha256()
+        self.arrived = hashlib.sha256()
+        self.task = asyncio.create_task(self._run((site.net.inside, INSIDE[0]), (site.net.near, address)))
+
+    async def _run(self, *ends: tuple[Namespace, str]) -> None:
+        """Be both ends of the connection, until it is over and everything has arrived."""
+        loop = asyncio.get_running_loop()
+        server, reader = (_socket(*end, socket.SOCK_STREAM) for end in ends)
+        mouth, ear = (_socket(*end, socket.SOCK_DGRAM) for end in ends)
+        server.listen()
+        await loop.sock_connect(reader, server.getsockname())
+        writer, _ = await loop.sock_accept(server)
+        with server, reader, writer, mouth, ear:
+            while not (self.is_over and self.sent.digest() == self.arrived.digest()):
+                with contextlib.suppress(OSError):  # Nobody answers for the client while it has no gateway.
+                    mouth.sendto(b"?", ear.getsockname())
+                block = os.urandom(0 if self.is_over else BLOCK_BYTES)
+                with contextlib.suppress(BlockingIOError):
+                    self.sent.update(block[: writer.send(block)])
+                await asyncio.sleep(SEND_EVERY_S)
+                with contextlib.suppress(BlockingIOError):
+                    while ear.recv(1):
+                        self.heard.append(time.monotonic())
+                with contextlib.suppress(BlockingIOError):
+                    while block := reader.recv(BLOCK_BYTES):
+                        self.arrived.update(block)
+                        self.size += len(block)
+                        self.blocks.append(time.monotonic())
+
+
+def _socket(host: Namespace, address: str, kind: socket.SocketKind) -> socket.socket:
+    made = host.inside(partial(socket.socket, socket.AF_INET, kind))
+    made.bind((address, 0))
+    made.setblocking(False)
+    return made
+
+
+class WireguardDemo(Stage):
+    """Moves a client and kills its gateway, while the client downloads something."""
+
+    cluster: Site
+    _download: Download
+
+    def scenes(self) -> Sequence[Scene]:
+        """Return the scenes in their order."""
+        return self.connect, self.move, self.kill, self.end
+
+    async def connect(self) -> None:
+        """Add a client as an operator does, and start its download."""
+        self.title("A client connects to three gateways that have one address")
+        self.say(f"The gateways and the client use {implementation()}.")
+        self.say(f"{', '.join(self.clients)} run, and all answer for {SHARED[0]}. An operator adds a client:")
+        configuration = await self.operate("wireguard", "add", CLIENT)
+        self.say("The usual WireGuard program connects with what this prints.")
+        self.say("Gateways wait for a moment before they serve a new client ...")
+        make_device(self.cluster.net.near).connect(configuration)
+        address = configuration.partition("Address = ")[2].partition(",")[0]
+        self._download = Download(self.cluster, address)
+        await self._flow()
+        self.watcher.sessions.append(CLIENT)
+        rate = await self._flow()
+        self.say(f"{CLIENT} downloads {rate:.1f} MB per second by TCP, through {await self._gateway()}.")
+
+    async def move(self) -> None:
+        """Move the client as an operator does."""
+        self.title("An operator moves the client while the download runs")
+        former = await self._gateway()
+        begun_s = time.monotonic()
+        other = next(node_id for node_id in self.clients if node_id != former)
+        await self.operate("wireguard", "move", CLIENT, "--to", other)
+        await self._flow()
+        self._judge("A client can move while it is busy.", await self._gateway() == other, begun_s)
+
+    async def kill(self) -> None:
+        """Kill the gateway, and wait for another one. Then start it again."""
+        self.title("The gateway is killed, and comes back")
+        lost = await self._gateway()
+        begun_s = time.monotonic()
+        self.cluster.kill(lost)
+        self.say(f"{lost} is killed with kill -9. Its kernel serves {CLIENT} until the lease has expired.")
+        owner = await self.until("another gateway serves the client", self._gateway, lambda found: found != lost)
+        self.say(f"{owner} takes over {time.monotonic() - begun_s:.1f} s after the kill, and initiates a handshake.")
+        await self._flow()
+        is_connected = not self._download.task.done()
+        self._judge("The tunnel survives the death of its gateway.", is_connected, begun_s)
+
+        self.cluster.start(lost)
+        await self.cluster.wait_ready(lost)
+        await self._flow()
+        self.say(f"{lost} runs again. {CLIENT} stays with {owner}, so nothing is interrupted once more.")
+        is_empty = not (await self.clients[lost].status())["clients"] and await self._gateway() == owner
+        self.note("A gateway that comes back stays empty.", is_empty, f"{lost} serves nobody")
+
+    async def end(self) -> None:
+        """End the download, and compare what was sent with what has arrived."""
+        download = self._download
+        download.is_over = True
+        await asyncio.wait((download.task,), timeout=WAIT_S)
+        checksums = {checksum.hexdigest() for checksum in (download.sent, download.arrived)}
+        short = " and ".join(f"{checksum:.12}..." for checksum in checksums)
+        evidence = f"{download.size / 1e6:.0f} MB, SHA-256 at both ends: {short}"
+        self.note("No TCP connection breaks, and each byte is right.", len(checksums) == 1, evidence)
+
+    # --- what the scenes use --------------------------------------------------------------------------------------
+    async def _gateway(self) -> str:
+        """Return which gateway serves the client."""
+        return (await self.clients[self.cluster.running()[0]].get(CLIENT)).owner
+
+    async def _flow(self) -> float:
+        """Wait until the download goes on, and return its rate in MB per second."""
+        download = self._download
+        size = self._download.size
+        begun_s = time.monotonic()
+
+        async def has_more() -> bool:
+            return download.size >= size + FLOWING_BYTES and download.heard[-1] > begun_s
+
+        await self.until("the download goes on", has_more)
+        return (download.size - size) / 1e6 / (time.monotonic() - begun_s)
+
+    def _judge(self, promise: str, kept: bool, since_s: float) -> None:
+        """Note a promise, with the longest times in which nothing has arrived since then."""
+        tunnel, tcp = (
+            1000 * max(after - before for before, after in itertools.pairwise(times) if after > since_s)
+            for times in (self._download.heard, self._download.blocks)
+        )
+        self.say(f"The tunnel was silent for {tunnel:.0f} ms, and the download paused for {tcp:.0f} ms.")
+        self.note(promise, kept, f"silent for {tunnel:.0f} ms")

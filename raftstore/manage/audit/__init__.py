@@ -1,0 +1,1 @@
+"""Fetches and verifies the audit trails of nodes, and tells from them who owned a session."""

@@ -1,0 +1,261 @@
+"""Disaster recovery: makes a new cluster from a backup, or from the data of one survivor.
+
+A restored cluster is a new one that remembers. It has a cluster id of its own, so no process and no directory of the
+former cluster can talk to it. At first it consists of one data directory. The other nodes start with empty directories,
+and get their votes one by one.
+
+There must not be two restored clusters of which each has owners. So after `restore` the node leads only when all the
+others have connected with empty directories and have stored the new cluster id, as at a founding
+(raftstore/store/raft/election.py). After `recover` it leads at once, because somebody has said that the others are
+gone.
+"""
+
+import getpass
+import os
+import secrets
+import shutil
+import socket
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import NamedTuple
+
+from raftstore.config import Address, ClusterConfig, NodeConfig
+from raftstore.errors import CorruptionError
+from raftstore.manage.backup.saving import DISK, SavedState, load_backup, stopped_node
+from raftstore.manage.errors import ProcedureError
+from raftstore.manage.progress import Progress, silent
+from raftstore.members import CLIENT_ADDRESSES, ClusterMap, Member, addressed, keeping_unsaid
+from raftstore.ops import NUMBER_MAX
+from raftstore.store.audit.read import read_events
+from raftstore.store.audit.trail import AuditTrail
+from raftstore.store.converted import as_converted, is_converted
+from raftstore.store.founding import write_founder
+from raftstore.store.ownership import Machine
+from raftstore.store.ownership.recovery import begin_again
+from raftstore.store.storage import identity as identities
+from raftstore.store.storage.start_mark import is_unused, remove_mark
+from raftstore.system.disk import Disk
+
+CONFIRMATION = "the others are gone"  # what a person has to say before `recover_cluster` does anything
+PROBE_TIMEOUT_S = 1.0
+
+
+class Restored(NamedTuple):
+    """What `restore_cluster` has made."""
+
+    changed_settings: list[str]
+    """In what cluster.conf differs from the former cluster, in sentences. The file counts from now on."""
+    waits_for: list[str]
+    """The nodes that must start with empty data directories before the cluster serves."""
+
+
+class Recovered(NamedTuple):
+    """What `recover_cluster` has made."""
+
+    changed_settings: list[str]
+    """In what cluster.conf differs from the former cluster, in sentences. The file counts from now on."""
+    old_data_dir: Path
+    """Where the former data directory of the node is now."""
+
+
+def restore_cluster(
+    config: ClusterConfig, node_id: str, file: Path, *, above: int = 0, end_sessions: bool = False
+) -> Restored:
+    """Make the data directory of a new cluster from a backup, after the former cluster has stopped for good.
+
+    Call this for one node only, on its machine. Then start that node, and all others with empty data directories.
+    Clients can reattach to their sessions, unless `end_sessions` is set. All epochs and versions begin above `above`,
+    which you need only if the clock was set back.
+
+    Raises ProcedureError, and changes nothing, if the node has data or if another node still answers.
+    """
+    node = _founder(config, node_id)
+    with suppress(CorruptionError):
+        identities.check_format(DISK, str(node.data_dir))
+    for directory in (node.data_dir, node.audit_dir):
+        if not is_unused(DISK, str(directory)):
+            raise ProcedureError(f"{directory} is not empty. Move its content away if nobody needs this node's data.")
+    saved = load_backup(file)
+    if not config.is_sticky:
+        _refuse_if_others_answer(config, node, saved.cluster_map.members)
+    changed_settings = _keeping_privacy(config, saved).differences(saved.cluster_map)
+    _replace_directory(config, node, saved, above, end_sessions)
+    others = [] if config.is_sticky else [other for other in config.node_ids if other != node.id]
+    return Restored(changed_settings, others)
+
+
+def recover_cluster(
+    config: ClusterConfig,
+    node_id: str,
+    *,
+    confirm: str | Callable[[], str],
+    above: int = 0,
+    end_sessions: bool = False,
+    progress: Progress = silent,
+) -> Recovered:
+    """Make a new cluster from the data of one stopped node, after a majority has lost its disks.
+
+    What the node has never heard of is lost. It serves as soon as it starts. So if another node still serves clients,
+    sessions get two owners, and a probe of their ports cannot rule that out. Therefore `confirm` must be the words
+    "the others are gone", or a function that asks a person for them. It is called after all checks.
+
+    `above` and `end_sessions` are those of `restore_cluster`. Raises ProcedureError, and changes nothing, if another
+    node answers or if the words are wrong.
+    """
+    node = _founder(config, node_id)
+    if config.is_sticky:
+        raise ProcedureError("sticky nodes need no majority. Start the node, or restore a snapshot.")
+    troubles: dict[str, str] = {}
+    trail = AuditTrail(
+        node.audit_dir, cluster=config.cluster, node_id=node.id, bounds=config.audit, on_trouble=troubles.__setitem__
+    )
+    with stopped_node(node.data_dir, trail=trail) as found:
+        _refuse_if_others_answer(config, node, found.cluster_map.members)
+        index, term = found.end
+        progress(f"the log of {node.id} ends with entry {index} of term {term}")
+        progress(f"If a node other than {node.id} still serves clients, sessions get two owners.")
+        words = confirm if isinstance(confirm, str) else confirm()
+        if words != CONFIRMATION:
+            raise ProcedureError(f'nothing was changed, because the words were not "{CONFIRMATION}".')
+        if "AUDIT_MISMATCH" not in troubles:  # Otherwise the end of the log was never committed.
+            trail.close(0)
+        for kind, detail in troubles.items():
+            progress(f"{kind}: {detail}")
+        changed_settings = _keeping_privacy(config, found).differences(found.cluster_map)
+        aside = f"{node.data_dir}.before-{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
+        _replace_directory(config, node, found, above, end_sessions, aside)
+    return Recovered(changed_settings, Path(aside))
+
+
+def _founder(config: ClusterConfig, node_id: str) -> NodeConfig:
+    """Return the configuration of the node that bootstraps the new cluster."""
+    node = config.node(node_id)
+    if node.data_dir.is_mount():
+        raise ProcedureError(
+            f"{node.data_dir} is a mount point, which cannot be renamed. Make a directory in it, move the files of "
+            f"{node.id} there, and name that directory as `data_dir` of {node.id} in cluster.conf."
+        )
+    return node
+
+
+def _replace_directory(
+    config: ClusterConfig, node: NodeConfig, found: SavedState, above: int, end_sessions: bool, aside: str | None = None
+) -> None:
+    """Put the data directory of a new cluster in its place. With `aside`, the former directory gets that name.
+
+    Such a node leads at once, and its audit trail goes on in the new directory.
+    """
+    place = str(node.data_dir)
+    made = f"{node.data_dir}.restoring-{secrets.token_hex(4)}"
+    who = f"{getpass.getuser()} on {socket.gethostname()}"
+    wall_ms = time.time_ns() // 1_000_000
+    try:
+        make_directory(DISK, made, config, node.id, found, aside is not None, who, wall_ms, above, end_sessions)
+        if aside is None:
+            remove_mark(DISK, place)
+        else:
+            DISK.rename(place, aside)
+        DISK.rename(made, place)  # This fails if the directory is not empty.
+    except BaseException:
+        shutil.rmtree(made, ignore_errors=True)
+        raise
+    if aside is not None:
+        with suppress(FileNotFoundError):  # Perhaps `audit.dir` names another place.
+            DISK.rename(f"{aside}/audit", f"{place}/audit")
+    DISK.sync_dir(str(node.data_dir.parent))
+
+
+def make_directory(
+    disk: Disk,
+    place: str,
+    config: ClusterConfig,
+    node_id: str,
+    found: SavedState,
+    leads_at_once: bool,
+    who: str,
+    wall_ms: int,
+    above: int = 0,
+    end_sessions: bool = False,
+    entropy: Callable[[int], bytes] = os.urandom,
+) -> Machine:
+    """Make the data directory `place` of a new cluster with the state `found`. Returns the state with which it begins.
+
+    With `leads_at_once` the node does not wait for the others.
+    """
+    members = (node_id,) if config.is_sticky else config.node_ids
+    cluster_id = entropy(16).hex()
+    if is_converted(found.cluster_map.cluster_id):
+        cluster_id = as_converted(cluster_id)
+    seatless = _keeping_privacy(config, found).first_map(cluster_id, found.cluster_map.level, dict.fromkeys(members, 0))
+    seatless = _keeping_public_addresses(config, keeping_unsaid(seatless, found.cluster_map), found.cluster_map)
+    machine = begin_again(found.machine, seatless, wall_ms=wall_ms, above=above, end_sessions=end_sessions)
+    source = f"entry {machine.index} with chain head {machine.head.hex()} of cluster {found.cluster_map.cluster_id}"
+    index, term = found.end
+    # The node's audit files may know what its log has lost, because a node applies an entry as soon as the disks of a
+    # majority have it. So the new cluster counts on behind them, and the trail names the number between as a gap.
+    audit = config.node(node_id).audit_dir
+    for event in read_events(audit, machine.event_seq - 1, NUMBER_MAX, disk) if disk.exists(str(audit)) else ():
+        if event.get("head") != machine.head.hex():
+            machine.event_seq = event["number"] + 1
+            machine.index = index = max(index, event.get("index", 0))
+    asked_by = f"{who}, from {source}"
+    write_founder(
+        disk,
+        place,
+        config,
+        node_id,
+        machine,
+        (index, term),
+        asked_by,
+        wall_ms,
+        leads_at_once=leads_at_once,
+        entropy=entropy,
+    )
+    return machine
+
+
+def _keeping_privacy(config: ClusterConfig, found: SavedState) -> ClusterConfig:
+    """Return the configuration of the new cluster: the file's, but it omits addresses if the former cluster did.
+
+    The file may never have heard of that setting, and an address cannot be taken out of the trail again. A sticky node
+    always follows its file.
+    """
+    omitting = {CLIENT_ADDRESSES: "omit"}
+    has_omitted = omitting.items() <= set(found.cluster_map.settings)
+    return config.with_settings(omitting) if has_omitted and not config.is_sticky else config
+
+
+def _keeping_public_addresses(config: ClusterConfig, first: ClusterMap, former: ClusterMap) -> ClusterMap:
+    """Return the first map, in which a member has its former public address unless the file gives it another one.
+
+    The file of this machine may never have heard of `raftstore member update`. A sticky node always follows its file.
+    """
+    in_file = config.public_addresses_for(first)
+    kept = {
+        node_id: address
+        for node_id, address in former.public_addresses.items()
+        if not config.is_sticky and first.member(node_id) and address not in in_file.values()
+    }
+    return addressed(first, {**kept, **in_file})
+
+
+def _refuse_if_others_answer(config: ClusterConfig, node: NodeConfig, members: tuple[Member, ...]) -> None:
+    places = {(m.node_id, m.address) for m in members} | {(n.id, str(n.peer)) for n in config.nodes}
+    answering = sorted({other for other, address in places if other != node.id and _accepts_connections(address)})
+    if answering:
+        raise ProcedureError(
+            f"these nodes still answer: {', '.join(answering)}. If a majority can be started, start it, and nothing is "
+            "lost. Otherwise stop these nodes, and recover from the one whose log is the newest."
+        )
+
+
+def _accepts_connections(address: str) -> bool:
+    """Whether somebody accepts connections at the address of a node."""
+    try:
+        socket.create_connection(Address.parse(address), PROBE_TIMEOUT_S).close()
+    except OSError:
+        return False
+    return True

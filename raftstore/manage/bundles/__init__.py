@@ -1,0 +1,5 @@
+"""Bundles. Each is one file with all that one node needs."""
+
+from raftstore.manage.bundles.writing import write_bundle
+
+__all__ = ["write_bundle"]

@@ -1,0 +1,150 @@
+"""Writes the bundles of nodes beside cluster.conf, and keeps them in step with the files that they hold."""
+
+from __future__ import annotations
+
+import shlex
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from raftstore.config import ClusterConfig
+from raftstore.config.file import ConfigFile
+from raftstore.errors import RaftstoreError
+from raftstore.manage.bundles.file_format import (
+    AUTHORITY,
+    CERTIFICATE,
+    CONFIG,
+    KEY,
+    REVOKED,
+    SERVER_KEY,
+    Bundle,
+    pack,
+    read_bundle,
+)
+from raftstore.manage.errors import ProcedureError
+from raftstore.members import WITNESS
+from raftstore.store.transport.certs import node_uri
+from raftstore.store.transport.pem import certificates_in, foreign_key, key_block_in, pem_of, signing_key
+from raftstore.store.transport.revocations import with_lines
+from raftstore.store.transport.signatures import belongs_to
+from raftstore.store.transport.tls import own_certificates, uris_in
+from raftstore.system.atomic_files import write_atomically
+from raftstore.system.text_files import expanded
+from raftstore.wireguard.clients.entry import read_key
+
+ENDING = ".bundle"
+
+
+def bundle_path(config: ClusterConfig, node_id: str) -> Path:
+    """Return where the bundle of a node is written, as people would type it."""
+    return Path(config.source).with_name(node_id + ENDING)
+
+
+def has_own_machine(config: ClusterConfig, node_id: str) -> bool:
+    """Return whether a node gets a bundle unasked. Nodes on loopback or on one host are a trial, and get none."""
+    peer = config.node(node_id).peer
+    return not peer.is_loopback() and [node.peer.host for node in config.nodes].count(peer.host) == 1
+
+
+def how_to_install(config: ClusterConfig, node_id: str) -> str:
+    """Return the command that brings a node's bundle to its machine and installs it."""
+    path = shlex.quote(str(bundle_path(config, node_id)))
+    return f"ssh {config.node(node_id).peer.host} sudo raftstore install - < {path}"
+
+
+def write_bundle(config_path: Path, node_id: str) -> Path:
+    """Write the bundle of a node beside cluster.conf, from the files as they are now, and return its path.
+
+    It needs the node's certificate and key, but not the key of the authority. A bundle that is up to date stays as
+    it is.
+    """
+    config = ClusterConfig.load(config_path)
+    path = bundle_path(config, node_id)
+    bundle = _collect(config, node_id)
+    former = _existing(expanded(path))
+    if bundle != former:
+        made_ms = max(bundle.made_ms, 0 if former is None else former.made_ms + 1)  # The clock may have gone back.
+        write_atomically(expanded(path), pack(replace(bundle, made_ms=made_ms)), 0o600)
+    return path
+
+
+def offer_bundle(config_path: Path, node_id: str) -> str | None:
+    """Write the bundle of a node that has its own machine or a bundle, and return the command that installs it.
+
+    Returns None for other nodes, and if a file is missing here. Then the operator copies single files.
+    """
+    with suppress(RaftstoreError, OSError):
+        config = ClusterConfig.load(config_path)
+        if has_own_machine(config, node_id) or expanded(bundle_path(config, node_id)).exists():
+            write_bundle(config_path, node_id)
+            return how_to_install(config, node_id)
+    return None
+
+
+def stale_bundles(config: ClusterConfig) -> list[str]:
+    """Return the nodes whose bundles lie beside cluster.conf, and hold something else than the files there."""
+    return [bundle.node_id for bundle in _beside(config) if _is_stale(config, bundle)]
+
+
+def refresh_bundles(config_path: Path) -> str:
+    """Write the stale bundles anew, and delete those of nodes that have left. Returns a sentence on that, or nothing.
+
+    Procedures call this after they have changed a file, when their real work is done. So it raises nothing.
+    """
+    try:
+        config = ClusterConfig.load(config_path)
+        stale = stale_bundles(config)
+        for node_id in stale:
+            if node_id in config.node_ids:
+                write_bundle(config_path, node_id)
+            else:
+                expanded(bundle_path(config, node_id)).unlink()
+    except (RaftstoreError, OSError) as problem:
+        return f"The bundles here are out of date ({problem}). Mend that, and type: raftstore bundle"
+    names = ", ".join(node_id + ENDING for node_id in stale if node_id in config.node_ids)
+    return names and f"Written anew, for `raftstore install` on their machines: {names}."
+
+
+def _collect(config: ClusterConfig, node_id: str) -> Bundle:
+    """Certificates and keys are taken out of their files, which may also hold others, such as the key of the CA."""
+    node = config.node(node_id)
+    certificates = own_certificates(node.cert)
+    if uris_in(certificates[0]) != [node_uri(config.cluster, node_id)]:
+        raise ProcedureError(f"{node.cert} is not the certificate of {node_id}. Type: raftstore cert renew {node_id}")
+    key = key_block_in(node.key, node.cert)
+    if not belongs_to(signing_key(key), certificates[0]):
+        raise foreign_key(node.key, node.cert)
+    files = {
+        CONFIG: ConfigFile.read(config.source).saved.data,
+        AUTHORITY: pem_of(certificates_in(config.ca_path)),
+        CERTIFICATE: pem_of(certificates),
+        KEY: key.pem(),
+    }
+    if revoked := with_lines(config.ca_path, []):
+        files[REVOKED] = revoked
+    if config.wireguard is not None and node.role != WITNESS:
+        files[SERVER_KEY] = f"{read_key(config.wireguard.key)}\n".encode()
+    return Bundle(config.cluster, node_id, time.time_ns() // 1_000_000, files)
+
+
+def _existing(path: Path) -> Bundle | None:
+    with suppress(RaftstoreError, OSError):
+        return read_bundle(path)
+    return None
+
+
+def _beside(config: ClusterConfig) -> Iterator[Bundle]:
+    """Yield the bundles that were written for this cluster.conf. Copies under other names are somebody else's."""
+    for path in sorted(config.base_dir.glob(f"*{ENDING}")):
+        bundle = _existing(path)
+        if bundle is not None and (bundle.cluster, bundle.node_id) == (config.cluster, path.stem):
+            yield bundle
+
+
+def _is_stale(config: ClusterConfig, bundle: Bundle) -> bool:
+    try:
+        return bundle != _collect(config, bundle.node_id)
+    except (RaftstoreError, OSError):
+        return True

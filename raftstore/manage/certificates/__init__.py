@@ -1,0 +1,1 @@
+"""Issues and revokes certificates, and replaces the certificate authority."""

@@ -1,0 +1,119 @@
+"""Replaces the cluster's certificate authority (CA) in three steps, between which the operator copies files.
+
+Somebody may interrupt any step. So what the files hold says which one comes now:
+
+1. `ca.pem` lacks the CA of `ca-new.pem`, which is made if it is missing. It is added.
+2. `ca.pem` has it. It issues new certificates, its key becomes `ca.key`, and the other CAs go into `ca-former.pem`.
+3. There is no `ca-new.pem`, and `ca.pem` still has former CAs. They are taken out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import UTC, datetime
+from typing import Literal
+
+from cryptography import x509
+
+from raftstore.manage.certificates.issuing import after_revocations, certify
+from raftstore.manage.certificates.revocation import revoked_for_issuing
+from raftstore.manage.cluster import OPERATOR, Cluster
+from raftstore.manage.errors import ProcedureError
+from raftstore.manage.views import NOT_IN_FILE, Unanswered
+from raftstore.store.transport.certs import Issued, create_ca, has_name_of_our_ca, issue_node, write_certificates
+from raftstore.store.transport.chains import chain_to
+from raftstore.store.transport.pem import certificates_in, pem_of
+from raftstore.store.transport.tls import short
+
+
+def rotate(cluster: Cluster) -> str:
+    """Take the next step, and return what the operator has to do then. Raises ProcedureError if a node lags behind."""
+    return _Rotation(cluster).next_step()
+
+
+class _Rotation:
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._ca_pem = cluster.config.ca_path
+        self._ca_key = self._ca_pem.with_suffix(".key")
+        self._new_pem = self._ca_pem.with_name("ca-new.pem")
+        self._new_key = self._ca_pem.with_name("ca-new.key")
+        self._former_pem = self._ca_pem.with_name("ca-former.pem")
+        self._trusted = Issued.read(self._ca_pem, self._ca_key).certificates
+        self._signer = self._trusted[0]  # the certificate of ca.key
+        self._former = certificates_in(self._former_pem) if self._former_pem.exists() else []
+
+    def next_step(self) -> str:
+        if not self._new_pem.exists():
+            if replaced := self._replaced():
+                return self._drop(replaced)
+            create_ca(self._cluster.config.cluster).write(self._new_pem, self._new_key, overwrite=True)
+        new = Issued.read(self._new_pem, self._new_key)
+        if self._signer != new.certificates[0] and chain_to(new.certificates, self._trusted):
+            raise ProcedureError(
+                f"{self._new_pem} also vouches for the old CA, so old certificates would stay valid. Use a new key, "
+                "and leave the root out of this file."
+            )
+        return self._change_over(new) if new.certificates[0] in self._trusted else self._add(new)
+
+    def _replaced(self) -> list[x509.Certificate]:
+        """Return the CAs that step 2 has replaced. Others may be there for good, such as the root of the signer.
+
+        Earlier releases wrote no `ca-former.pem`. But two CAs that raftstore has made are always an old and a new one.
+        """
+        if self._signer in self._former:
+            return []
+        is_ours = has_name_of_our_ca(self._signer)
+        return [ca for ca in self._trusted[1:] if ca in self._former or (is_ours and has_name_of_our_ca(ca))]
+
+    def _add(self, new: Issued) -> str:
+        issue_node(new, self._cluster.config.cluster, "trial")  # This raises TransportError if it is no CA.
+        write_certificates(self._ca_pem, [*self._trusted, *new.certificates])
+        whose = "a new CA"
+        if has_name_of_our_ca(new.certificates[0]) and not has_name_of_our_ca(self._signer):
+            whose = "a new CA, which raftstore has made and which is not below your own authority,"
+        return (
+            f"Step 1 of 3: {self._ca_pem} has {whose} beside the old one. Copy it to all nodes, and to everybody "
+            "who uses the API. Then type this command again."
+        )
+
+    def _change_over(self, new: Issued) -> str:
+        config = self._cluster.config
+        if self._signer != new.certificates[0]:  # Otherwise this step has got past the check before.
+            self._check_nodes(new.certificates[0], "authorities", f"Copy {self._ca_pem} there first")
+        names = (*config.node_ids, OPERATOR)
+        issuer = after_revocations(new, asyncio.run(revoked_for_issuing(self._cluster, names)))
+        for name in names:
+            certify(issuer, config, name)
+        if former := [ca for ca in (*self._former, *self._trusted) if ca not in new.certificates]:
+            write_certificates(self._former_pem, former)
+        both = pem_of([*new.certificates, *self._trusted])
+        Issued(both, new.key_pem).write(self._ca_pem, self._ca_key, overwrite=True)
+        self._new_pem.unlink()
+        self._new_key.unlink()
+        return (
+            "Step 2 of 3: there are new certificates for all nodes and for operators. Copy the two files of each node "
+            "to it. Make new ones for everybody else with `raftstore cert client`. Then type this command again."
+        )
+
+    def _drop(self, replaced: list[x509.Certificate]) -> str:
+        self._check_nodes(self._signer, "authority", "Copy its new certificate and key there first")
+        write_certificates(self._former_pem, [*self._former, *replaced])
+        write_certificates(self._ca_pem, [ca for ca in self._trusted if ca not in replaced])
+        return (
+            f"Step 3 of 3: the old CA is gone from {self._ca_pem}. Copy it to all nodes. Then you are done. "
+            f"For signed heads from before, `raftstore audit verify` needs --ca {self._former_pem}."
+        )
+
+    def _check_nodes(self, ca: x509.Certificate, key: Literal["authority", "authorities"], remedy: str) -> None:
+        """Raise ProcedureError unless the status of each node has this CA under `key`."""
+        if self._signer.not_valid_after_utc < datetime.now(UTC):
+            return  # No node can answer until it has the new certificates.
+        again = "and type this command again."
+        for node_id, status in asyncio.run(self._cluster.ask_all()).items():
+            if status == Unanswered(NOT_IN_FILE):
+                raise ProcedureError(f"{node_id} belongs to the cluster, but {NOT_IN_FILE}. Add one, {again}")
+            if isinstance(status, Unanswered):
+                raise ProcedureError(f"{node_id} does not answer. Start it, {again}")
+            if short(ca) not in (status.get(key) or ()):
+                raise ProcedureError(f"{node_id} does not use the new CA yet. {remedy}, {again}")

@@ -1,0 +1,1 @@
+"""Judges a whole cluster, for `raftstore status` and the page."""

@@ -1,0 +1,101 @@
+"""Keeps the files on the operator's machine in step with the cluster when a node's addresses or weight change."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from typing import NamedTuple
+
+from raftstore.config import Address, ClusterConfig, NodeConfig
+from raftstore.config.file import ConfigFile, with_keys
+from raftstore.errors import ConfigError
+from raftstore.manage.cluster import Cluster
+from raftstore.system.text_files import expanded
+
+Keys = dict[str, str | int | None]  # new values for the [[node]] table of one node. None deletes a key.
+
+
+class TableChange(NamedTuple):
+    """What has to change in the [[node]] table of a node."""
+
+    node: NodeConfig  # as it is afterwards
+    keys: Keys
+
+
+def plan_change(
+    cluster: Cluster, node_id: str, peer: Address | None, weight: int | None, public_address: str | None = None
+) -> TableChange | None:
+    """Return what has to change in the node's table, or None if it has none. An empty `public_address` removes it.
+
+    Raises ConfigError if cluster.conf would be wrong then. No node could start with such a file, so ask this before the
+    cluster takes the change.
+    """
+    if node_id not in cluster.config.node_ids:
+        return None
+    node = cluster.config.node(node_id)
+    values = ConfigFile.read(cluster.config_path).values
+    table = next(table for table in values["node"] if table["id"] == node_id)
+    keys = {} if peer is None else _address_keys(node, peer, has_bind="bind" in table)
+    if weight is not None and weight != node.weight:
+        keys["weight"] = weight
+    if public_address is not None and public_address != str(node.public_address or ""):
+        keys["public_address"] = public_address or None
+    values["node"] = [with_keys(table, keys) if other is table else other for other in values["node"]]
+    config = ClusterConfig.from_dict(values, base_dir=cluster.config.base_dir, source=cluster.config.source)
+    return TableChange(config.node(node_id), keys)
+
+
+def write_change(cluster: Cluster, change: TableChange | None) -> str:
+    """Write the values into the node's table, and say that, or what is left to do about it."""
+    from raftstore.manage.bundles.writing import refresh_bundles  # This needs a large library.
+
+    if change is None or not change.keys:
+        return ""
+    file = cluster.config_path
+    lines = ", ".join(
+        f"no {key}" if value is None else f"{key} = {json.dumps(value)}" for key, value in change.keys.items()
+    )
+    with suppress(ConfigError, OSError):  # Somebody else may look after the file.
+        found = ConfigFile.read(file)
+        if changed := found.with_node_keys(change.node.id, change.keys):
+            found.saved.overwrite(expanded(file), changed)
+            return f"{file} says so too: {lines}. {refresh_bundles(file)}".rstrip()
+    return f"Write this into its [[node]] table in {file}: {lines}."
+
+
+def steps_to_move(cluster: Cluster, node_id: str, peer: Address, change: TableChange | None) -> str:
+    """Return what the operator has to do until the node runs at its new address."""
+    # These need a large library.
+    from raftstore.manage.bundles.writing import bundle_path
+    from raftstore.manage.certificates.hosts import missing_hosts
+
+    steps = []
+    files = cluster.config_path.name
+    if change is None:
+        steps.append(f"Change peer and api of {node_id} in a {files} that names it.")
+    if change is None or missing_hosts(change.node):
+        steps.append(f"Make a certificate that names the new address, where ca.key is: raftstore cert renew {node_id}")
+        files += f", {node_id}.pem and {node_id}.key"
+    if not peer.is_loopback():
+        bundle = bundle_path(cluster.config, node_id)
+        also = f" Or give {bundle} to `raftstore install` there." if expanded(bundle).exists() else ""
+        steps.append(f"Copy {files} to its machine.{also}")
+    steps.append(f"Restart {node_id}.")
+    return "\n".join(["To finish the move:", *(f"  {n}. {step}" for n, step in enumerate(steps, 1))])
+
+
+def _address_keys(node: NodeConfig, peer: Address, *, has_bind: bool) -> Keys:
+    """Return the new `peer`, and `bind` and `api` as far as they have followed the old one."""
+    old = node.peer
+    if peer == old:
+        return {}
+    keys: Keys = {"peer": str(peer)}
+    if has_bind:
+        host = peer.host if node.bind.host == old.host else node.bind.host
+        port = peer.port if node.bind.port == old.port else node.bind.port
+        if Address(host, port) != node.bind:
+            keys["bind"] = str(Address(host, port))
+    api = node.api
+    if api.kind == "tcp" and api.address is not None and api.address.host == old.host != peer.host:
+        keys["api"] = str(api._replace(address=api.address._replace(host=peer.host)))
+    return keys

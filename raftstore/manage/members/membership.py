@@ -1,0 +1,313 @@
+"""Bootstraps a cluster, and adds, removes and replaces its members while it serves.
+
+Each procedure reads the present cluster map, and asks for one that differs in one thing. One that needs several steps
+looks at the map before each of them. So after an interruption, the same call goes on where the map stands.
+"""
+
+import asyncio
+from contextlib import AbstractAsyncContextManager
+from typing import NamedTuple
+
+from raftstore.client import Client
+from raftstore.config import Address
+from raftstore.config.pasted_addresses import read_address, read_public_address
+from raftstore.errors import InvalidArgument
+from raftstore.manage.cluster import Cluster
+from raftstore.manage.cluster_map import (
+    Edit,
+    change_map,
+    local_map,
+    member_in,
+    present_map,
+    read_cluster_map,
+    why_waiting,
+)
+from raftstore.manage.errors import RefusedError
+from raftstore.manage.members import changed_node, node_files
+from raftstore.manage.members.removal import connected_to, probe, take_out
+from raftstore.manage.progress import Progress, reporting, silent
+from raftstore.manage.views import best_of, lease_of
+from raftstore.members import LEARNER, VOTER, ClusterMap, Member, addressed, why_no_public_addresses
+
+SEAT_WAIT_S = 600.0  # how long a new node may take to start and to copy the state of the cluster
+POLL_S = 0.2
+
+
+class Bootstrapped(NamedTuple):
+    """What `bootstrap` has found or made."""
+
+    cluster_map: ClusterMap
+    """The map that is in force."""
+    is_new: bool
+    """False if the cluster was bootstrapped before, so that nothing was changed."""
+
+
+class MemberList(NamedTuple):
+    """What `list_members` has found."""
+
+    cluster_map: ClusterMap
+    """The map, which has the members."""
+    lags: dict[str, int | None]
+    """How many log entries each node lacks. Only a leader knows that."""
+
+
+class Added(NamedTuple):
+    """What `add_member` has done."""
+
+    cluster_map: ClusterMap
+    """The map that is in force now."""
+    next_steps: str
+    """What the operator has to do to start the new node, for people."""
+
+
+class Updated(NamedTuple):
+    """What `update_member` has done."""
+
+    cluster_map: ClusterMap
+    """The map that is in force now."""
+    file_note: str
+    """What became of the node's table in cluster.conf, for people. It is empty if nothing had to change."""
+    next_steps: str
+    """What the operator has to do until the node runs at its new address, for people. It is empty without one."""
+
+
+class Removed(NamedTuple):
+    """What `remove_member` or `replace_member` has done."""
+
+    cluster_map: ClusterMap
+    """The map that is in force now."""
+    file_note: str
+    """What became of the node's table in cluster.conf, for people. It is empty if there was none."""
+    sessions_left: int
+    """How many sessions a lost node still owns. They wait for `fail_over`."""
+
+
+async def bootstrap(cluster: Cluster, *, progress: Progress = silent) -> Bootstrapped:
+    """Bootstrap a new cluster from the nodes of cluster.conf. All of them must run, with empty data directories.
+
+    A second call changes nothing, so a deployment script may always make it.
+    """
+    async with cluster.connect() as client:
+        before = await client.cluster_map()
+        if before is not None:
+            return Bootstrapped(before, is_new=False)
+        is_new = (await client.status())["role"] == "new"
+        async with reporting(progress, lambda: why_waiting(client)):
+            return Bootstrapped(await client.bootstrap(), is_new)
+
+
+async def list_members(cluster: Cluster, *, progress: Progress = silent) -> MemberList:
+    """Return the cluster map as `read_cluster_map` does, and the replication lag of each member."""
+    cluster_map = await read_cluster_map(cluster, progress=progress)
+    best = best_of(await cluster.at(None).ask_all())
+    if best is None:
+        return MemberList(cluster_map, {})
+    lags = {peer["node"]: peer.get("lag") for peer in best["peers"]}
+    if best["role"] == "leader":
+        lags[best["node"]] = 0
+    return MemberList(cluster_map, lags)
+
+
+async def add_member(
+    cluster: Cluster,
+    node_id: str,
+    address: str,
+    *,
+    role: str = VOTER,
+    weight: int = 1,
+    progress: Progress = silent,
+    public_address: str | None = None,
+) -> Added:
+    """Add a node, which the others reach at `address`, such as "10.0.0.4:7400". Start it afterwards.
+
+    The role is "voter", "learner" or "witness", and the weight is the node's share of new sessions. A new voter gets
+    its vote when it has caught up. This also appends the node's table to cluster.conf, and issues its certificate if
+    the CA's key is on this machine.
+
+    `public_address` is where the clients of the VPN reach the node. It needs protocol level 3. Without it, the one in
+    the node's table counts, if cluster.conf has that table already.
+    """
+    public_address = _checked_public_address(public_address) or None
+    wanted = _new_member(cluster, Member(node_id, address, role, weight), public_address)
+    async with _connect(cluster) as client:
+        now = await change_map(client, _adding(cluster, wanted, public_address), progress)
+    steps = node_files.prepare(cluster, wanted, revoked=now.revoked, progress=progress, public_address=public_address)
+    return Added(now, steps)
+
+
+async def remove_member(cluster: Cluster, node_id: str, *, lost: bool = False, progress: Progress = silent) -> Removed:
+    """Drain a node, move the leadership off it, and remove it from the cluster and from cluster.conf.
+
+    Say with `lost` that it is gone for good. Then its sessions wait for `fail_over`. Raises RefusedError if `lost` is
+    not true to the facts, if sessions cannot be moved, or if the rest of the cluster would have no majority.
+    """
+    async with _connect(cluster, avoid=node_id) as client:
+        now = await take_out(cluster, client, node_id, lost=lost, progress=progress)
+    return await _after_removal(cluster, now, node_id, lost)
+
+
+async def replace_member(
+    cluster: Cluster, old: str, node_id: str, address: str, *, lost: bool = False, progress: Progress = silent
+) -> Removed:
+    """Put a new node in the place of `old`, with the same role and weight. Start the new node while this waits.
+
+    `progress` gets the steps for that. If `old` still runs, it leaves when the new node has its vote. If it is `lost`,
+    it leaves at once, because its vote is missing in any case. Raises RefusedError as `remove_member` does, and if the
+    new node has not caught up after ten minutes.
+    """
+    if old == node_id:
+        raise RefusedError(
+            f"{old} cannot take its own place. If only its disk was replaced, start it with an empty data directory. "
+            f"If its address has changed, use `raftstore member update {old} --address {address}`."
+        )
+    wanted = _new_member(cluster, Member(node_id, address))
+    async with _connect(cluster, avoid=old) as client:
+        now = await _replace(cluster, client, old, wanted, lost, progress)
+    return await _after_removal(cluster, now, old, lost)
+
+
+async def promote_member(cluster: Cluster, node_id: str, *, progress: Progress = silent) -> ClusterMap:
+    """Make a learner a voter, and return the cluster map. The node gets its vote as soon as it has caught up."""
+
+    def edit(now: ClusterMap) -> ClusterMap | None:
+        found = member_in(now, node_id)
+        if found.role not in (LEARNER, VOTER):
+            raise RefusedError(f"{node_id} is a {found.role}, which has a vote already.")
+        return None if found.role == VOTER else now.with_member(found._replace(role=VOTER))
+
+    async with _connect(cluster) as client:
+        return await change_map(client, edit, progress)
+
+
+async def update_member(
+    cluster: Cluster,
+    node_id: str,
+    *,
+    address: str | None = None,
+    weight: int | None = None,
+    progress: Progress = silent,
+    public_address: str | None = None,
+) -> Updated:
+    """Change the addresses or the weight of a member, in the cluster and in cluster.conf. What is None stays as it is.
+
+    In the node's table, `api` and `bind` follow `address` if they had the same host. `public_address` is where the
+    clients of the VPN reach the node, and needs protocol level 3. The empty text removes it.
+    """
+    peer = None if address is None else _checked_address(address)
+    public_address = _checked_public_address(public_address)
+    change = changed_node.plan_change(cluster, node_id, peer, weight, public_address)
+
+    def edit(now: ClusterMap) -> ClusterMap | None:
+        found = member_in(now, node_id)
+        wanted = found._replace(
+            address=found.address if peer is None else str(peer),
+            weight=found.weight if weight is None else weight,
+        )
+        changed = _with_public_address(now.with_member(wanted), node_id, public_address)
+        return None if changed.as_asked() == now.as_asked() else changed
+
+    async with _connect(cluster) as client:
+        now = await change_map(client, edit, progress)
+    file_note = changed_node.write_change(cluster, change)
+    return Updated(now, file_note, "" if peer is None else changed_node.steps_to_move(cluster, node_id, peer, change))
+
+
+def _connect(cluster: Cluster, avoid: str | None = None) -> AbstractAsyncContextManager[Client]:
+    """Connect to a cluster whose members can change."""
+    if cluster.config.is_sticky:
+        alone = "each sticky node is a cluster of its own, which bootstraps itself when the node runs"
+        raise RefusedError(f"{alone}. To add or remove one, edit cluster.conf on all nodes.")
+    return cluster.connect(avoid)
+
+
+def _checked_address(text: str) -> Address:
+    try:
+        return read_address(text)
+    except ValueError as problem:
+        raise InvalidArgument("address", str(problem)) from None
+
+
+def _checked_public_address(text: str | None) -> str | None:
+    """Return the address in its usual form. None and the empty text stay as they are."""
+    try:
+        return text and str(read_public_address(text))
+    except ValueError as problem:
+        raise InvalidArgument("public_address", str(problem)) from None
+
+
+def _with_public_address(wanted: ClusterMap, node_id: str, address: str | None) -> ClusterMap:
+    """Return the map with this public address of a node. None changes nothing, and the empty text removes it."""
+    if address is None:
+        return wanted
+    if address and (too_low := why_no_public_addresses(wanted)):
+        raise too_low  # A node of an earlier release would ignore the address, and answer that all went well.
+    addresses = {**wanted.public_addresses, node_id: address}
+    return addressed(wanted, {other: public for other, public in addresses.items() if public})
+
+
+def _new_member(cluster: Cluster, wanted: Member, public_address: str | None = None) -> Member:
+    """Return the member with its address in the usual form, if cluster.conf can take it."""
+    wanted = wanted._replace(address=str(_checked_address(wanted.address)))
+    node_files.check_new(cluster, wanted, public_address)
+    return wanted
+
+
+async def _after_removal(cluster: Cluster, now: ClusterMap, node_id: str, lost: bool) -> Removed:
+    file_note = node_files.forget(cluster, node_id)
+    if not lost:
+        return Removed(now, file_note, 0)
+    lease = lease_of(best_of(await cluster.at(None).ask_all()), node_id)
+    return Removed(now, file_note, lease["sessions"] if lease else 0)
+
+
+def _adding(cluster: Cluster, wanted: Member, public_address: str | None = None) -> Edit:
+    def edit(now: ClusterMap) -> ClusterMap | None:
+        found = now.member(wanted.node_id)
+        has_address = public_address in (None, now.public_address(wanted.node_id))
+        if found is not None and found._replace(store_id=0) == wanted and has_address:
+            return None  # An earlier try has added it already.
+        if found is not None:
+            raise RefusedError(
+                f"{found.node_id} belongs to the cluster already, as {found.role} at {found.address} with weight "
+                f"{found.weight}. To change that, use `raftstore member update`."
+            )
+        added = now.with_member(wanted)
+        in_file = cluster.config.public_addresses_for(added).get(wanted.node_id)
+        return _with_public_address(added, wanted.node_id, public_address or in_file)
+
+    return edit
+
+
+async def _replace(
+    cluster: Cluster, client: Client, old: str, wanted: Member, lost: bool, progress: Progress
+) -> ClusterMap:
+    now = await present_map(client, progress)
+    former = now.member(old)
+    if former is None:  # An earlier try has removed it already, or there never was such a node.
+        successor = now.member(wanted.node_id)
+        if successor is None or successor.address != wanted.address:
+            member_in(now, old)
+        progress(f"{old} is no member, and {wanted.node_id} is one already.")
+        return await _wait_for_vote(client, wanted.node_id, progress)
+    await probe(cluster, await client.status(), old, lost=lost)
+    wanted = wanted._replace(role=former.role, weight=former.weight)
+    await change_map(client, _adding(cluster, wanted), progress)
+    steps = node_files.prepare(cluster, wanted, revoked=now.revoked, progress=progress)
+    progress(f"{wanted.node_id} belongs to the cluster now. {steps}")
+    if lost:
+        await take_out(cluster, client, old, lost=lost, progress=progress)
+        return await _wait_for_vote(client, wanted.node_id, progress)
+    await _wait_for_vote(client, wanted.node_id, progress)
+    return await take_out(cluster, client, old, lost=lost, progress=progress)
+
+
+async def _wait_for_vote(client: Client, node_id: str, progress: Progress) -> ClusterMap:
+    """Wait until the node has its vote. A learner gets none, so for that this only waits until it is connected."""
+    async with reporting(progress, f"{node_id} has not started, or not caught up yet"):
+        for _ in range(round(SEAT_WAIT_S / POLL_S)):
+            now = await local_map(client)  # The node was up to date a moment ago, and an election must not end this.
+            found = member_in(now, node_id)
+            if found.store_id or (not found.votes and node_id in connected_to(await client.status())):
+                return now
+            await asyncio.sleep(POLL_S)
+    raise RefusedError(f"{node_id} has not caught up after {SEAT_WAIT_S:g} s. Look at its log. Then run this again.")

@@ -1,0 +1,96 @@
+"""Takes a member out of the cluster map, without losing the majority and without dropping its sessions."""
+
+from __future__ import annotations
+
+from raftstore.client import Client
+from raftstore.manage.cluster import Cluster
+from raftstore.manage.cluster_map import change_map, member_in, present_map
+from raftstore.manage.errors import RefusedError
+from raftstore.manage.maintenance import drain_node
+from raftstore.manage.members.former_members import was_removed
+from raftstore.manage.progress import Progress
+from raftstore.manage.views import Unanswered, lease_of
+from raftstore.members import ClusterMap, Member
+from raftstore.status import Status
+from raftstore.system.plurals import counted
+
+
+async def take_out(cluster: Cluster, client: Client, node_id: str, *, lost: bool, progress: Progress) -> ClusterMap:
+    """Drain the member unless it is lost, remove it from the cluster map, and return the map."""
+    now = await present_map(client, progress)
+    if await was_removed(cluster, client, now, node_id):
+        progress(f"{node_id} is no member, so its removal is done already.")
+        return now
+    member = member_in(now, node_id)
+    status = await client.status()
+    _check_majority(now, node_id, connected_to(status))
+    if await probe(cluster, status, node_id, lost=lost):
+        await _hand_over(cluster, member, progress)
+    elif not lost:
+        _check_drained(status, node_id)
+
+    def edit(now: ClusterMap) -> ClusterMap | None:
+        return None if now.member(node_id) is None else now.without_member(node_id)
+
+    return await change_map(client, edit, progress)
+
+
+async def probe(cluster: Cluster, status: Status, node_id: str, *, lost: bool) -> bool:
+    """Return whether the API of the node can be reached from here.
+
+    Check that somebody who says that the node is lost is right, and that nobody waits for a dead one.
+    """
+    known = [node for node in cluster.config.nodes if node.id == node_id]
+    answers = bool(known) and not isinstance(await cluster.status_of(known[0]), Unanswered)
+    is_there = answers or node_id in connected_to(status)
+    if is_there and lost:
+        raise RefusedError(f"{node_id} still runs, so it is not lost. Run this again without --lost.")
+    if not is_there and not lost:
+        raise RefusedError(f"{node_id} does not answer. Start it, or say with --lost that it is gone for good.")
+    return answers
+
+
+def connected_to(status: Status) -> set[str]:
+    """The members that a node is connected to, and the node itself."""
+    return {status["node"], *(row["node"] for row in status["peers"] if row["connected"])}
+
+
+def _check_majority(now: ClusterMap, node_id: str, connected: set[str]) -> None:
+    """Refuse before the node gives anything away. The leader checks the same again when it gets the change."""
+    if len(now.members) == 1:
+        raise RefusedError(f"{node_id} is the only member of the cluster. Add another one first.")
+    left = now.seats.keys() - {node_id}
+    missing = sorted(left - connected)
+    if 2 * len(missing) >= len(left):
+        has_majority_now = 2 * len(now.seats.keys() - connected) < len(now.seats)
+        or_remove = ", or remove them first with --lost" if has_majority_now else ""
+        raise RefusedError(
+            f"without {node_id} the cluster would have no majority, because {' and '.join(missing)} cannot be reached. "
+            f"Bring them back{or_remove}."
+        )
+
+
+def _check_drained(status: Status, node_id: str) -> None:
+    """Check that somebody has drained a node whose API cannot be reached from here."""
+    lease = lease_of(status, node_id)
+    is_drained = lease is None or not lease["live"] or (lease["draining"] and not lease["sessions"])
+    if status["leader"] == node_id or not is_drained:
+        raise RefusedError(
+            f"{node_id} runs, but its API cannot be reached from this machine. Type these commands on the machine of "
+            f"{node_id}: `raftstore drain --node {node_id}`, and if it leads, `raftstore leader transfer`. Then run "
+            "this one again."
+        )
+
+
+async def _hand_over(cluster: Cluster, member: Member, progress: Progress) -> None:
+    """Let a node that runs give away its sessions and the leadership."""
+    if member.owns:
+        done = await drain_node(cluster, member.node_id, progress=progress)
+        if done.get("failed"):
+            raise RefusedError(
+                f"{counted(done['failed'], 'session')} of {member.node_id} did not move, so it stays in the cluster. "
+                f"The last problem was {done['last_problem']}. Try again."
+            )
+    async with cluster.client(cluster.config.node(member.node_id)) as node:
+        if (await node.status())["leader"] == member.node_id:
+            await node.transfer_leadership()

@@ -1,0 +1,215 @@
+"""Applies the log of data format 1 behind its snapshot, and proves that this has the effect that it had then.
+
+Today's machine decides about sessions as the former one did, so it applies the entries after a small translation:
+
+- `failover` gets its last field, which says that it was not automatic.
+- `create_mapped` of a sticky node becomes `create`.
+- `configure` and the operations on the mapping changed no session. The audit files say whether they succeeded.
+- An operation that moved a sticky session has no successor, and the conversion refuses it.
+
+The audit files say what the former machine made of each entry. The events and the chain head after each entry must be
+the same here. After a crash the files lack the last entries. Those count only if their translation cannot be in doubt,
+and their events are made in the former layout, so that the chain goes on as it would have.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import msgpack
+
+from raftstore import ops
+from raftstore.errors import StorageError
+from raftstore.manage.upgrade.former_directory import FormerDirectory
+from raftstore.manage.upgrade.former_state import FormerState, load_state
+from raftstore.ops import FIELDS_AT, NUMBER_AT, SEQ_AT, SESSION_ID_AT
+from raftstore.store.audit.layouts import DATA_FORMAT_1
+from raftstore.store.audit.lines import GAP_EVENT, Line, Stretch
+from raftstore.store.audit.read import read_events
+from raftstore.store.ownership.batches import BATCH_FORMAT, decode_batch
+from raftstore.store.ownership.events import Event, chain_next, pack_events
+from raftstore.store.ownership.records import Op
+from raftstore.store.raft.journal import REGULAR
+from raftstore.system.disk import Disk
+
+CONFIGURE = 1
+ADOPT = 30
+CONFIRM = 31
+SETTLE = 32
+CLOSE = 33
+CREATE_MAPPED = 40
+ADMIT = 41
+FORGET = 42
+RECLAIM = 43
+WITHOUT_SESSION = (CONFIGURE, ADOPT, CONFIRM, SETTLE, CLOSE)
+STICKY_MOVES = (ops.freeze.number, ops.transfer.number, ADMIT, FORGET, RECLAIM)
+
+_OP_AT = DATA_FORMAT_1.fields.index("op")
+_SNAPSHOT_FIRST = (
+    "Nothing was changed. Set snapshot_every_entries = 100 below [storage], let the former release run until it has "
+    "written a new file to the directory snapshots, stop it gracefully, and type `raftstore upgrade` again."
+)
+
+
+class InexactError(StorageError):
+    """The conversion cannot prove that it would give the state that the former release has in this directory."""
+
+
+class Replayed(NamedTuple):
+    """The state at the end of a log, and the events of the entries that the audit files may lack."""
+
+    state: FormerState
+    unaudited: list[Stretch]
+    is_behind_audit: bool  # whether the audit files know events to which this log does not lead
+
+
+def replay(disk: Disk, former: FormerDirectory) -> Replayed:
+    """Return what the former release would have after it had applied its whole log. Raises InexactError."""
+    state = load_state(former.snapshot, former.snapshot_chunks(disk))
+    machine = state.machine
+    audit_dir = former.node.audit_dir
+    lines = read_events(audit_dir, machine.event_seq, ops.NUMBER_MAX, disk) if disk.exists(str(audit_dir)) else iter(())
+    audited = _Audited(lines)
+    unaudited = []
+    for payload, index, term in former.entries:
+        if not payload.startswith(REGULAR):
+            continue
+        first = machine.event_seq + 1
+        head = machine.head
+        told = audited.lines_of(index, first)
+        try:
+            events = _Entry(state, index, term, told).apply(payload[len(REGULAR) :])
+            machine.head = chain_next(head, index, pack_events(events)) if events else head
+            _compare(events, machine.head, told)
+        except InexactError as doubt:
+            raise InexactError(f"{former.node.data_dir}: entry {index} of the log {doubt}. {_SNAPSHOT_FIRST}") from None
+        if told is None and events:
+            unaudited.append(Stretch(first, machine.event_seq, index, machine.head, events))
+    return Replayed(state, unaudited, audited.reaches(machine.event_seq + 1))
+
+
+def _compare(events: list[Event], head: bytes, told: list[Line] | None) -> None:
+    if told is None:
+        return
+    if events != [DATA_FORMAT_1.event_of(line) for line in told]:
+        raise InexactError("has another effect today than the audit files say")
+    if told and told[-1]["head"] != head.hex():
+        raise InexactError("leads to another chain head than the audit files have")
+
+
+class _Audited:
+    """The lines of the audit files, batch by batch."""
+
+    def __init__(self, lines: Iterator[Line]) -> None:
+        self._lines = lines
+        self._next = next(lines, None)
+
+    def reaches(self, number: int) -> bool:
+        """Go on to the event with this number, and return whether the files reach so far."""
+        while self._next is not None and self._next["number"] < number:
+            self._next = next(self._lines, None)
+        return self._next is not None
+
+    def lines_of(self, index: int, first: int) -> list[Line] | None:
+        """Return the events of the entry `index`, which begin with the number `first`. None if the files lack them."""
+        if not self.reaches(first):
+            return None
+        found: list[Line] = []
+        while (line := self._next) is not None and line["event"] != GAP_EVENT and line["number"] == first + len(found):
+            if line["index"] > index:
+                return found  # The entry had no events.
+            found.append(line)
+            self._next = next(self._lines, None)
+            if "head" in line:
+                return found
+        return None
+
+
+class _Entry:
+    """Applies one entry. `told` is what the audit files say about it, if they do."""
+
+    def __init__(self, state: FormerState, index: int, term: int, told: list[Line] | None) -> None:
+        self._state = state
+        self._machine = state.machine
+        self._index = index
+        self._term = term
+        self._told = told
+        self._events: list[Event] = []
+
+    def apply(self, data: bytes) -> list[Event]:
+        """Change the state, and return the events in the former layout. The caller sets the chain head."""
+        batch = decode_batch(data)
+        if batch is None:
+            raise InexactError("cannot be read")
+        stamp_ms, wall_ms, jump_ms, groups = batch
+        # Each operation must see what those before it did, also those that today's machine does not know. So the
+        # machine gets the entry in pieces, which have the same index and the same time.
+        self._apply_piece([stamp_ms, wall_ms, jump_ms, []])
+        for node_id, incarnation, low_seq, group in groups:
+            sender = [node_id, incarnation, low_seq]
+            translated: list[Op] = []
+            for op in group:
+                if not (type(op) is list and len(op) >= FIELDS_AT and type(op[NUMBER_AT]) is int):
+                    raise InexactError("holds an operation that cannot be read")
+                if op[NUMBER_AT] in WITHOUT_SESSION:
+                    self._apply_piece([stamp_ms, wall_ms, None, [[*sender, translated]]])
+                    translated = []
+                    self._follow_audit(node_id, incarnation, op)
+                else:
+                    translated.append(self._translate(op, len(translated)))
+            self._apply_piece([stamp_ms, wall_ms, None, [[*sender, translated]]])
+        return self._events
+
+    def _apply_piece(self, batch: list[Any]) -> None:
+        self._machine.index = self._index - 1
+        step = self._machine.apply(self._index, self._term, msgpack.packb([BATCH_FORMAT, *batch]))
+        if self._machine.clock_ms < batch[0]:
+            raise InexactError("has a time that today's machine refuses")
+        for event in step.events:
+            fields = list(event[: len(DATA_FORMAT_1.fields)])
+            if self._state.mapping_epoch and fields[_OP_AT] == ops.create.number:
+                fields[_OP_AT] = CREATE_MAPPED
+            self._events.append(tuple(fields))
+
+    def _translate(self, op: Op, waiting: int) -> Op:
+        """Return today's form of an operation. `waiting` operations before it have not been applied yet."""
+        state = self._state
+        if state.mapping_epoch and op[NUMBER_AT] in STICKY_MOVES:
+            raise InexactError("moves a sticky session, which this release cannot do")
+        if op[NUMBER_AT] == ops.failover.number:
+            return [*op, False]
+        if op[NUMBER_AT] in (ops.create.number, CREATE_MAPPED):
+            at_epoch = op[-1] if op[NUMBER_AT] == CREATE_MAPPED else 0
+            if at_epoch != state.mapping_epoch or op[SESSION_ID_AT] in state.departed:
+                raise InexactError("creates a sticky session while the mapping changes")
+            # The former machine counted sessions that had departed too, and had another order of its refusals.
+            sessions = len(self._machine.sessions) + len(state.departed) + waiting
+            if sessions >= int(self._machine.params["sessions_max"]) and self._told is None:
+                raise InexactError("creates a session at the limit sessions_max, and the audit files lack the entry")
+            return [ops.create.number, *(op[1:-1] if op[NUMBER_AT] == CREATE_MAPPED else op[1:])]
+        return op
+
+    def _follow_audit(self, node_id: str, incarnation: int, op: Op) -> None:
+        """Give an operation that changes no session the event and the effect that it has in the audit files."""
+        if self._told is None:
+            raise InexactError("changes the settings or the mapping, and the audit files lack the entry")
+        if len(self._events) >= len(self._told):
+            return
+        line = self._told[len(self._events)]
+        event = DATA_FORMAT_1.event_of(line)
+        if event is None or (line["node"], line["incarnation"], line["seq"]) != (
+            node_id,
+            f"{incarnation:016x}",
+            op[SEQ_AT],
+        ):
+            return  # The operation was a repetition, which has no event and no effect.
+        self._events.append(event)
+        self._machine.event_seq += 1
+        if line["event"] == "Configured":
+            self._machine.params.update(op[FIELDS_AT])
+        elif line["event"] == "MappingAdopted":
+            epoch, nodes = op[FIELDS_AT : FIELDS_AT + 2]
+            self._state.adopt(epoch, nodes)
+        elif line["event"] == "MappingSettled":
+            self._state.is_settled = True

@@ -1,0 +1,282 @@
+"""Adds, shows, disables, enables and removes the clients of WireGuard gateways.
+
+Clients are entries of the table that all nodes share (`raftstore.wireguard.clients.entry`). The gateways follow it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
+
+from raftstore.client import Client
+from raftstore.config import WireguardTable
+from raftstore.errors import ConfigError, InvalidArgument, RaftstoreError, Rejected
+from raftstore.manage.cluster import Cluster
+from raftstore.manage.errors import RefusedError
+from raftstore.manage.progress import Progress, silent
+from raftstore.types import Reason, Session, SessionState
+from raftstore.wireguard.clients import entry as clients
+from raftstore.wireguard.clients.client_file import client_file
+from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry, all_clients_in, clients_in
+from raftstore.wireguard.clients.preshared_keys import Seal
+from raftstore.wireguard.clients.roster import ClashError, Roster, check_level
+
+CHANGE_ATTEMPTS_MAX = 100  # Each failed attempt means that somebody else has changed the table.
+POLL_S = 0.1
+SESSION_CHANGED = {Reason.VERSION_MISMATCH, Reason.SESSION_TERMINATED, Reason.SESSION_EXPIRED, Reason.SESSION_NOT_FOUND}
+
+Edit = Callable[[Mapping[str, bytes]], dict[str, bytes | None]]  # gets the entries, and returns what to change
+
+
+class NewWireguardClient(NamedTuple):
+    """A client that `add_wireguard_client` has added."""
+
+    client: str
+    """Its name, which is also the id of its session."""
+    addresses: tuple[str, ...]
+    """Its addresses in the tunnel."""
+    public_key: str
+    """Its public key."""
+    configuration: str
+    """The file for its WireGuard program. The private key in it is stored nowhere else."""
+
+
+async def add_wireguard_client(
+    cluster: Cluster,
+    name: str,
+    *,
+    public_key: str | None = None,
+    addresses: Sequence[str] = (),
+    label: str | None = None,
+    preshared_key: str | bool = False,
+    networks: Sequence[str] = (),
+    endpoint: str | None = None,
+    keepalive: int | None = None,
+) -> NewWireguardClient:
+    """Add a client to all gateways at once, and return its configuration.
+
+    Without `public_key` this makes a key pair, and without `addresses` it takes the next free ones. `preshared_key` is
+    a key, or True for a new one. `networks` lie behind the client. Its gateway dials `endpoint`, which is "host:port",
+    and sends it a packet every `keepalive` seconds. These four need protocol level 2.
+
+    The key file of the gateways must be on this machine. Raises RefusedError if another client has the name or the key.
+    """
+    gateways = gateways_of(cluster)
+    clients.check_name(name)
+    private_key = None if public_key else clients.new_key()
+    key = clients.pasted_key(public_key, "public") if public_key else clients.public_key(str(private_key))
+    gateways_key = clients.read_key(gateways.key)
+    secret = _preshared_key(preshared_key)
+    wanted = ClientEntry(
+        key=key,
+        addresses=tuple(addresses),
+        server_key=clients.public_key(gateways_key),
+        label=label,
+        sealed_key=None if secret is None else Seal(gateways_key).seal(secret, key),
+        networks=tuple(networks),
+        endpoint=endpoint,
+        keepalive=keepalive,
+    )
+    others: Mapping[str, ClientEntry] = {}
+
+    def edit(entries: Mapping[str, bytes]) -> dict[str, bytes | None]:
+        nonlocal others
+        others = all_clients_in(entries)
+        roster = Roster(entries, cluster.config)
+        try:
+            roster.check_is_new(name, wanted)
+        except ClashError as clash:
+            raise RefusedError(clash.problem) from None
+        entry = roster.admit(name, wanted._replace(addresses=wanted.addresses or roster.free_addresses()))
+        return {CLIENTS + name: entry.pack()}
+
+    async with cluster.connect() as client:
+        check_level(await client.cluster_map(), name, wanted)
+        entry = clients_in(await change_table(client, edit))[name]
+    text = client_file(gateways, entry, others.values(), private_key=private_key, preshared_key=secret)
+    return NewWireguardClient(name, entry.addresses, key, text)
+
+
+async def show_wireguard_client(cluster: Cluster, name: str) -> str:
+    """Return the configuration of a client as it would be written today, without its private key.
+
+    It contains the preshared key, if there is one. Then the key file of the gateways must be on this machine.
+    """
+    gateways = gateways_of(cluster)
+    async with cluster.connect() as client:
+        everybody = all_clients_in((await client.read_table()).entries)
+    if name not in everybody:
+        raise unknown_client(name)
+    entry = everybody[name]
+    secret = None
+    if entry.sealed_key is not None:
+        try:
+            gateways_key = clients.read_key(gateways.key)
+        except OSError as error:
+            raise RefusedError(
+                f"{name} has a preshared key, which only {gateways.key} decrypts: {error.strerror}. Type this as root "
+                "on a gateway."
+            ) from None
+        secret = Seal(gateways_key).open(entry.sealed_key, entry.key)
+    return client_file(gateways, entry, everybody.values(), private_key=None, preshared_key=secret)
+
+
+async def disable_wireguard_client(cluster: Cluster, name: str) -> None:
+    """Let the gateways serve a client no more, and end its session. It keeps its name, its keys and its addresses.
+
+    This may be repeated. What `remove_wireguard_client` says about a gateway that is cut off holds here too.
+    """
+
+    def edit(entries: Mapping[str, bytes]) -> dict[str, bytes | None]:
+        if CLIENTS + name in entries:
+            return {CLIENTS + name: None, DISABLED + name: entries[CLIENTS + name]}
+        if DISABLED + name in entries:
+            return {}
+        raise unknown_client(name)
+
+    await _withdraw(cluster, name, edit, reason="DISABLED", outcome="disabled")
+
+
+async def enable_wireguard_client(cluster: Cluster, name: str) -> None:
+    """Let the gateways serve a disabled client again. This may be repeated.
+
+    Raises RefusedError if the client does not fit cluster.conf or the other clients any more.
+    """
+    async with cluster.connect() as client:
+        applied = await client.cluster_map()
+
+        def edit(entries: Mapping[str, bytes]) -> dict[str, bytes | None]:
+            if CLIENTS + name in entries:
+                return {}
+            if DISABLED + name not in entries:
+                raise unknown_client(name)
+            entry = clients_in(entries, DISABLED)[name]
+            check_level(applied, name, entry)
+            others = dict(entries)
+            value = others.pop(DISABLED + name)
+            try:
+                Roster(others, cluster.config).admit(name, entry)
+            except InvalidArgument as refusal:
+                problem = refusal.problem.rstrip(".")
+                raise RefusedError(f"{name} stays disabled: {problem}. Remove it, and add it again.") from None
+            return {DISABLED + name: None, CLIENTS + name: clients.written_anew(value)}
+
+        await change_table(client, edit)
+
+
+async def remove_wireguard_client(cluster: Cluster, name: str, *, progress: Progress = silent) -> None:
+    """Remove a client from all gateways, and end its session. It may be a disabled one.
+
+    A gateway that is cut off serves it until its lease expires. If the session does not end in time, RefusedError says
+    so. The client is removed nevertheless, and its gateway ends the session when it can.
+
+    This may be repeated for as long as the cluster remembers the ended session, by which it tells the name from a typo.
+    """
+    async with cluster.connect() as client:
+        has_ended = await _has_ended_as_client(client, name)
+
+    def edit(entries: Mapping[str, bytes]) -> dict[str, bytes | None]:
+        present = [prefix + name for prefix in (CLIENTS, DISABLED) if prefix + name in entries]
+        if not present:
+            if not has_ended:
+                raise unknown_client(name)
+            progress(f"{name} was removed already.")
+        return dict.fromkeys(present)
+
+    await _withdraw(cluster, name, edit, reason="REMOVED", outcome="no client any more")
+
+
+async def _has_ended_as_client(client: Client, name: str) -> bool:
+    """Return whether there is a session with this id that has ended because its client was removed or disabled."""
+    try:
+        session = await client.get(name, consistency="local")
+    except (Rejected, InvalidArgument):
+        return False
+    return session.state is SessionState.TERMINATED and session.reason in ("REMOVED", "DISABLED")
+
+
+async def change_table(client: Client, edit: Edit) -> dict[str, bytes]:
+    """Change the shared table, and return the new entries. If somebody else was faster, decide again."""
+    for left in reversed(range(CHANGE_ATTEMPTS_MAX)):
+        table = await client.read_table()
+        changes = edit(table.entries)
+        try:
+            if changes:
+                await client.change_table(table.version, changes)
+            break
+        except Rejected as refusal:
+            if refusal.reason is not Reason.VERSION_MISMATCH or not left:
+                raise
+    return {name: value for name, value in changes.items() if value is not None}
+
+
+def gateways_of(cluster: Cluster) -> WireguardTable:
+    """Return what cluster.conf says about the gateways. Raises ConfigError if the nodes are none."""
+    if cluster.config.wireguard is None:
+        problem = "the nodes are no WireGuard gateways. Add a table [wireguard]"
+        guide = 'the page "WireGuard gateways" of the manual'
+        raise ConfigError(f"{cluster.config_path}: wireguard: {problem}, as {guide} explains.")
+    return cluster.config.wireguard
+
+
+def unknown_client(name: str) -> RefusedError:
+    """Return the refusal for a name that no client has."""
+    return RefusedError(f"there is no client {name}. `raftstore wireguard list` shows all.")
+
+
+def _preshared_key(wanted: str | bool) -> str | None:
+    if isinstance(wanted, bool):
+        return clients.new_preshared_key() if wanted else None
+    try:
+        return clients.pasted_key(wanted, "preshared")
+    except InvalidArgument:
+        raise InvalidArgument("preshared_key", "it must have 44 characters, as `wg genpsk` prints them") from None
+
+
+async def living_session(client: Client, name: str) -> Session | None:
+    """Return the session with this id, unless it has ended."""
+    try:
+        session = await client.get(name)
+    except Rejected as refusal:
+        if refusal.reason is Reason.SESSION_NOT_FOUND:
+            return None
+        raise
+    return None if session.state is SessionState.TERMINATED else session
+
+
+async def _withdraw(cluster: Cluster, name: str, edit: Edit, *, reason: str, outcome: str) -> None:
+    """Take a client from the gateways, and then end its session. In the other order a gateway would begin it again."""
+    async with cluster.connect() as client:
+        deadline = asyncio.get_running_loop().time() + cluster.timeout_s
+        await change_table(client, edit)
+        problem = await _end_session(client, name, reason, deadline)
+        if problem is not None:
+            raise RefusedError(
+                f"{name} is {outcome}, but its session has not ended yet: {problem}. Its gateway ends it when it can. "
+                f"`raftstore session get {name}` tells whether it has."
+            )
+
+
+async def _end_session(client: Client, name: str, reason: str, deadline: float) -> str | None:
+    """End the client's session before this time of the loop. Returns why that has failed, or None.
+
+    Its gateway does the same if it can, so the session may change or end meanwhile.
+    """
+    problem = "the node did not answer in time"
+    try:
+        async with asyncio.timeout_at(deadline):
+            while (session := await living_session(client, name)) is not None:
+                version = session.state_version
+                try:
+                    await client.terminate(name, expected_version=version, reason=reason, operator=True)
+                except Rejected as refusal:
+                    problem = str(refusal)
+                    if refusal.reason not in SESSION_CHANGED:
+                        return problem
+                    await asyncio.sleep(POLL_S)
+    except TimeoutError:
+        return problem
+    except RaftstoreError as failure:
+        return str(failure)
+    return None

@@ -1,0 +1,131 @@
+"""Lists the clients of WireGuard gateways, with what the shared table, their sessions and their gateways say."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Mapping
+from typing import Literal, NamedTuple
+
+from raftstore.client import Client
+from raftstore.gateway_names import NOWHERE
+from raftstore.manage.cluster import Cluster
+from raftstore.manage.views import answers
+from raftstore.manage.wireguard.clients import gateways_of
+from raftstore.status import ClientStatus, Status
+from raftstore.types import Session, SessionState
+from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry, all_clients_in
+from raftstore.wireguard.kernel.device import HANDSHAKE_EVERY_S
+
+PAGE = 1_000  # sessions in one answer
+
+ClientState = Literal["connected", "idle", "never_seen", "refused", "waiting", "disabled", "unknown"]
+
+
+class WireguardClient(NamedTuple):
+    """What the shared table, the session and the gateway say about a client. None means that nobody knows it."""
+
+    client: str
+    """Its name, which is also the id of its session."""
+    addresses: tuple[str, ...]
+    """Its addresses in the tunnel."""
+    public_key: str
+    """Its public key."""
+    gateway: str | None
+    """The node that owns its session."""
+    epoch: int | None
+    """The epoch of its session."""
+    endpoint: str | None
+    """From where its packets come."""
+    last_handshake: int | None
+    """Its last handshake, as Unix time in seconds."""
+    arrived_at: int | None
+    """When it came to this gateway, as Unix time in seconds."""
+    silent_s: int | None
+    """For how many whole seconds its tunnel was silent at that move."""
+    problem: str | None
+    """Why the gateway cannot serve it."""
+    received_bytes: int | None
+    """What the gateway has received from it since it came there."""
+    sent_bytes: int | None
+    """What the gateway has sent to it since then."""
+    state: ClientState
+    """It is "connected" if it had a handshake in the last three minutes, and otherwise "idle" or "never_seen". It is
+    "refused" if there is a `problem`, "waiting" while it has no gateway, and "unknown" if its gateway does not tell."""
+    label: str | None
+    """Free text for people. It may hold control characters."""
+    networks: tuple[str, ...]
+    """The networks behind it."""
+    has_preshared_key: bool
+    """Whether it has a preshared key."""
+    dialled_endpoint: str | None
+    """The "host:port" that its gateway dials."""
+    keepalive: int | None
+    """Every so many seconds its gateway sends it a packet."""
+
+
+async def list_wireguard_clients(cluster: Cluster) -> list[WireguardClient]:
+    """Return all clients, disabled ones included, sorted by name.
+
+    Only its gateway knows the times, the bytes and the problem of a client. They are None if that gateway does not
+    answer. A gateway with more than 1,000 clients tells them of those that have come last.
+    """
+    gateways_of(cluster)
+    async with cluster.connect() as client:
+        entries = (await client.read_table()).entries  # This comes first, because the node catches up for it.
+        living, rows = await asyncio.gather(_living_sessions(client), cluster.ask_all())
+    statuses = answers(rows)
+    return [
+        _described(name, entry, living.get(name), statuses, is_enabled=CLIENTS + name in entries)
+        for name, entry in sorted(all_clients_in(entries).items())
+    ]
+
+
+async def _living_sessions(client: Client) -> dict[str, Session]:
+    living: dict[str, Session] = {}
+    after = None
+    while page := await client.list_sessions(limit=PAGE, after=after):
+        living |= {each.session_id: each for each in page if each.state is not SessionState.TERMINATED}
+        after = page[-1].session_id
+    return living
+
+
+def _described(
+    name: str, entry: ClientEntry, session: Session | None, statuses: Mapping[str, Status], *, is_enabled: bool
+) -> WireguardClient:
+    told: ClientStatus | None = None
+    if session is not None and session.owner in statuses:
+        told = statuses[session.owner].get("clients", {}).get(name)
+    seen = told or ClientStatus()
+    return WireguardClient(
+        client=name,
+        addresses=entry.addresses,
+        public_key=entry.key,
+        gateway=None if session is None else session.owner,
+        epoch=None if session is None else session.epoch,
+        endpoint=None if session is None or session.binding is None else session.binding.remote,
+        last_handshake=seen.get("last_handshake"),
+        arrived_at=seen.get("arrived_at"),
+        silent_s=seen.get("silent_s"),
+        problem=seen.get("problem"),
+        received_bytes=seen.get("received_bytes"),
+        sent_bytes=seen.get("sent_bytes"),
+        state=_state(session, told) if is_enabled else "disabled",
+        label=entry.label,
+        networks=entry.networks,
+        has_preshared_key=entry.sealed_key is not None,
+        dialled_endpoint=entry.endpoint,
+        keepalive=entry.keepalive,
+    )
+
+
+def _state(session: Session | None, told: ClientStatus | None) -> ClientState:
+    if session is None:
+        return "waiting"
+    if told is None:
+        return "unknown"
+    if "problem" in told:
+        return "refused"
+    if last_handshake := told.get("last_handshake"):
+        return "connected" if time.time() - last_handshake < HANDSHAKE_EVERY_S else "idle"
+    return "never_seen" if (session.binding or session.last_binding or NOWHERE).remote == NOWHERE.remote else "idle"

@@ -1,0 +1,109 @@
+"""Moves a client to another WireGuard gateway, or the virtual IP with all clients."""
+
+from __future__ import annotations
+
+import asyncio
+
+from raftstore.client import Client
+from raftstore.config.tables import BALANCED, FLOATING
+from raftstore.gateway_names import ADDRESS
+from raftstore.manage.cluster import Cluster
+from raftstore.manage.errors import RefusedError
+from raftstore.manage.progress import Progress, reporting, silent
+from raftstore.manage.views import Unanswered
+from raftstore.manage.wireguard.clients import POLL_S, gateways_of, living_session, unknown_client
+from raftstore.types import Session
+from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
+
+ADDRESS_WAIT_S = 40.0  # longer than a gateway lets one announcement take
+
+_WHY_CLIENTS_STAY = {
+    FLOATING: "the gateway with the virtual IP serves all clients. Move them together with "
+    "`raftstore wireguard move --address --to NODE`",
+    BALANCED: "a client belongs to the gateway that its packets reach, which would fetch it back. Change the route or "
+    "the balancer, or empty a gateway with `raftstore drain --node NODE`",
+}
+
+
+async def move_wireguard_client(cluster: Cluster, name: str, to: str, *, progress: Progress = silent) -> Session:
+    """Let the gateway `to` serve a client, whose connections go on. Returns its session after the move.
+
+    Raises RefusedError if the mode is not "shared", if no gateway serves the client now, or if `to` is a witness. If
+    `to` serves the client already, this only tells `progress` so.
+    """
+    cluster.config.node(to)  # This raises ConfigError if there is no such node.
+    gateways = cluster.config.wireguard
+    if gateways is not None and gateways.mode in _WHY_CLIENTS_STAY:
+        why = _WHY_CLIENTS_STAY[gateways.mode]
+        raise RefusedError(f'no single client can be moved in the mode "{gateways.mode}": {why}.')
+    async with cluster.connect() as client:
+        entries = (await client.read_table()).entries
+        if CLIENTS + name not in entries:
+            if DISABLED + name in entries:
+                raise RefusedError(f"{name} is disabled. Type `raftstore wireguard enable {name}` first.")
+            raise unknown_client(name)
+        session = await living_session(client, name)
+        if session is None:
+            raise RefusedError(f"no gateway serves {name} now. `raftstore status` shows which nodes run.")
+        if session.owner == to:
+            progress(f"{to} serves {name} already, so nothing was moved.")
+            return session
+        return await _migrate(cluster, client, session, to)
+
+
+async def move_wireguard_address(cluster: Cluster, to: str, *, progress: Progress = silent) -> Session:
+    """Let the gateway `to` hold the virtual IP, in the mode "floating". The clients follow by themselves.
+
+    Returns the session of the address when `to` has announced it. If `to` holds it already, this only waits for that.
+    RefusedError tells why it was not announced within 40 seconds, and who holds it then.
+    """
+    cluster.config.node(to)  # This raises ConfigError if there is no such node.
+    if (mode := gateways_of(cluster).mode) != FLOATING:
+        raise RefusedError(
+            f'only in the mode "{FLOATING}" does one gateway hold the virtual IP, and this is "{mode}". To empty a '
+            "gateway, type `raftstore drain --node NODE`."
+        )
+    async with cluster.connect() as client:
+        session = await living_session(client, ADDRESS)
+        if session is None:
+            raise RefusedError("no gateway holds the virtual IP now. `raftstore status` shows why.")
+        if session.owner != to:
+            await _migrate(cluster, client, session, to)
+        async with reporting(progress, f"Waiting until {to} has announced the virtual IP."):
+            return await _announced(cluster, client, to)
+
+
+async def _migrate(cluster: Cluster, client: Client, session: Session, to: str) -> Session:
+    """Ask the owner, because only it can move a session."""
+    if (now := await client.cluster_map()) and (member := now.member(to)) and not member.owns:
+        raise RefusedError(f"{to} is a witness, which serves no clients. Name a gateway.")
+    async with cluster.client(cluster.config.node(session.owner)) as owner:
+        version = session.state_version
+        return await owner.migrate(session.session_id, expected_version=version, to=to, timeout_ms=cluster.timeout_ms)
+
+
+async def _announced(cluster: Cluster, client: Client, holder: str) -> Session:
+    """Wait until the holder says that it has announced the address. One failure is not the end, as it tries again."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + ADDRESS_WAIT_S
+    problem = None
+    while True:
+        status = await cluster.status_of(cluster.config.node(holder))
+        address = None if isinstance(status, Unanswered) else status.get("address")
+        if isinstance(status, Unanswered):
+            problem = f"it does not answer ({status.reason})"
+        elif address is not None:
+            problem = address["problem"]
+        why = f": {problem.rstrip('.')}" if problem else ""
+        session = await living_session(client, ADDRESS)
+        if session is None or session.owner != holder:
+            now = "nobody" if session is None else session.owner
+            raise RefusedError(f"{holder} has not kept the virtual IP{why}. Now {now} has it; see `raftstore status`.")
+        if address is not None and address["state"] == "announced" and address["epoch"] == session.epoch:
+            return session
+        if loop.time() >= deadline:
+            raise RefusedError(
+                f"{holder} holds the virtual IP, but has not announced it within {ADDRESS_WAIT_S:g} s{why}. It goes on "
+                "trying; see `raftstore status`."
+            )
+        await asyncio.sleep(POLL_S)

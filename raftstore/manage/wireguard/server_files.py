@@ -1,0 +1,357 @@
+"""Moves the peers of a plain WireGuard server into a cluster, and writes the file with which they move out again."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from ipaddress import ip_address, ip_network
+from pathlib import Path
+from typing import IO, NamedTuple
+
+from raftstore.client import Client
+from raftstore.config import ClusterConfig, WireguardTable
+from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
+from raftstore.manage.cluster import Cluster
+from raftstore.manage.errors import RefusedError
+from raftstore.manage.progress import Progress, reporting, silent
+from raftstore.manage.wireguard.clients import CHANGE_ATTEMPTS_MAX, gateways_of
+from raftstore.ops import FEW_CHANGES, TableChanges
+from raftstore.store.table_limits import greatest_change
+from raftstore.system.programs import CommandError
+from raftstore.types import Reason
+from raftstore.wireguard.clients import entry as clients
+from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry, clients_in
+from raftstore.wireguard.clients.preshared_keys import Seal
+from raftstore.wireguard.clients.roster import LABEL_CHARS_MAX, Roster, check_level, in_usual_form
+from raftstore.wireguard.server_files.model import Peer, Server
+from raftstore.wireguard.server_files.reading import read_server_file
+from raftstore.wireguard.server_files.writing import wg_quick_file
+
+REPORT_EVERY_CLIENTS = 250
+INTERRUPTIONS = (
+    Reason.NO_QUORUM,
+    Reason.LEASE_LOST,
+    Reason.NODE_NOT_LIVE,
+    Reason.DEADLINE_PASSED,
+    Reason.REQUEST_EXPIRED,
+)
+INTERRUPTION_PAUSE_S = 0.1
+
+
+class WireguardPeer(NamedTuple):
+    """A peer in the file of a WireGuard server, as `wg` would have it."""
+
+    name: str
+    """The name that it gets as a client."""
+    label: str | None
+    """Its name as the file wrote it."""
+    public_key: str
+    """Its public key."""
+    allowed_ips: tuple[str, ...]
+    """Its addresses and networks, in CIDR form."""
+    has_preshared_key: bool
+    """Whether it has a preshared key."""
+    endpoint: str | None
+    """The "host:port" that the server dials."""
+    keepalive: int | None
+    """Every so many seconds the server sends it a packet."""
+    disabled: bool
+    """Whether the file has it switched off."""
+
+
+class WireguardImport(NamedTuple):
+    """What became of the peers of a file. Each one is in exactly one of `added`, `present` and `left_out`."""
+
+    peers: tuple[WireguardPeer, ...]
+    """All peers, in the order of the file."""
+    added: tuple[str, ...]
+    """The names of those that became clients. In a dry run, of those that nothing in the file speaks against."""
+    present: tuple[str, ...]
+    """The names of those that were clients already, with the same settings."""
+    left_out: dict[str, str]
+    """Why a peer cannot be served or clashes with a client, by its name."""
+    warnings: tuple[str, ...]
+    """What is not taken over, and how duplicates were resolved."""
+
+
+def preview_wireguard_import(file: Path | IO[bytes]) -> WireguardImport:
+    """Tell what `import_wireguard_clients` would do, as far as the file alone tells. This needs no cluster.
+
+    Raises ConfigError if the file has an error.
+    """
+    server = read_server_file(file)
+    roster = Roster(tunnel_addresses=[str(address.ip) for address in server.addresses])
+    plan = _Planner(roster, server.private_key or clients.new_key(), {}).plan(server)
+    return _result(server, plan, added=list(plan.new))
+
+
+async def import_wireguard_clients(
+    cluster: Cluster, file: Path | IO[bytes], *, progress: Progress = silent
+) -> WireguardImport:
+    """Add the peers in a file of wg-quick, systemd-networkd or wg-easy as clients. `file` is a path or a binary file.
+
+    No client that exists is changed, so a second call adds only what an interrupted one has not. The key file of the
+    gateways must be on this machine. Nothing is changed if the file has an error (ConfigError), if it has another
+    private key than the gateways (RefusedError), or if the protocol level is too low for a peer (Unavailable).
+    """
+    server = read_server_file(file)
+    gateways = gateways_of(cluster)
+    private_key = clients.read_key(gateways.key)
+    if server.private_key and clients.public_key(server.private_key) != clients.public_key(private_key):
+        raise RefusedError(
+            f"{server.source} has another private key than {gateways.key}, so its clients would not accept the "
+            "gateways. Nothing was changed. Make the cluster with `raftstore init --from`. If you will give the "
+            "clients the gateways' public key instead, remove the private key from a copy of the file."
+        )
+    async with cluster.connect() as client:
+        writer = _Writer(client, progress)
+        plan = await writer.write(server, cluster.config, private_key)
+    warnings = tuple(_differences(server, gateways, plan))
+    return _result(server, plan, writer.added, warnings)
+
+
+async def export_wireguard_server(cluster: Cluster) -> str:
+    """Return a file for `wg-quick` with which one plain server serves all clients. Disabled ones are commented out.
+
+    It holds the gateways' private key and all preshared keys. The key file of the gateways must be on this machine.
+    """
+    gateways = gateways_of(cluster)
+    private_key = clients.read_key(gateways.key)
+    seal = Seal(private_key)
+    async with cluster.connect() as client:
+        entries = (await client.read_table()).entries
+    peers = [_as_peer(stored, seal) for stored in _stored_in(entries)]
+    return wg_quick_file(gateways, private_key, sorted(peers, key=lambda peer: peer.name))
+
+
+class _Stored(NamedTuple):
+    """A client as it stands in the table, or will."""
+
+    name: str
+    entry: ClientEntry
+    is_disabled: bool
+
+    @property
+    def place(self) -> str:
+        return (DISABLED if self.is_disabled else CLIENTS) + self.name
+
+
+@dataclass
+class _Plan:
+    """What to do with each peer, by its name."""
+
+    new: dict[str, _Stored] = field(default_factory=dict)
+    present: list[str] = field(default_factory=list)
+    left_out: dict[str, str] = field(default_factory=dict)
+
+
+class _Planner:
+    """Sorts the peers of a file by what is to be done with them. A client is recognised by its key, not its name."""
+
+    def __init__(self, roster: Roster, private_key: str, entries: Mapping[str, bytes]) -> None:
+        self._roster = roster
+        self._server_key = clients.public_key(private_key)
+        self._seal = Seal(private_key)
+        self._by_key = {stored.entry.key: stored for stored in _stored_in(entries)}
+
+    def plan(self, server: Server) -> _Plan:
+        plan = _Plan()
+        # If an enabled and a disabled peer have one address, the enabled one gets it.
+        for peer in sorted(server.peers, key=lambda peer: peer.is_disabled):
+            try:
+                entry = self._entry(peer)
+                if stored := self._by_key.get(peer.public_key):
+                    self._check_is_same(peer, stored)
+                    plan.present.append(peer.name)
+                else:
+                    entry = self._roster.admit(peer.name, entry, disabled=peer.is_disabled)
+                    plan.new[peer.name] = _Stored(peer.name, entry, peer.is_disabled)
+            except InvalidArgument as refusal:
+                plan.left_out[peer.name] = f"line {peer.line}: {refusal.problem}"
+            except RefusedError as refusal:  # The client with this key is damaged, which is no reason to stop.
+                plan.left_out[peer.name] = f"line {peer.line}: {refusal}"
+        return plan
+
+    def _entry(self, peer: Peer) -> ClientEntry:
+        if peer.problem:
+            raise InvalidArgument("peer", peer.problem)
+        addresses, networks = self._roster.split(map(str, peer.allowed_ips))
+        return ClientEntry(
+            key=peer.public_key,
+            addresses=addresses,
+            server_key=self._server_key,
+            label=peer.label and peer.label[:LABEL_CHARS_MAX],
+            sealed_key=peer.preshared_key and self._seal.seal(peer.preshared_key, peer.public_key),
+            networks=networks,
+            endpoint=peer.endpoint,
+            keepalive=peer.keepalive,
+        )
+
+    def _check_is_same(self, peer: Peer, stored: _Stored) -> None:
+        client = _as_peer(stored, self._seal)
+        is_same = {
+            "AllowedIPs": set(client.allowed_ips) == set(peer.allowed_ips),
+            "PresharedKey": client.preshared_key == peer.preshared_key,
+            "Endpoint": client.endpoint == peer.endpoint,
+            "PersistentKeepalive": client.keepalive == peer.keepalive,
+        }
+        if different := " and ".join(name for name, same in is_same.items() if not same):
+            problem = f"the client {client.name} has this key, but differs in {different}"
+            raise InvalidArgument("peer", f"{problem}; to replace it, remove it and import again")
+        if client.is_disabled != peer.is_disabled:
+            state, command = ("disabled", "enable") if client.is_disabled else ("enabled", "disable")
+            problem = f"the client {client.name} is {state} in the cluster, and stays so"
+            raise InvalidArgument("peer", f"{problem}; `raftstore wireguard {command} {client.name}` changes that")
+
+
+class _Writer:
+    """Adds the new clients of a plan in many operations, and plans anew only if somebody else changes the table.
+
+    Each operation names the version of the table that the one before has made. So none is applied to a table that the
+    plan did not foresee, and no two clients get one address.
+    """
+
+    def __init__(self, client: Client, progress: Progress) -> None:
+        self._client = client
+        self._progress = progress
+        self._total = 0
+        self.added: list[str] = []
+
+    async def write(self, server: Server, config: ClusterConfig, private_key: str) -> _Plan:
+        """Return the last plan, all of which is done."""
+        try:
+            async with reporting(self._progress, self._tell):
+                return await self._write_all(server, config, private_key)
+        except Unavailable as refusal:
+            if self.added:
+                refusal.add_note("The clients that were added stay")
+            raise
+        finally:
+            if len(self.added) < self._total:
+                self._progress(f"{await self._tell()} To add the rest, import the same file again.")
+
+    async def _write_all(self, server: Server, config: ClusterConfig, private_key: str) -> _Plan:
+        """Go on after somebody else's change. Once clients have been added, also wait for the end of an election."""
+        attempts = 0  # in a row that have added nobody
+        while True:
+            before = len(self.added)
+            try:
+                return await self._plan_and_write(server, config, private_key)
+            except (OutcomeUnknown, Rejected, Unavailable) as problem:
+                attempts = attempts + 1 if len(self.added) == before else 0
+                is_overtaken = problem.reason is Reason.VERSION_MISMATCH
+                may_pass = is_overtaken or (bool(self.added) and problem.reason in INTERRUPTIONS)
+                if not may_pass or attempts == CHANGE_ATTEMPTS_MAX:
+                    raise
+                await asyncio.sleep(0 if is_overtaken else INTERRUPTION_PAUSE_S)
+
+    async def _plan_and_write(self, server: Server, config: ClusterConfig, private_key: str) -> _Plan:
+        table = await self._client.read_table()
+        cluster_map = await self._client.cluster_map()
+        plan = _Planner(Roster(table.entries, config), private_key, table.entries).plan(server)
+        for new in plan.new.values():
+            if not new.is_disabled:
+                check_level(cluster_map, new.name, new.entry)
+        self._total = len(self.added) + len(plan.new)
+        bounds = greatest_change(cluster_map)
+        fits_request = 2 * bounds.bytes_max <= config.limits.api_body_bytes_max  # Base64 and JSON make it longer.
+        await self._write(plan, table.version, bounds if fits_request else FEW_CHANGES)
+        return plan
+
+    async def _write(self, plan: _Plan, version: int, bounds: TableChanges) -> None:
+        names = {new.place: name for name, new in plan.new.items()}
+        for changes in _batches({new.place: new.entry.pack() for new in plan.new.values()}, bounds):
+            version = await self._client.change_table(version, changes)
+            self.added += [names[place] for place in changes]
+            if len(self.added) % REPORT_EVERY_CLIENTS < len(changes) < len(self.added):
+                self._progress(await self._tell())
+
+    async def _tell(self) -> str:
+        return f"{len(self.added)} of {self._total} clients are added." if self._total else "Reading the clients."
+
+
+def _batches(values: Mapping[str, bytes], bounds: TableChanges) -> Iterator[dict[str, bytes]]:
+    """Yield the values in as few parts as operations allow."""
+    batch: dict[str, bytes] = {}
+    size = 0
+    for place, value in values.items():
+        if len(batch) == bounds.changes_max or size + len(place) + len(value) > bounds.bytes_max:
+            yield batch
+            batch = {}
+            size = 0
+        batch[place] = value
+        size += len(place) + len(value)
+    if batch:
+        yield batch
+
+
+def _stored_in(entries: Mapping[str, bytes]) -> Iterator[_Stored]:
+    for prefix in (CLIENTS, DISABLED):
+        yield from (_Stored(name, entry, prefix == DISABLED) for name, entry in clients_in(entries, prefix).items())
+
+
+def _as_peer(stored: _Stored, seal: Seal) -> Peer:
+    """Check each value again, because other programs may write into the table, and `wg-quick` runs lines as root."""
+    try:
+        entry = in_usual_form(stored.entry)
+        preshared_key = entry.sealed_key and seal.open(entry.sealed_key, entry.key)
+    except (CommandError, InvalidArgument) as problem:
+        raise RefusedError(f"the client {clients.printable(stored.name)}: {problem}") from None
+    except (AttributeError, TypeError):
+        raise clients.unreadable(stored.name) from None
+    return Peer(
+        public_key=entry.key,
+        name=stored.name,
+        label=entry.label,
+        allowed_ips=[ip_network(text) for text in (*entry.addresses, *entry.networks)],
+        preshared_key=preshared_key,
+        endpoint=entry.endpoint,
+        keepalive=entry.keepalive,
+        is_disabled=stored.is_disabled,
+    )
+
+
+def _differences(server: Server, gateways: WireguardTable, plan: _Plan) -> Iterator[str]:
+    """Yield what the clients of this server will miss at these gateways."""
+    if server.private_key is None:
+        yield f"the file has no private key. Make sure that {gateways.key} is the one that its clients know."
+    if server.port and server.port != gateways.port and not gateways.endpoint.endswith(f":{server.port}"):
+        yield f"its clients send to port {server.port}, but wireguard.port is {gateways.port}."
+    own = {ip_address(text) for text in (*gateways.tunnel_addresses, gateways.address) if text}
+    for address in (each.ip for each in server.addresses if not each.is_link_local and each.ip not in own):
+        yield f"the server's address {address} is not in wireguard.tunnel_addresses, so it will not answer."
+    if server.has_nat and not gateways.masquerade:
+        yield "the server uses NAT, but wireguard.masquerade is false. So the inner network needs a way to the clients."
+    if outside := [new.name for new in plan.new.values() if not new.entry.addresses]:
+        more = f" and {len(outside) - 1} more" if len(outside) > 1 else ""
+        yield f"{outside[0]}{more}: no address lies in wireguard.clients, so the inner network needs a route for it."
+
+
+def _result(server: Server, plan: _Plan, added: list[str], warnings: tuple[str, ...] = ()) -> WireguardImport:
+    cut = [
+        f"line {peer.line}: only the first {LABEL_CHARS_MAX} characters of this peer's label are kept."
+        for peer in server.peers
+        if len(peer.label or "") > LABEL_CHARS_MAX
+    ]
+    were_added = set(added)
+    return WireguardImport(
+        peers=tuple(map(_described, server.peers)),
+        added=tuple(added),
+        present=tuple(name for name in plan.present if name not in were_added),
+        left_out=plan.left_out,
+        warnings=tuple(f"{server.source}: {text}" for text in (*server.notes, *cut, *warnings)),
+    )
+
+
+def _described(peer: Peer) -> WireguardPeer:
+    return WireguardPeer(
+        name=peer.name,
+        label=peer.label,
+        public_key=peer.public_key,
+        allowed_ips=tuple(map(str, peer.allowed_ips)),
+        has_preshared_key=peer.preshared_key is not None,
+        endpoint=peer.endpoint,
+        keepalive=peer.keepalive,
+        disabled=peer.is_disabled,
+    )

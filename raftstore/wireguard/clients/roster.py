@@ -1,0 +1,238 @@
+"""Judges whether a client may join those in the shared table. Whatever adds or enables a client asks here first."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
+
+from raftstore.config import ClusterConfig
+from raftstore.config.addresses import Address
+from raftstore.errors import InvalidArgument
+from raftstore.members import ClusterMap, why_level_too_low
+from raftstore.ops import TABLE_VALUE_BYTES_MAX
+from raftstore.store.ownership.nodes import TABLE_ENTRIES_MAX
+from raftstore.wireguard.clients.entry import (
+    DISABLED,
+    ClientEntry,
+    Network,
+    check_key,
+    check_name,
+    clients_in,
+    free_addresses,
+    one_address,
+    unreadable,
+)
+from raftstore.wireguard.kernel.client_networks import why_not_routable
+
+LABEL_CHARS_MAX = 200
+KEEPALIVE_S_MAX = 65_535  # as in WireGuard
+
+Host = IPv4Address | IPv6Address
+
+# No router forwards packets from these addresses, and a route to them would harm the gateway.
+_NOT_ROUTED = tuple(map(ip_network, ("0.0.0.0/8", "127.0.0.0/8", "224.0.0.0/4", "::/127", "fe80::/10", "ff00::/8")))
+
+
+class ClashError(InvalidArgument):
+    """The name, the key, an address or a network is somebody else's."""
+
+
+class Roster:
+    """The clients of a table, disabled ones included, and those that `admit` has accepted since.
+
+    `entries` is the shared table. Without `config`, nothing is known of the ranges and of the nodes' addresses, so
+    these are not checked. `tunnel_addresses` count in addition to those of `config`. The time for one `admit` does not
+    depend on the number of clients.
+    """
+
+    def __init__(
+        self,
+        entries: Mapping[str, bytes] | None = None,
+        config: ClusterConfig | None = None,
+        *,
+        tunnel_addresses: Iterable[str] = (),
+    ) -> None:
+        entries = entries or {}
+        gateways = None if config is None else config.wireguard
+        self._ranges = () if gateways is None else gateways.clients
+        self._networks_of_ranges = [ip_network(text) for text in self._ranges]
+        self._machines = {} if config is None else _machines(config)
+        self._room = TABLE_ENTRIES_MAX - len(entries)
+        self._names: dict[str, str] = {}  # The values say whose it is, in words for a message.
+        self._keys: dict[str, str] = {}
+        self._allowed: dict[Network, str] = {}  # A single address counts as a network of one.
+        for address in (*tunnel_addresses, *(() if gateways is None else gateways.tunnel_addresses)):
+            self._allowed[ip_network(address)] = "the gateways in the tunnel"
+        for name, entry in clients_in(entries, DISABLED).items():
+            self._note(name, entry, disabled=True)
+        for name, entry in clients_in(entries).items():
+            self._note(name, entry, disabled=False)
+
+    def __contains__(self, name: str) -> bool:
+        """Return whether a client has this name."""
+        return name in self._names
+
+    def admit(self, name: str, entry: ClientEntry, *, disabled: bool = False) -> ClientEntry:
+        """Count the client in, and return its entry with each value in its usual form.
+
+        Raises InvalidArgument if it may not join, and then nothing has changed. That is a ClashError if only somebody
+        else is in the way. The protocol level is for `check_level`.
+        """
+        check_name(name)
+        entry = in_usual_form(entry)
+        self.check_is_new(name, entry)
+        for address in entry.addresses:
+            if self._ranges and not self._is_in_ranges(ip_address(address)):
+                raise InvalidArgument("address", f"{address} is outside of {' and '.join(self._ranges)}")
+            self._check_is_free("address", address)
+        for network in entry.networks:
+            self._check_is_free("network", network)
+        if self._room <= 0:
+            raise InvalidArgument("clients", f"the shared table is full with {TABLE_ENTRIES_MAX} entries; remove some")
+        self._room -= 1
+        self._note(name, entry, disabled=disabled)
+        return entry
+
+    def check_is_new(self, name: str, entry: ClientEntry) -> None:
+        """Raise ClashError if the name or the key is somebody else's. This is a part of `admit`."""
+        if name in self._names:
+            problem = f"{self._names[name]} is a client already. Choose another name, or remove the client first."
+            raise ClashError("name", problem)
+        if entry.key == entry.server_key:
+            raise ClashError("key", "this is the key of the gateways. Use the one that belongs to the client.")
+        if entry.key in self._keys:
+            raise ClashError("key", f"{self._keys[entry.key]} has this key already. Each client needs its own.")
+
+    def free_addresses(self) -> tuple[str, ...]:
+        """Return the first address of each IP version that neither a client nor the gateways have."""
+        return free_addresses(self._ranges, map(str, self._allowed))
+
+    def split(self, allowed_ips: Iterable[str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
+        """Return the `addresses` and the `networks` of the entry for a peer with these AllowedIPs.
+
+        A single address outside of the ranges lies behind the client, so it becomes a network of one.
+        """
+        addresses, networks = [], []
+        for network in map(_network, allowed_ips):
+            if network.num_addresses == 1 and (not self._ranges or self._is_in_ranges(network.network_address)):
+                addresses.append(str(network.network_address))
+            else:
+                networks.append(str(network))
+        return tuple(addresses), tuple(networks)
+
+    def _is_in_ranges(self, address: Host) -> bool:
+        return any(address in network for network in self._networks_of_ranges)
+
+    def _check_is_free(self, field: str, text: str) -> None:
+        """One network may lie within another one, as in WireGuard. The longer prefix wins."""
+        network = ip_network(text)
+        if network in self._allowed:
+            raise ClashError(field, f"{text} is taken by {self._allowed[network]}")
+        for address, whose in self._machines.items():
+            if address in network:
+                problem = f"{text} contains {address}, the address of {whose}, whose packets must not go to a client"
+                raise ClashError(field, problem)
+
+    def _note(self, name: str, entry: ClientEntry, *, disabled: bool) -> None:
+        whose = f"{name} (disabled)" if disabled else name
+        try:
+            self._allowed |= {ip_network(text): whose for text in (*entry.addresses, *entry.networks)}
+            self._keys[entry.key] = whose
+        except (TypeError, ValueError):
+            raise unreadable(name) from None
+        self._names[name] = whose
+
+
+def check_level(applied: ClusterMap | None, name: str, entry: ClientEntry) -> None:
+    """Raise Unavailable if a gateway of this cluster might misread the entry. No gateway reads a disabled one."""
+    features = {
+        "a preshared key": entry.sealed_key,
+        "a network": entry.networks,
+        "an endpoint": entry.endpoint,
+        "a keepalive": entry.keepalive,
+    }
+    used = " and ".join(feature for feature, value in features.items() if value)
+    if refusal := why_level_too_low(applied, entry.level, f"the client {name} with {used}"):
+        raise refusal
+
+
+def in_usual_form(entry: ClientEntry) -> ClientEntry:
+    """Return the entry with each value in its usual form. Raises InvalidArgument if no table may hold it."""
+    addresses = tuple(dict.fromkeys(str(one_address(text)) for text in entry.addresses))
+    singles = {ip_network(address) for address in addresses}
+    networks = [network for network in dict.fromkeys(map(_network, entry.networks)) if network not in singles]
+    if not addresses and not networks:
+        raise InvalidArgument("address", "a client needs an address or a network, or no packet can reach it")
+    for single in singles:
+        _check_is_routed("address", single)
+    for network in networks:
+        _check_is_routed("network", network)
+        if problem := why_not_routable(network):
+            raise InvalidArgument("network", f"{network} {problem}")
+    entry = entry._replace(
+        key=check_key(entry.key),
+        addresses=addresses,
+        networks=tuple(map(str, networks)),
+        label=_label(entry.label) if entry.label else None,
+        endpoint=_endpoint(entry.endpoint, [*singles, *networks]) if entry.endpoint else None,
+        keepalive=_keepalive(entry.keepalive) if entry.keepalive else None,
+    )
+    if (size := len(entry.pack())) > TABLE_VALUE_BYTES_MAX:
+        problem = f"its entry would have {size} bytes, and the limit is {TABLE_VALUE_BYTES_MAX}"
+        raise InvalidArgument("client", f"{problem}; use fewer and larger networks, or a shorter label")
+    return entry
+
+
+def _machines(config: ClusterConfig) -> dict[Host, str]:
+    """The addresses that the cluster itself needs, and whose they are. A host name has no address here."""
+    found = {ip: f"node {node.id}" for node in config.nodes if (ip := node.peer.ip)}
+    if config.wireguard is not None and config.wireguard.address:
+        found[ip_address(config.wireguard.address)] = "all gateways"
+    if config.wireguard is not None and config.wireguard.health_address:
+        found[ip_address(config.wireguard.health_address)] = "the host in health_address"
+    return found
+
+
+def _network(text: str) -> Network:
+    """Read a network as `wg` does, for which 192.168.7.1/24 is the whole network."""
+    try:
+        return ip_network(text.strip().replace("%", " "), strict=False)  # No network belongs to one device only.
+    except ValueError:
+        raise InvalidArgument("network", f"{text!r} is no network; write it like 192.168.7.0/24") from None
+
+
+def _check_is_routed(field: str, network: Network) -> None:
+    if network.prefixlen <= 1:  # Two halves are the usual way to override a default route.
+        problem = f"{network} is a default route, which would send the gateways' own packets to the client"
+        raise InvalidArgument(field, f"{problem}; name the networks that lie behind it")
+    for special in _NOT_ROUTED:
+        if network.overlaps(special):
+            raise InvalidArgument(field, f"{network} overlaps {special}, which no gateway can route to a client")
+
+
+def _label(label: str) -> str:
+    if len(label) > LABEL_CHARS_MAX:
+        raise InvalidArgument("label", f"it has {len(label)} characters, and the limit is {LABEL_CHARS_MAX}")
+    try:
+        label.encode()
+    except UnicodeEncodeError:
+        raise InvalidArgument("label", "it is not valid UTF-8") from None
+    return label
+
+
+def _endpoint(text: str, behind: Iterable[Network]) -> str:
+    try:
+        endpoint = Address.parse(text.strip().replace("%", " "))  # The gateways' devices may have different names.
+    except ValueError as error:
+        advice = "write it like site.example.org:51820"
+        raise InvalidArgument("endpoint", f"{text!r} cannot be used: {error}; {advice}") from None
+    if endpoint.ip is not None and any(endpoint.ip in network for network in behind):
+        problem = f"{endpoint.ip} lies behind the client, so the tunnel would lead through itself"
+        raise InvalidArgument("endpoint", f"{problem}; name its address outside of the tunnel")
+    return str(endpoint)
+
+
+def _keepalive(seconds: int) -> int:
+    if type(seconds) is not int or not 0 < seconds <= KEEPALIVE_S_MAX:
+        raise InvalidArgument("keepalive", f"use 1 to {KEEPALIVE_S_MAX} seconds, or 0 for none")
+    return seconds

@@ -1,0 +1,94 @@
+"""Notices that inside hosts have no route to a range of clients.
+
+A range that is no part of the inner network needs a route on its router, which the gateway cannot see. So it listens on
+the tunnel until the first answer from an inside host proves the route. Clients that send nothing prove nothing.
+
+With `masquerade` the hosts answer the gateway, so no range needs a route.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import struct
+from collections.abc import Collection, Iterator
+from ipaddress import ip_address, ip_network
+
+from raftstore.config import WireguardTable
+from raftstore.wireguard.kernel import inspection
+from raftstore.wireguard.kernel import state as kernel
+from raftstore.wireguard.kernel.findings import Finding, Severity
+from raftstore.wireguard.kernel.state import Address, Network
+
+UNANSWERED_LOOKS = 3  # At so many looks, a second apart, clients must have sent something before the gateway warns.
+PACKETS_PER_LOOK_MAX = 1_000
+
+_ALL_PROTOCOLS = 3
+_SOL_PACKET = 263
+_PACKET_STATISTICS = 6
+_ADDRESSES = {0x0800: struct.Struct("12x4s4s"), 0x86DD: struct.Struct("8x16s16s")}  # source and destination
+_HEADER_BYTES = 40
+
+
+class AnswerWatch:
+    """Watches the ranges that need a route. It reads only the addresses of packets."""
+
+    def __init__(self, settings: WireguardTable) -> None:
+        need_route = [] if settings.masquerade else inspection.ranges_outside(settings)
+        self._unanswered = dict.fromkeys(need_route, 0)  # looks for each unproven range
+        self._inner = settings.inner
+        self._inner_networks = inspection.inner_networks(settings)
+        own = [ip_network(address.ip) for link in kernel.links().values() for address in link.addresses]
+        self._no_hosts = [*own, *map(ip_network, settings.clients)]  # Their answers need no route.
+        self._socket: socket.socket | None = None
+        if self._unanswered:
+            self._socket = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+            self._socket.bind((settings.device, _ALL_PROTOCOLS))
+
+    def look(self, behind_clients: Collection[Network]) -> None:
+        """Read what has passed the tunnel since the last look. Hosts in `behind_clients` are no inside hosts."""
+        if self._socket is None:
+            return
+        asking: set[Network] = set()
+        answered: set[Network] = set()
+        for is_to_client, client, host in _packets(self._socket):
+            if self._is_inside_host(host) and not any(host in network for network in behind_clients):
+                (answered if is_to_client else asking).update(n for n in self._unanswered if client in n)
+        _, missed = struct.unpack("II", self._socket.getsockopt(_SOL_PACKET, _PACKET_STATISTICS, 8))
+        counted = set() if missed else asking  # The answers may be among the packets that were missed.
+        self._unanswered = {n: looks + (n in counted) for n, looks in self._unanswered.items() if n not in answered}
+        if not self._unanswered:
+            self.close()
+
+    def _is_inside_host(self, host: Address) -> bool:
+        if host.is_multicast or host.is_link_local or any(host in network for network in self._no_hosts):
+            return False
+        return not host.is_global or any(host in network for network in self._inner_networks)
+
+    def findings(self) -> list[Finding]:
+        """Return the ranges whose clients send to inside hosts in vain. Any thread may ask."""
+        problem = "clients in {} get no answer from inside hosts, and that range is no part of the network of {}"
+        return [
+            Finding(Severity.WARNS, problem.format(clients, self._inner), inspection.route_remedy(clients))
+            for clients, looks in self._unanswered.items()
+            if looks >= UNANSWERED_LOOKS
+        ]
+
+    def close(self) -> None:
+        """Listen no more."""
+        if self._socket is not None:
+            self._socket.close()
+            self._socket = None
+
+
+def _packets(listener: socket.socket) -> Iterator[tuple[bool, Address, Address]]:
+    """Yield for each packet that waits whether it goes to a client, the client's address, and the other one."""
+    with contextlib.suppress(OSError):  # There is no more, or the device is down.
+        for _ in range(PACKETS_PER_LOOK_MAX):
+            header, (_, protocol, direction, *_) = listener.recvfrom(_HEADER_BYTES)
+            if (layout := _ADDRESSES.get(protocol)) and len(header) >= layout.size:
+                source, destination = map(ip_address, layout.unpack_from(header))
+                if direction == socket.PACKET_OUTGOING:
+                    yield True, destination, source
+                else:
+                    yield False, source, destination

@@ -1,0 +1,110 @@
+"""The clients' addresses on the inner network.
+
+The gateway that serves a client has a route to it through the tunnel, and a proxy entry by which the kernel answers the
+inside hosts that look for it, by ARP for IPv4 and by NDP for IPv6. Its proxy entries have the protocol `MARK`.
+
+So each client is a neighbour of the inside hosts, and counts towards their limit `gc_thresh3`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+from collections.abc import Collection, Iterable
+from ipaddress import ip_address
+
+from raftstore.system import error_texts
+from raftstore.system.programs import HARDWARE_ADDRESS, ask_device, run
+from raftstore.wireguard.kernel import state as kernel
+from raftstore.wireguard.kernel.neighbours import ARP, ASKS, BROADCAST, OVERRIDE, advertisement, arp, ndp_socket
+from raftstore.wireguard.kernel.state import MAIN_TABLE, MARK, Network
+
+
+def proxy_entries(device: str) -> dict[str, bool]:
+    """Return the address of each proxy entry of a device, and whether it is marked."""
+    entries = kernel.ip_json("neigh", "show", "proxy", "dev", device)
+    return {entry["dst"]: entry.get("protocol") == str(MARK) for entry in entries}
+
+
+def routed_elsewhere(tunnel: str) -> set[str]:
+    """Return the single addresses that have a route through another device."""
+    routes = [route for version in kernel.ip_versions() for route in kernel.routes(version, without=tunnel)]
+    hosts = [r.destination for r in routes if r.table == MAIN_TABLE and r.destination.num_addresses == 1]
+    return {str(host.network_address) for host in hosts}
+
+
+class ClientAddresses:
+    """Routes through the device `tunnel` and proxy entries on the device `inner`. Those of others stay as they are."""
+
+    def __init__(self, inner: str, tunnel: str) -> None:
+        self._inner = inner
+        self._tunnel = tunnel
+        self._ours: set[str] = set()  # Only these are ever released.
+        self.socket = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM)  # The caller must close it, which takes long.
+
+    def adopt(self, of_peers: Collection[str], unmarked_in: Collection[Network]) -> set[str]:
+        """Take over the proxy entries of an earlier process, and return their addresses.
+
+        These are the marked ones, and those of the device's peers. In the ranges `unmarked_in` all count, because the
+        earlier process was of the release that marked none. An address that is routed to another device belongs to
+        another gateway on this machine.
+        """
+        elsewhere = routed_elsewhere(self._tunnel)
+        entries = proxy_entries(self._inner)
+        left = {a for a, is_marked in entries.items() if is_marked or any(ip_address(a) in n for n in unmarked_in)}
+        adopted = (left - elsewhere) | (entries.keys() & of_peers)
+        run("ip", "-batch", "-", text="\n".join(self._proxy_command(a) for a in adopted if not entries[a]))
+        self._ours |= adopted.union(of_peers)
+        return adopted
+
+    def claim(self, addresses: Collection[str]) -> None:
+        """Send packets for these clients into the tunnel, and tell the inside hosts to send them here."""
+        self._ours.update(addresses)
+        # "replace" would destroy a route that somebody else has to the same address.
+        lines = [f"route prepend {a} dev {self._tunnel}\n{self._proxy_command(a)}" for a in addresses]
+        run("ip", "-force", "-batch", "-", text="\n".join(lines), ignore=error_texts.ENTRY_EXISTS)
+        self.announce(addresses)
+
+    def _proxy_command(self, address: str) -> str:
+        return f"neigh replace proxy {address} dev {self._inner} protocol {MARK}"
+
+    def release(self, addresses: Iterable[str], *, has_tunnel: bool = True) -> None:
+        """Answer for these clients no more. Unknown addresses do no harm.
+
+        If the tunnel has gone, so have its routes, and another device may have its name.
+        """
+        ours = self._ours.intersection(addresses)
+        lines = [f"neigh del proxy {address} dev {self._inner}" for address in ours]
+        lines += [f"route del {address} dev {self._tunnel}" for address in ours if has_tunnel]
+        run("ip", "-force", "-batch", "-", text="\n".join(lines), ignore=error_texts.ENTRY_IS_GONE)
+        self._ours -= ours
+
+    def claimed(self) -> set[str]:
+        """Ask the kernel for which clients' addresses this machine answers."""
+        return {address for address, is_marked in proxy_entries(self._inner).items() if is_marked}
+
+    def routed(self) -> set[str]:
+        """Ask the kernel which addresses it sends into the tunnel. It forgets them when the tunnel is switched off."""
+        routes = kernel.ip_json("route", "show", "table", "all", "dev", self._tunnel)
+        return {route["dst"] for route in routes if "table" not in route}
+
+    def restore_settings(self, versions: Collection[int]) -> list[str]:
+        """Let the kernel answer at once for clients of these IP versions, and return what had to be changed."""
+        settings = {f"ipv{version}/neigh/{self._inner}/proxy_delay": 0 for version in versions}
+        if 6 in versions:
+            settings[f"ipv6/conf/{self._tunnel}/disable_ipv6"] = 0
+            settings[f"ipv6/conf/{self._inner}/proxy_ndp"] = 1
+            settings["ipv6/conf/all/proxy_ndp"] = 1  # Only this one counts when a host checks a neighbour by unicast.
+        return [changed for name, value in settings.items() for changed in kernel.ensure_setting(name, value)]
+
+    def announce(self, addresses: Iterable[str]) -> None:
+        """Send an unasked answer for each address to all inside hosts, so that they forget the former gateway."""
+        with contextlib.suppress(OSError):  # The device may be down. `has_link` tells.
+            own = ask_device(self._inner, HARDWARE_ADDRESS)[2:8]
+            for address in map(ip_address, addresses):
+                if address.version == 4:
+                    question = arp(ASKS, own, address.packed, BROADCAST, address.packed)
+                    self.socket.sendto(question, (self._inner, ARP, 0, 0, BROADCAST))
+                else:
+                    with ndp_socket(self._inner) as ndp:
+                        ndp.sendto(advertisement(address, own, OVERRIDE), ("ff02::1", 0))

@@ -1,0 +1,313 @@
+"""All that a WireGuard gateway sets up in its kernel, and the order in which it does so.
+
+Each part has a method that compares the kernel with what it should be and mends the difference. The same methods set
+the data path up and restore it later, so nothing is made once and then forgotten.
+
+All methods block, except `findings`. `WireguardGateway` calls them in one thread, so that they take effect in the order
+of the calls.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import replace
+from functools import partial
+from ipaddress import ip_address, ip_network
+from typing import Protocol
+
+from raftstore.config import WireguardTable
+from raftstore.gate import Gate
+from raftstore.system.programs import CommandError, NotReadyYet, run
+from raftstore.wireguard.clients.entry import read_key
+from raftstore.wireguard.kernel import inspection
+from raftstore.wireguard.kernel import state as kernel
+from raftstore.wireguard.kernel.answers import AnswerWatch
+from raftstore.wireguard.kernel.client_addresses import ClientAddresses
+from raftstore.wireguard.kernel.client_networks import ClientNetworks, Surroundings
+from raftstore.wireguard.kernel.device import Device, Peer, host_network, tunnel_mtu
+from raftstore.wireguard.kernel.entries import EntryReader
+from raftstore.wireguard.kernel.findings import Finding
+from raftstore.wireguard.kernel.forwarding import restore_forwarding
+from raftstore.wireguard.kernel.masquerade import check_masquerade, restore_masquerade
+from raftstore.wireguard.kernel.source_routes import source_routes_of
+from raftstore.wireguard.kernel.state import Address
+from raftstore.wireguard.kernel.tunnel_addresses import restore_tunnel_addresses
+
+
+class OuterAddress(Protocol):
+    """The address to which clients' packets come. `VirtualIp` describes each member."""
+
+    readers: dict[socket.socket, Callable[[], None]]
+
+    def restore(self) -> list[str]: ...
+
+
+class DataPath:
+    """The device, the addresses on the inside and the outside, and the forwarding between them."""
+
+    def __init__(self, settings: WireguardTable, node_id: str, make_virtual_ip: Callable[[], OuterAddress]) -> None:
+        self._settings = settings
+        self._make_virtual_ip = make_virtual_ip
+        self._node_id = node_id
+        self.device: Device
+        self.entries: EntryReader
+        self.addresses: ClientAddresses
+        self._networks = ClientNetworks(settings.device)
+        self.virtual_ip: OuterAddress
+        self.sockets: list[socket.socket] = []
+        self._source_routes = source_routes_of(settings)
+        self._answers: AnswerWatch | None = None
+        self._ranges = {ip_network(text) for text in settings.clients}  # and the clients that are outside of them
+        self._numbers: dict[str, int] = {}  # of the devices. Without them nobody may be let in.
+        self._route_findings: list[Finding] = []
+        self._have_sessions_ended = False  # whether all peers need a new handshake
+        self._called: set[str] = set()  # the peers that were called since the source routes were last compared
+        self._miscalled: set[str] = set()  # those whose call may have had a wrong source
+
+    # --- life ---------------------------------------------------------------------------------------------------------
+    def open(self, gate: Gate | None) -> None:
+        """Refuse a machine on which the gateway would do harm or cannot work. Otherwise set everything up."""
+        settings = self._settings
+        if settings.health_address:
+            run("ping", "-V")  # If the command is missing, say so before anybody is served.
+        key = read_key(settings.key)
+        findings = inspection.check_device(settings, self._node_id) + inspection.check_links(settings)
+        findings += inspection.check_port(settings) + (inspection.check_filters(settings) if gate else [])
+        inspection.raise_if_unable(findings + check_masquerade(settings))
+
+        self.device = self._make_device(key)
+        self.entries = EntryReader(settings, key)
+        if gate is not None:  # before the device gets its first peer
+            gate.attach_tunnel(settings.device)
+            gate.attach_port(settings.outer, settings.port)
+            for clients in settings.clients:
+                gate.attach_addresses(settings.inner, clients)
+        has_peers = self._clear_up()
+        self.virtual_ip = self._make_virtual_ip()
+        self.sockets += self.virtual_ip.readers
+        numbers = _device_numbers(settings)
+        for step in self._steps():
+            step()
+        self._have_sessions_ended &= has_peers
+        self._answers = AnswerWatch(settings)
+        self._numbers = numbers
+
+    def _make_device(self, key: str) -> Device:
+        return Device(self._settings.device, key=key, port=self._settings.port)
+
+    def _clear_up(self) -> bool:
+        """Remove the clients that an earlier process has left half done, and return whether others stay.
+
+        Peers without allowed IPs go too. The mode `balanced` has left them, and only its own device hides them.
+        """
+        is_unmarked = not kernel.links()[self.device.name].alias and self.device.has_key()
+        is_of_former_release = is_unmarked or self._source_routes.is_of_former_release()
+        routed = self._networks.adopt()
+        peers = self.peers()
+        of_peers = {address for peer in peers.values() for address in peer.addresses}
+        addresses = ClientAddresses(self._settings.inner, self.device.name)
+        self.sockets.append(addresses.socket)
+        claimed = addresses.adopt(of_peers, self._ranges if is_of_former_release else ())
+        self.addresses = addresses  # Until now, only the former object knew what it may release.
+        served = (peer for peer in peers.values() if peer.allowed_ips)
+        whole = [peer for peer in served if claimed >= peer.addresses and routed >= peer.networks]
+        self.device.remove(peers.keys() - {peer.key for peer in whole})
+        self.addresses.release((claimed | of_peers) - _addresses_of(whole))
+        self._networks.release(routed - _networks_of(whole))
+        self._widen_ranges(_addresses_of(whole))
+        return bool(whole)
+
+    def close(self) -> None:
+        """Let nobody in any more. The kernel stays as it is."""
+        self._numbers = {}
+        while self.sockets:
+            self.sockets.pop().close()
+        if self._answers is not None:
+            self._answers.close()
+
+    def check_devices(self) -> None:
+        """Raise NotReadyYet if a device was made anew since `open`. It has no gate, and may be somebody else's."""
+        now = _device_numbers(self._settings)
+        for name in (self._settings.device, self._settings.outer, self._settings.inner):
+            if name not in now or now[name] != self._numbers.get(name):
+                raise NotReadyYet(f"{name} has gone or was made anew, and is not ready yet")
+
+    # --- clients ------------------------------------------------------------------------------------------------------
+    def peers(self) -> dict[str, Peer]:
+        """Ask the device for its peers. It cannot tell a network of one host from an address, but the routes can."""
+        peers = self.device.peers()
+        if not self._networks.ours:
+            return peers
+        for key, peer in peers.items():
+            if hosts := {address for address in peer.addresses if host_network(address) in self._networks.ours}:
+                networks = peer.networks.union(map(host_network, hosts))
+                peers[key] = replace(peer, addresses=peer.addresses - hosts, networks=networks)
+        return peers
+
+    def refusals(self, peers: list[Peer], hosts: Mapping[Address, str]) -> dict[Peer, str]:
+        """Return why the networks of some of these peers cannot be routed here. None may contain one of `hosts`."""
+        surroundings = Surroundings(self._settings, hosts)
+        return {peer: why for peer in peers if (why := surroundings.refusal(peer.networks))}
+
+    def add_peers(self, peers: list[Peer]) -> None:
+        """Set the peers, which calls them, and then announce their addresses and route their networks."""
+        self.check_devices()
+        addresses = _addresses_of(peers)
+        if self._widen_ranges(addresses):
+            self._restore_forwarding()
+        self.call(peers)
+        self.addresses.claim(addresses)
+        self._claim_networks(_networks_of(peers))
+
+    def _claim_networks(self, networks: Collection[str]) -> None:
+        if networks:
+            self._networks.claim(networks)
+            self._restore_forwarding()
+
+    def _widen_ranges(self, addresses: Iterable[str]) -> bool:
+        """Forward also for clients that were added while `clients` had other ranges. Returns whether there are any."""
+        outside = {ip_network(a) for a in map(ip_address, addresses) if not any(a in known for known in self._ranges)}
+        self._ranges |= outside
+        return bool(outside)
+
+    def call(self, peers: list[Peer]) -> None:
+        """Set the peers. Those with an endpoint get a handshake initiation."""
+        self.check_devices()
+        self._called.update(peer.key for peer in peers if peer.endpoint)
+        self.device.set(peers)
+
+    def retry_handshakes(self, peers: list[Peer]) -> None:
+        """Repeat the handshake initiation and the gratuitous ARP, because either may get lost.
+
+        Those that were removed or set anew meanwhile stay as they are, and so do those that have answered. All others
+        stay in the list for the next call. Each call breaks off the handshake before it. So the pauses between them
+        grow, or a client whose round trip is longer than the pause could never answer.
+        """
+        if peers and self._numbers:
+            there = self.peers()
+            self.addresses.announce(a for p in peers if p.key in there for a in p.addresses & there[p.key].addresses)
+            peers[:] = (peer for peer in peers if peer.endpoint and there.get(peer.key) == peer)
+            self.call(peers)
+
+    def dial(self, peers: list[Peer]) -> None:
+        """Send these peers a handshake initiation at their endpoints, unless they have left or answered meanwhile.
+
+        One that has had a session here is not set anew, so that it keeps its counters.
+        """
+        self.check_devices()
+        there = self.peers()
+        silent = [p for p in peers if p.key in there and p.is_set_like(there[p.key]) and not there[p.key].is_connected]
+        self.call([peer for peer in silent if not peer.last_handshake])
+        self.device.update(peer for peer in silent if peer.last_handshake)
+
+    def remove_peers(self, peers: Collection[Peer]) -> None:
+        """Remove these peers with their addresses and networks. A device that has gone has taken its peers along."""
+        has_tunnel = self.device.exists()
+        self.addresses.release(_addresses_of(peers), has_tunnel=has_tunnel)
+        if has_tunnel:
+            self.device.remove(peer.key for peer in peers)
+        if self._networks.release(_networks_of(peers), has_tunnel=has_tunnel):
+            with contextlib.suppress(CommandError):  # The clients have left. The next comparison tells what is wrong.
+                self.check_devices()
+                self._restore_forwarding()
+
+    def look(self) -> dict[str, Peer]:
+        """Return the peers of the device, and note whether inside hosts answer them."""
+        self.check_devices()
+        if self._answers is not None:
+            self._answers.look(self._networks.ours.values())
+        return self.peers()
+
+    def findings(self) -> list[Finding]:
+        """Return what was found wrong with the routes to clients, outside and inside. Any thread may ask."""
+        return self._route_findings + (self._answers.findings() if self._answers else [])
+
+    # --- comparing and restoring --------------------------------------------------------------------------------------
+    def machine_steps(self) -> list[Callable[[], list[str]]]:
+        """Return the steps that restore all but the clients. Each one returns what it had to change."""
+
+        def checked(step: Callable[[], list[str]]) -> Callable[[], list[str]]:
+            def checked_step() -> list[str]:
+                self.check_devices()
+                return step()
+
+            return checked_step
+
+        return [checked(step) for step in self._steps()]
+
+    def _steps(self) -> Collection[Callable[[], list[str]]]:
+        return (
+            partial(restore_masquerade, self._settings),
+            self._restore_device,
+            partial(restore_tunnel_addresses, self._settings),
+            self._restore_forwarding,
+            self.virtual_ip.restore,
+            self._restore_source_routes,
+        )
+
+    def _restore_device(self) -> list[str]:
+        settings = self._settings
+        links = kernel.links()
+        if not links.keys() >= {settings.device, settings.outer}:
+            raise NotReadyYet(f"{settings.device} or {settings.outer} has gone")
+        link = links[settings.device]
+        mtu = tunnel_mtu(settings, links[settings.outer].mtu)
+        changed = self.device.restore_link(link, alias=inspection.ALIAS + self._node_id, mtu=mtu)
+        interruptions = self.device.restore_service(link)
+        self._have_sessions_ended |= bool(interruptions)
+        return changed + interruptions
+
+    def _restore_forwarding(self) -> list[str]:
+        changed = self.addresses.restore_settings({clients.version for clients in self._ranges})
+        return changed + restore_forwarding(self._settings, self._ranges)
+
+    def _restore_source_routes(self) -> list[str]:
+        changed = self._source_routes.restore()
+        if changed:  # A client that was called from another address has not heard it, or sends there now.
+            self._miscalled |= self._called
+        self._called = set()
+        self._route_findings = self._source_routes.findings() + inspection.check_links(self._settings)
+        return changed
+
+    def restore_clients(self, served: Mapping[str, Peer]) -> tuple[list[str], list[str]]:
+        """Restore those peers in `served` that are in the device, so that no removed one comes back.
+
+        This also helps a client whose address belonged to one that was released late. Returns what had to be changed,
+        and the keys of the peers that need a new handshake. The kernel's WireGuard forgets its sessions when the device
+        is switched off, and the lost routes are the only trace of that.
+        """
+        self.check_devices()
+        there = self.device.peers()
+        wanted = [peer for peer in served.values() if peer.key in there]
+        altered = [replace(peer, endpoint=None) for peer in wanted if not peer.is_set_like(there[peer.key])]
+        self.device.update(altered)
+        routed = self.addresses.routed()
+        lost = _addresses_of(wanted) - (routed & self.addresses.claimed())
+        if lost:
+            self.addresses.claim(lost)
+        lost_networks = _networks_of(wanted)
+        if lost_networks:
+            lost_networks -= self._networks.routed()
+            self._claim_networks(lost_networks)
+        unrouted = {peer.key for peer in wanted if peer.addresses - routed or peer.networks & lost_networks}
+        to_call = [p.key for p in wanted if self._have_sessions_ended or p.key in self._miscalled or p.key in unrouted]
+        if wanted or not there:  # At its first look, a new process does not know yet whom it serves.
+            self._have_sessions_ended = False
+            self._miscalled = set()
+        counts = {"peers": len(altered), "addresses": len(lost), "networks": len(lost_networks)}
+        return [f"{count} of the clients' {what}" for what, count in counts.items() if count], to_call
+
+
+def _addresses_of(peers: Iterable[Peer]) -> set[str]:
+    return {address for peer in peers for address in peer.addresses}
+
+
+def _networks_of(peers: Iterable[Peer]) -> set[str]:
+    return {network for peer in peers for network in peer.networks}
+
+
+def _device_numbers(settings: WireguardTable) -> dict[str, int]:
+    names = (settings.device, settings.outer, settings.inner)
+    return {name: number for number, name in socket.if_nameindex() if name in names}

@@ -1,0 +1,217 @@
+"""The WireGuard device of a gateway, with its key and its peers. It is one of the kernel or of `wireguard-go`."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import time
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field
+
+from raftstore.config import Address, WireguardTable
+from raftstore.config.tables import IPV4_MTU_MIN, IPV6_MTU_MIN
+from raftstore.system import error_texts
+from raftstore.system.programs import CommandError, run
+from raftstore.wireguard.clients.entry import public_key
+from raftstore.wireguard.kernel.state import Link
+
+AT_ONCE = 500  # Clients in one command. Their arguments stay far below the kernel's limit, and others get a turn.
+AGAIN_AFTER_S = (0.25, 0.75, 1.75, 3.75)  # when the handshake initiation and the gratuitous ARP are repeated
+OVERHEAD_BYTES = 80  # what WireGuard adds to a packet that it sends by IPv6
+INTERNET_MTU = 1_500  # The way to a client is no wider, even if `outer` is.
+HANDSHAKE_EVERY_S = 180  # A client makes a new handshake at least so often while it sends.
+NO_PRESHARED_KEY = "A" * 43 + "="  # WireGuard takes 32 bytes of zero for none.
+
+_NONE = "(none)"
+_ANY_KEEPALIVE_S = 25
+
+
+@dataclass(frozen=True, slots=True)
+class Peer:
+    """A client in the device, or what it should be like there."""
+
+    key: str
+    addresses: frozenset[str]  # single ones, without a prefix length
+    endpoint: str | None = None  # "host:port", from where the client sent last
+    last_handshake: int = 0  # Unix time in seconds, or 0 if there was none since the peer was set
+    networks: frozenset[str] = frozenset()  # that lie behind it, each with its prefix length
+    preshared_key: str | None = field(default=None, repr=False)
+    keepalive: int = 0  # seconds, or 0 for none
+    received_bytes: int = field(default=0, compare=False)
+    sent_bytes: int = field(default=0, compare=False)
+
+    @property
+    def allowed_ips(self) -> frozenset[str]:
+        """Its addresses and networks, as WireGuard writes them."""
+        return self.networks.union(map(host_network, self.addresses))
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether its last handshake is recent enough for a session."""
+        return time.time() - self.last_handshake < HANDSHAKE_EVERY_S
+
+    def is_set_like(self, other: Peer) -> bool:
+        """Return whether the two agree in all that a client's entry decides."""
+        is_same_client = self.key == other.key and self.preshared_key == other.preshared_key
+        if not is_same_client or self.keepalive != other.keepalive:
+            return False
+        is_written_alike = self.addresses == other.addresses and self.networks == other.networks  # quick to tell
+        return is_written_alike or self.allowed_ips == other.allowed_ips
+
+
+def host_network(address: str) -> str:
+    """Return the network that consists of this one address."""
+    return f"{address}/128" if ":" in address else f"{address}/32"
+
+
+def usable_endpoint(remote: str) -> str | None:
+    """Return where to send a handshake initiation, or None if that is unknown.
+
+    Anything else would spoil the command for all, or hold it up for half a minute. Whoever may change a session can
+    write it there. A gateway may also lack the device that is named in a local IPv6 address.
+    """
+    with contextlib.suppress(ValueError):
+        place = Address.parse(remote)
+        return None if place.ip is None or "%" in place.host else str(place)
+    return None
+
+
+def tunnel_mtu(settings: WireguardTable, outer_mtu: int) -> int:
+    """Return the MTU for the device. Below the least one of IPv6, the kernel would route no IPv6 through it."""
+    has_ipv6 = any(":" in text for text in (*settings.clients, *settings.tunnel_addresses))
+    least = IPV6_MTU_MIN if has_ipv6 else IPV4_MTU_MIN
+    return settings.mtu or max(least, min(outer_mtu, INTERNET_MTU) - OVERHEAD_BYTES)
+
+
+class Device:
+    """The device of this name, which is made if there is none. One that exists keeps its peers and their sessions.
+
+    The caller must have made sure that it is nobody else's (`check_device` in inspection.py).
+
+    The kernel's WireGuard is used if there is one, and `wireguard-go` otherwise. With systemd, a service that uses
+    `wireguard-go` needs `KillMode=process`, or its clients lose their connection at each restart.
+    """
+
+    def __init__(self, name: str, *, key: str, port: int) -> None:
+        self.name = name
+        self._key = key
+        self._port = port
+        self.public_key = public_key(key)
+        self._read: dict[str, Peer] = {}  # by their lines in the last dump, most of which stay the same
+        if name not in (known for _, known in socket.if_nameindex()):
+            try:
+                run("ip", "link", "add", name, "type", "wireguard")
+            except CommandError as problem:
+                if not error_texts.says(problem, error_texts.UNKNOWN_DEVICE_TYPE):
+                    raise
+                run("wireguard-go", name)
+        self._number = socket.if_nametoindex(name)
+
+    def exists(self) -> bool:
+        """Return whether this very device is still there. Another one may have got its name."""
+        return self._number in (number for number, _ in socket.if_nameindex())
+
+    def has_key(self) -> bool:
+        """Ask the device whether it has our key."""
+        return run("wg", "show", self.name, "public-key").strip() == self.public_key
+
+    def restore_link(self, link: Link, *, alias: str, mtu: int) -> list[str]:
+        """Give the device, which is like `link` now, this alias and this MTU. Returns what had to be changed."""
+        changes = {}
+        if link.alias != alias:
+            changes["alias"] = alias
+        if link.mtu != mtu:
+            changes["mtu"] = str(mtu)
+        for what, value in changes.items():
+            run("ip", "link", "set", "dev", self.name, what, value)
+        return [f"the {what} {value} of {self.name}" for what, value in changes.items()]
+
+    def restore_service(self, link: Link) -> list[str]:
+        """Give the device its key and port, and switch it on. Returns what had to be changed, which costs sessions."""
+        changed = []
+        try:
+            if not self.has_key():
+                run("wg", "set", self.name, "private-key", "/dev/stdin", text=self._key)
+                changed.append(f"the key of {self.name}")
+            if int(run("wg", "show", self.name, "listen-port")) != self._port:
+                run("wg", "set", self.name, "listen-port", str(self._port))
+                changed.append(f"the port of {self.name}")
+            if not link.is_up:
+                run("ip", "link", "set", "dev", self.name, "up")
+                changed.append(f"{self.name}, which was down")
+        except CommandError as problem:
+            if not error_texts.says(problem, error_texts.PORT_IN_USE):
+                raise
+            advice = "stop the program that has it, or set wireguard.port on all gateways to a port that is free"
+            raise CommandError(f"UDP port {self._port} is in use; {advice}") from None
+        return changed
+
+    def peers(self) -> dict[str, Peer]:
+        """Ask the device for its peers, and return them by key."""
+        lines = run("wg", "show", self.name, "dump").splitlines()[1:]  # The first one is about the device itself.
+        known = self._read
+        self._read = {line: known.get(line) or _read_peer(line) for line in lines}
+        return {peer.key: peer for peer in self._read.values()}
+
+    def set(self, peers: Collection[Peer]) -> None:
+        """Let these clients in, and call those that have an endpoint. Other peers stay as they are.
+
+        The call is a handshake that WireGuard begins at once. So the client learns within one round trip that this
+        gateway serves it now. A call replaces the client's session. Without an endpoint the session goes on.
+
+        WireGuard begins no second handshake within five seconds unless the peer is new. So the old one is removed.
+        """
+        self.remove(peer.key for peer in peers if peer.endpoint)
+        self.update(peers)
+
+    def update(self, peers: Iterable[Peer]) -> None:
+        """Set these peers, which keep their sessions and counters. Those with an endpoint get a packet there.
+
+        A keepalive that is switched on makes WireGuard send, and begin a handshake if there is no session. It gets the
+        client's own value at once, or the gateway would go on to call clients that have left.
+
+        All goes through a pipe, because every user can read a command line.
+        """
+        sections = []
+        for peer in peers:
+            keepalives = (0, _ANY_KEEPALIVE_S, peer.keepalive) if peer.endpoint else (peer.keepalive,)
+            sections += [_section(peer, keepalive) for keepalive in keepalives]
+        if sections:
+            run("wg", "addconf", self.name, "/dev/stdin", text="".join(sections))
+
+    def remove(self, keys: Iterable[str]) -> None:
+        """Serve these clients no more. When this returns, the device drops their packets. Unknown keys do no harm."""
+        words = [word for key in keys for word in ("peer", key, "remove")]
+        for i in range(0, len(words), 3 * AT_ONCE):
+            run("wg", "set", self.name, *words[i : i + 3 * AT_ONCE])
+
+
+def _read_peer(line: str) -> Peer:
+    """Read a line of `wg show DEVICE dump`. It has the preshared key, so no message may quote it."""
+    key, preshared_key, endpoint, ranges, handshake, received, sent, keepalive, *_ = line.split("\t")
+    allowed = {text.removesuffix("/128" if ":" in text else "/32") for text in ranges.split(",")} - {_NONE}
+    networks = frozenset(text for text in allowed if "/" in text)
+    return Peer(
+        key,
+        addresses=frozenset(allowed - networks),
+        endpoint=None if endpoint == _NONE else endpoint,
+        last_handshake=int(handshake),
+        networks=networks,
+        preshared_key=None if preshared_key in (_NONE, NO_PRESHARED_KEY) else preshared_key,
+        keepalive=0 if keepalive == "off" else int(keepalive),
+        received_bytes=int(received),
+        sent_bytes=int(sent),
+    )
+
+
+def _section(peer: Peer, keepalive: int) -> str:
+    """Return the peer as a configuration file has it. Its allowed IPs replace the former ones, even if it has none."""
+    lines = [
+        "[Peer]",
+        f"PublicKey = {peer.key}",
+        f"PresharedKey = {peer.preshared_key or NO_PRESHARED_KEY}",
+        *(f"AllowedIPs = {network}" for network in peer.allowed_ips),
+        *([f"Endpoint = {peer.endpoint}"] if peer.endpoint else []),
+        f"PersistentKeepalive = {keepalive}",
+    ]
+    return "".join(f"{line}\n" for line in lines)

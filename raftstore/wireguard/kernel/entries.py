@@ -1,0 +1,99 @@
+"""Turns a client's entry into the peer that the device gets.
+
+Whoever may change the shared table can write anything there, and many peers share one command. So each field is checked
+here, where a damaged one concerns only its own client.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping
+from ipaddress import ip_network
+from typing import NamedTuple
+
+from raftstore.config import Address, WireguardTable
+from raftstore.errors import InvalidArgument
+from raftstore.system.programs import CommandError
+from raftstore.wireguard.clients.entry import ClientEntry, check_key, one_address, public_key
+from raftstore.wireguard.clients.preshared_keys import Seal
+from raftstore.wireguard.kernel.device import NO_PRESHARED_KEY, Peer
+
+KEEPALIVE_MAX_S = 65_535
+
+_DAMAGE = (InvalidArgument, AttributeError, KeyError, TypeError, ValueError)  # what a field of a wrong kind causes
+
+
+class Client(NamedTuple):
+    """What an entry asks of a gateway."""
+
+    peer: Peer  # without an endpoint
+    dialled: Address | None  # where the gateway has to reach it
+
+
+class EntryReader:
+    """Reads entries for the gateway that has this private key."""
+
+    def __init__(self, settings: WireguardTable, private_key: str) -> None:
+        self._settings = settings
+        self._public_key = public_key(private_key)
+        self._seal = Seal(private_key)
+
+    def read(self, value: bytes) -> Client:
+        """Return the client. Raises CommandError with the reason if it cannot be served."""
+        try:
+            client = self._read(ClientEntry.read(value))
+        except _DAMAGE as damage:
+            advice = "remove the client and add it again"
+            raise CommandError(f"the client's entry is damaged ({damage}); {advice}") from None
+        if taken := client.peer.addresses.intersection(self._settings.tunnel_addresses):
+            problem = f"the client's address {min(taken)} is in wireguard.tunnel_addresses"
+            raise CommandError(f"{problem}; add the client again with another one")
+        return client
+
+    def read_if_among(self, value: bytes, peers: Mapping[str, Peer]) -> Client | None:
+        """Return the client if it can be served, and one of these peers is set exactly as its entry says."""
+        with contextlib.suppress(CommandError, *_DAMAGE):
+            if (peer := peers.get(ClientEntry.read(value).key)) is not None:
+                client = self.read(value)
+                return client if client.peer.is_set_like(peer) else None
+        return None
+
+    def _read(self, entry: ClientEntry) -> Client:
+        if entry.server_key != self._public_key:  # WireGuard would ignore the client without a word.
+            advice = "copy it from where the client was added and restart this gateway, or add the client again"
+            raise CommandError(f"{self._settings.key} is not the key that this client expects; {advice}")
+        peer = Peer(
+            check_key(entry.key),
+            addresses=frozenset(str(one_address(text)) for text in entry.addresses),
+            networks=frozenset(map(_network, entry.networks)),
+            preshared_key=self._preshared_key(entry),
+            keepalive=_keepalive(entry.keepalive),
+        )
+        return Client(peer, _dialled(entry.endpoint) if entry.endpoint else None)
+
+    def _preshared_key(self, entry: ClientEntry) -> str | None:
+        if entry.sealed_key is None:
+            return None
+        key = check_key(self._seal.open(entry.sealed_key, entry.key))
+        return None if key == NO_PRESHARED_KEY else key
+
+
+def _network(text: object) -> str:
+    if not isinstance(text, str) or "%" in text:
+        raise ValueError(f"{text!r} is no network")
+    return str(ip_network(text))
+
+
+def _keepalive(seconds: object) -> int:
+    if seconds is None:
+        return 0
+    if type(seconds) is not int or not 0 <= seconds <= KEEPALIVE_MAX_S:
+        raise ValueError(f"the keepalive is no number from 0 to {KEEPALIVE_MAX_S}")
+    return seconds
+
+
+def _dialled(text: str) -> Address:
+    place = Address.parse(text)
+    if "%" in place.host:
+        raise ValueError("the endpoint names a network device, which not every gateway has")
+    return place

@@ -1,0 +1,185 @@
+"""Which packets a gateway needs to pass, and the rule to add for those that the firewall drops."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import partial
+from ipaddress import ip_network
+from typing import NamedTuple
+
+from raftstore.config import WireguardTable
+from raftstore.system.programs import CommandError
+from raftstore.wireguard.kernel.findings import Finding, Severity
+from raftstore.wireguard.kernel.firewall import iptables, nftables
+from raftstore.wireguard.kernel.firewall.model import Packet, Table
+from raftstore.wireguard.kernel.state import EVERYWHERE, Network, ip_versions, links
+
+_DNS_PORT = 53
+_GUIDE = 'the page "Firewalls" of the manual shows how to keep that'
+# Another release of a program may print what is not expected here. That must not keep a gateway from serving.
+_UNREADABLE = (CommandError, ValueError, LookupError, TypeError, AttributeError)
+
+
+class Drop(NamedTuple):
+    """Where packets are dropped."""
+
+    table: Table
+    chain: str
+
+    def __str__(self) -> str:
+        return f"the firewall (chain {self.chain} of {self.table.program})"
+
+
+def firewall_findings(settings: WireguardTable, exits: Collection[str]) -> list[Finding]:
+    """Return what the firewall certainly drops. `exits` are the devices by which clients' packets may leave."""
+    tables: list[Table] = []
+    unread: list[Finding] = []
+    # iptables comes first. `nft` also lists its tables, but does not understand all of them and must not change them.
+    readers: list[Callable[[], list[Table]]] = [partial(iptables.read_tables, version) for version in ip_versions()]
+    for read in (*readers, nftables.read_tables):
+        try:
+            tables += read()
+        except _UNREADABLE as problem:
+            unread = [_unread(problem)]
+    try:
+        return findings_in(tables, settings, exits, _own_addresses(settings)) + unread
+    except _UNREADABLE as problem:  # Values in rules are read only when a packet reaches them.
+        return [_unread(problem)]
+
+
+def _own_addresses(settings: WireguardTable) -> list[Network]:
+    """Return the addresses of `outer`, if clients' packets come to them and not to a virtual IP."""
+    outer = None if settings.address else links().get(settings.outer)
+    return [] if outer is None else [ip_network(address.ip) for address in outer.addresses]
+
+
+def _unread(problem: Exception) -> Finding:
+    remedy = 'compare them with the page "Firewalls" of the manual yourself'
+    return Finding(Severity.NOTE, f"the firewall's rules cannot be read: {problem}", remedy)
+
+
+def findings_in(
+    tables: Sequence[Table], settings: WireguardTable, exits: Collection[str], own_addresses: Sequence[Network] = ()
+) -> list[Finding]:
+    """Return what these tables certainly drop. Without a virtual IP, clients' packets come to `own_addresses`."""
+    receivers = [ip_network(settings.address)] if settings.address else own_addresses
+    found = [*_port_findings(tables, settings, receivers), *_dns_findings(tables, settings)]
+    ranges = [ip_network(text) for text in settings.clients]
+    for clients in ranges:
+        for finding in _forward_findings(tables, settings, exits, clients):
+            # If every gateway drops only IPv6, all would be unhealthy and IPv4 would not be served either.
+            is_minor = clients.version == 6 and any(other.version == 4 for other in ranges)
+            is_milder = is_minor and finding.severity is Severity.UNHEALTHY
+            found.append(finding._replace(severity=Severity.WARNS) if is_milder else finding)
+    return list(dict.fromkeys(found))
+
+
+def _port_findings(
+    tables: Sequence[Table], settings: WireguardTable, receivers: Sequence[Network]
+) -> Iterator[Finding]:
+    port = settings.port
+    packets = [Packet("input", settings.outer, "", EVERYWHERE[to.version], to, "udp", "new", port) for to in receivers]
+    if drop := _drop(tables, packets):
+        problem = f"{drop} drops what clients send to UDP port {port}"
+        yield Finding(Severity.UNHEALTHY, problem, f"run {_port_rule(drop, 'udp', port)}; {_GUIDE}")
+
+    # A load balancer may send its health checks to any address of the gateway, and through either device.
+    port = settings.health_port
+    anywhere = [EVERYWHERE[to.version] for to in receivers]
+    devices = (settings.outer, settings.inner)
+    packets = [Packet("input", device, "", net, net, "tcp", "new", port) for device in devices for net in anywhere]
+    if port and (drop := _drop(tables, packets)):
+        problem = f"{drop} drops the health checks for TCP port {port}"
+        yield Finding(Severity.WARNS, problem, f"run {_port_rule(drop, 'tcp', port)}; {_GUIDE}")
+
+
+def _dns_findings(tables: Sequence[Table], settings: WireguardTable) -> Iterator[Finding]:
+    """Look whether queries reach a DNS server that clients expect on the gateway itself."""
+    ranges = [ip_network(text) for text in settings.clients]
+    for server in (ip_network(text) for text in settings.tunnel_addresses if text in settings.dns):
+        askers = [clients for clients in ranges if clients.version == server.version]
+        queries = [Packet("input", settings.device, "", asker, server, "udp", "new", _DNS_PORT) for asker in askers]
+        if drop := _drop(tables, queries):
+            problem = f"{drop} drops the clients' DNS queries to {server.network_address}"
+            rules = (_port_rule(drop, protocol, _DNS_PORT, settings.device) for protocol in ("udp", "tcp"))
+            yield Finding(Severity.WARNS, problem, f"run {' and '.join(rules)}; {_GUIDE}")
+
+
+def _forward_findings(
+    tables: Sequence[Table], settings: WireguardTable, exits: Collection[str], clients: Network
+) -> Iterator[Finding]:
+    tunnel = settings.device
+    anybody = EVERYWHERE[clients.version]
+
+    def from_clients(devices: Collection[str], state: str) -> Drop | None:
+        ways = [Packet("forward", tunnel, device, clients, anybody, "tcp", state) for device in devices]
+        return _drop(tables, [*ways, *(way._replace(protocol="udp") for way in ways)])
+
+    def to_clients(devices: Collection[str], state: str) -> Drop | None:
+        ways = [Packet("forward", device, tunnel, anybody, clients, "tcp", state) for device in devices]
+        return _drop(tables, [*ways, *(way._replace(protocol="udp") for way in ways)])
+
+    # A connection needs its first packet to pass in one direction, and the answer in the other one.
+    outwards = from_clients(exits, "new") or to_clients(exits, "established")
+    inwards = to_clients(exits, "new") or from_clients(exits, "established")
+    severity = Severity.WARNS
+    if drop := inwards and outwards:
+        severity = Severity.UNHEALTHY
+        problem = f"drops the packets that are forwarded for {clients}"
+    elif drop := from_clients([settings.inner], "new") or to_clients([settings.inner], "established"):
+        problem = f"lets no client of {clients} connect to a host behind {settings.inner}"
+        if str(anybody) in settings.networks:  # The clients may be meant to reach only the Internet.
+            severity = Severity.NOTE
+    elif not settings.masquerade and (drop := to_clients([settings.inner], "new")):  # With NAT only answers arrive.
+        problem = f"lets only answers through to {clients}, so a download stalls when its client moves here"
+    else:
+        return
+    yield Finding(severity, f"{drop} {problem}", f"run {_forward_rules(drop, settings)}; {_GUIDE}")
+
+
+def _drop(tables: Sequence[Table], packets: Sequence[Packet]) -> Drop | None:
+    """Return where the first of these packets is dropped, if all of them are."""
+    drops = [
+        next((Drop(table, chain) for table in tables if (chain := table.dropping_chain(packet))), None)
+        for packet in packets
+    ]
+    return drops[0] if drops and all(drops) else None
+
+
+def _is_ufw(table: Table) -> bool:
+    return any(name.startswith(("ufw-", "ufw6-")) for name in table.chains)
+
+
+def _port_rule(drop: Drop, protocol: str, port: int, device: str = "") -> str:
+    """Return the command that opens a port, for all devices or for one."""
+    table, chain = drop
+    if _is_ufw(table):
+        what = f"in on {device} to any port {port} proto {protocol}" if device else f"{port}/{protocol}"
+        return f"`ufw allow {what}`"
+    if table.program == "nft":
+        only = f"iifname {device} " if device else ""
+        return f"`nft insert rule {table.name} {chain} {only}{protocol} dport {port} accept`"
+    only = f"-i {device} " if device else ""
+    return f"`{table.program} -I {chain} {only}-p {protocol} --dport {port} -j ACCEPT`"
+
+
+def _forward_rules(drop: Drop, settings: WireguardTable) -> str:
+    """Return the commands that let packets out of the tunnel and back into it.
+
+    With NAT only answers need to come back, but through any device. ufw lets those pass by itself.
+    """
+    table, chain = drop
+    tunnel = settings.device
+    inner = settings.inner
+    if _is_ufw(table):
+        commands = [f"ufw route allow in on {tunnel}"]
+        commands += [] if settings.masquerade else [f"ufw route allow in on {inner} out on {tunnel}"]
+    elif table.program == "nft":
+        begin = f"nft insert rule {table.name} {chain}"
+        back = "ct state established,related" if settings.masquerade else f"iifname {inner}"
+        commands = [f"{begin} iifname {tunnel} accept", f"{begin} {back} oifname {tunnel} accept"]
+    else:
+        begin = f"{table.program} -I {'DOCKER-USER' if 'DOCKER-USER' in table.chains else chain}"
+        back = "-m conntrack --ctstate RELATED,ESTABLISHED" if settings.masquerade else f"-i {inner}"
+        commands = [f"{begin} -i {tunnel} -j ACCEPT", f"{begin} {back} -o {tunnel} -j ACCEPT"]
+    return " and ".join(f"`{command}`" for command in commands)

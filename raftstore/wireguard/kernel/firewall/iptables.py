@@ -1,0 +1,98 @@
+"""Reads the rules of iptables, which ufw and Docker use, from what `iptables-save` prints."""
+
+from __future__ import annotations
+
+import re
+from functools import partial
+from ipaddress import ip_network
+
+from raftstore.system.programs import run, which
+from raftstore.wireguard.kernel.firewall.model import (
+    Answer,
+    Chain,
+    FilterRule,
+    Packet,
+    Table,
+    Test,
+    Verdict,
+    any_of,
+    is_device,
+    is_within,
+    negated,
+)
+
+_HOOKS = {"INPUT": "input", "FORWARD": "forward"}
+_VERDICTS = {
+    "ACCEPT": Verdict.ACCEPT,
+    "QUEUE": Verdict.ACCEPT,  # A program decides.
+    "NFQUEUE": Verdict.ACCEPT,
+    "DROP": Verdict.DROP,
+    "REJECT": Verdict.DROP,
+    "RETURN": Verdict.RETURN,
+}
+_PLAIN_MODULES = {"tcp", "udp", "multiport", "conntrack", "state", "comment"}  # Only their options test something.
+_PROTOCOLS = {"6": "tcp", "17": "udp"}
+_WORD = re.compile(r'"(?:\\.|[^"\\])*"|\S+')
+
+
+def read_tables(version: int) -> list[Table]:
+    """Return the table "filter" for this IP version, or none if iptables is not installed or has none."""
+    program = "iptables" if version == 4 else "ip6tables"
+    if which(f"{program}-save") is None:
+        return []
+    # With `-t filter` the program would load the kernel's module for that table.
+    found = re.search(r"^\*filter$(.*?)^COMMIT$", run(f"{program}-save"), re.MULTILINE | re.DOTALL)
+    return [] if found is None else [parse_table(program, version, found[1])]
+
+
+def parse_table(program: str, version: int, text: str) -> Table:
+    """Return the table that these lines of `iptables-save` describe."""
+    table = Table(program, "filter", (version,))
+    for line in text.splitlines():
+        match _WORD.findall(line):
+            case [name, policy, *_] if name.startswith(":"):
+                table.chains[name[1:]] = Chain(_HOOKS.get(name[1:], ""), _VERDICTS.get(policy, Verdict.ACCEPT))
+            case ["-A", name, *words] if rule := _rule(words, table):
+                table.chains[name].rules.append(rule)
+    return table
+
+
+def _rule(words: list[str], table: Table) -> FilterRule | None:
+    tests: list[Test] = []
+    for before, option, value in zip(["", *words], words, words[1:] + [""], strict=False):
+        if option in ("-j", "-g"):
+            if value in table.chains:
+                return FilterRule(tuple(tests), Verdict.JUMP if option == "-j" else Verdict.GOTO, value)
+            return FilterRule(tuple(tests), _VERDICTS[value]) if value in _VERDICTS else None
+        if option.startswith("-"):
+            test = partial(_matches, option, value)
+            tests.append(negated(test) if before == "!" else test)
+    return None
+
+
+def _matches(option: str, value: str, packet: Packet) -> Answer:
+    match option:
+        case "--comment":
+            return True
+        case "-m" if value in _PLAIN_MODULES:
+            return True
+        case "-i":
+            return is_device(packet.incoming, value, "+")
+        case "-o":
+            return is_device(packet.outgoing, value, "+")
+        case "-p":
+            return _PROTOCOLS.get(value, value) == packet.protocol
+        case "-s" | "-d" if value.rpartition("/")[2].isdigit():  # A mask with gaps has no length.
+            return is_within(packet.source if option == "-s" else packet.destination, ip_network(value, strict=False))
+        case "--state" | "--ctstate":
+            return any_of(_is_in_state(packet, state) for state in value.split(","))
+        case "--dport" | "--dports" if packet.port is not None:
+            ranges = [part.split(":") for part in value.split(",")]
+            return any(int(ends[0]) <= packet.port <= int(ends[-1]) for ends in ranges)
+    return None
+
+
+def _is_in_state(packet: Packet, state: str) -> Answer:
+    if state == "DNAT" and packet.hook == "forward":  # Clients use the hosts' own addresses.
+        return False
+    return None if state in ("UNTRACKED", "SNAT", "DNAT") else state == packet.state.upper()

@@ -1,0 +1,137 @@
+"""Reads the rules of nftables from the JSON that `nft` prints."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from functools import partial
+from ipaddress import ip_network
+from typing import Any
+
+from raftstore.system.programs import run, which
+from raftstore.wireguard.kernel.firewall.model import (
+    Answer,
+    Chain,
+    FilterRule,
+    Packet,
+    Table,
+    Test,
+    Verdict,
+    any_of,
+    is_device,
+    is_within,
+    negated,
+    unknown,
+)
+
+_VERSIONS = {"ip": (4,), "ip6": (6,), "inet": (4, 6)}
+_VERDICTS = {
+    "accept": Verdict.ACCEPT,
+    "queue": Verdict.ACCEPT,  # A program decides.
+    "drop": Verdict.DROP,
+    "reject": Verdict.DROP,
+    "return": Verdict.RETURN,
+    "jump": Verdict.JUMP,
+    "goto": Verdict.GOTO,
+}
+_WITHOUT_EFFECT = {"counter", "log", "comment"}
+_PROTOCOLS: dict[int | str, str] = {6: "tcp", 17: "udp"}  # `nft` prints numbers if there is no /etc/protocols.
+
+
+def read_tables() -> list[Table]:
+    """Return the tables of nftables, or none if `nft` is not installed."""
+    if which("nft") is None:
+        return []
+    tables: dict[tuple[str, str], Table] = {}
+    for entry in json.loads(run("nft", "--json", "--terse", "list", "ruleset"))["nftables"]:
+        [(kind, item)] = entry.items()
+        family = item.get("family")
+        if kind == "table" and family in _VERSIONS and "dormant" not in item.get("flags", ()):
+            tables[family, item["name"]] = Table("nft", f"{family} {item['name']}", _VERSIONS[family])
+        elif (table := tables.get((family, item.get("table")))) is None:
+            continue
+        elif kind == "chain":
+            table.chains[item["name"]] = Chain(item.get("hook", ""), _VERDICTS[item.get("policy", "accept")])
+        elif kind == "rule":
+            table.chains[item["chain"]].rules += _rules(item["expr"])
+    return list(tables.values())
+
+
+def _rules(statements: list[Any]) -> Iterator[FilterRule]:
+    """Yield what a rule does. A verdict map is one rule for each of its elements."""
+    tests: list[Test] = []
+    for statement in statements:
+        kind, value = next(iter(statement.items())) if isinstance(statement, dict) else ("xt", statement)
+        if kind in _VERDICTS:
+            yield _rule(tests, statement)
+        elif kind == "vmap" and isinstance(value["data"], dict):
+            for element, verdict in value["data"]["set"]:
+                if verdict.keys() <= _VERDICTS.keys():
+                    key = value["key"]
+                    yield _rule([*tests, partial(_has_header, key), partial(_equals, key, element)], verdict)
+        elif kind == "vmap":  # The map has a name, and its elements are not listed.
+            yield FilterRule((*tests, unknown), Verdict.ACCEPT)
+        elif kind == "match" and value["op"] in ("==", "in", "!="):
+            test = partial(_equals, value["left"], value["right"])
+            tests += [partial(_has_header, value["left"]), negated(test) if value["op"] == "!=" else test]
+        elif kind == "xt" and statement is statements[-1]:  # a target of iptables, which may do anything
+            yield FilterRule((*tests, unknown), Verdict.ACCEPT)
+        elif kind not in _WITHOUT_EFFECT:
+            tests.append(unknown)
+
+
+def _rule(tests: list[Test], statement: dict[str, Any]) -> FilterRule:
+    [(kind, value)] = statement.items()
+    return FilterRule(tuple(tests), _VERDICTS[kind], value["target"] if kind in ("jump", "goto") else "")
+
+
+def _has_header(left: object, packet: Packet) -> Answer:
+    """Return whether the packet has the header of the field `left`. Otherwise neither `==` nor `!=` matches."""
+    match left:
+        case {"payload": {"protocol": "ip" | "ip6" as header}}:
+            return packet.source.version in _VERSIONS[header]
+        case {"payload": {"protocol": "tcp" | "udp" | "icmp" | "icmpv6" as header}}:
+            return bool(header == packet.protocol)
+    return True
+
+
+def _equals(left: object, right: object, packet: Packet) -> Answer:
+    """Return whether the field `left` of the packet has the value `right`, or one of its values."""
+    match left, right:
+        case _, {"set": [*values]} | [*values]:
+            return any_of(_equals(left, value, packet) for value in values)
+        case _, str() if right.startswith("@"):  # a set with a name
+            return None
+        case {"meta": {"key": "iif" | "iifname"}}, str():
+            return is_device(packet.incoming, right, "*")
+        case {"meta": {"key": "oif" | "oifname"}}, str():
+            return is_device(packet.outgoing, right, "*")
+        case {"meta": {"key": "nfproto"}}, str():
+            return right == f"ipv{packet.source.version}"
+        case {"meta": {"key": "l4proto"}}, str() | int():
+            return _PROTOCOLS.get(right, right) == packet.protocol
+        case {"ct": {"key": "state"}}, "untracked":  # Another hook decides that.
+            return None
+        case {"ct": {"key": "status"}}, "dnat" if packet.hook == "forward":  # Clients use the hosts' own addresses.
+            return False
+        case {"ct": {"key": "state"}}, str():
+            return right == packet.state
+        case {"payload": {"protocol": str(header), "field": str(name)}}, _:
+            return _field_equals(header, name, right, packet)
+    return None
+
+
+def _field_equals(header: str, name: str, value: object, packet: Packet) -> Answer:
+    addresses = packet.source if name == "saddr" else packet.destination
+    match name, value:
+        case "saddr" | "daddr", str() if header in ("ip", "ip6"):
+            return is_within(addresses, ip_network(value))
+        case "saddr" | "daddr", {"prefix": {"addr": address, "len": length}} if header in ("ip", "ip6"):
+            return is_within(addresses, ip_network((address, length), strict=False))
+        case "protocol" | "nexthdr", str() | int():
+            return _PROTOCOLS.get(value, value) == packet.protocol
+        case "dport", int() if packet.port is not None:
+            return value == packet.port
+        case "dport", {"range": [int(low), int(high)]} if packet.port is not None:
+            return low <= packet.port <= high
+    return None

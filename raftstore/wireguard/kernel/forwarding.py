@@ -1,0 +1,165 @@
+"""Lets the machine forward packets from and to clients, and no others that it did not forward before.
+
+The kernel's switches are too coarse for that. That of IPv4 counts for all that comes in through a device, and that of
+IPv6 for the whole machine. So each device that forwards only because of the gateway gets rules of policy routing:
+
+    81: to NETWORK lookup main suppress_prefixlength 23      packets for a /24 behind a client that is served here
+    82: iif DEVICE lookup local                              packets for the machine itself
+    82: to CLIENTS lookup main suppress_prefixlength 31      packets for a client that is served here
+    83: iif DEVICE blackhole                                 all others
+
+The gateway sets a switch to `MARK`, which the kernel takes for "on" like any number but 0. So the switch itself tells a
+later process who has set it. When an operator or Docker sets it to 1, the machine is meant to route, and the rules go.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from ipaddress import ip_network
+
+from raftstore.config import WireguardTable
+from raftstore.wireguard.kernel import state as kernel
+from raftstore.wireguard.kernel.client_networks import routed_networks
+from raftstore.wireguard.kernel.inspection import ALIAS, exits
+from raftstore.wireguard.kernel.state import KEPT, LOCAL_TABLE, MAIN_TABLE, MARK, Link, Network, Rule
+
+NETWORK_PRIORITY = MARK - 1
+ALLOW_PRIORITY = MARK
+DENY_PRIORITY = MARK + 1
+
+_IPV6_SWITCH = "ipv6/conf/all/forwarding"
+_BLACKHOLE = ("6", "blackhole")  # as releases of `ip` print it
+
+
+def restore_forwarding(settings: WireguardTable, clients: Collection[Network]) -> list[str]:
+    """Forward for the clients in these ranges and for the networks behind them, and return what had to be changed.
+
+    The rules come before the switches, so that the machine is no open router for a moment.
+    """
+    tunnel = settings.device
+    devices = [link.name for link in kernel.links().values() if link.name != tunnel and _leads_to_a_network(link)]
+    changed = _restore_ipv4(tunnel, devices, exits(settings), _rules_to_clients(4, clients))
+    if 6 in kernel.ip_versions():
+        changed += _restore_ipv6(settings.inner, devices, _rules_to_clients(6, clients))
+    return changed
+
+
+def has_remains() -> bool:
+    """Return whether a gateway has left a switch or a rule."""
+    return bool(_marked_switches()) or any(_words_of(rule) for v in kernel.ip_versions() for rule in kernel.rules(v))
+
+
+def end_forwarding() -> None:
+    """Switch off what gateways have switched on, and only then remove the rules. No gateway may run on this machine."""
+    # The switch for all of IPv6 also clears these, which somebody else has set.
+    forced = [name for name in kernel.settings_like("ipv6/conf/*/force_forwarding") if kernel.setting(name)]
+    for name in _marked_switches():
+        kernel.ensure_setting(name, 0)
+    for name in forced:
+        kernel.ensure_setting(name, 1)
+    for version in kernel.ip_versions():
+        _set_rules(version, [], [])
+
+
+def _marked_switches() -> list[str]:
+    return [name for name in kernel.settings_like("ipv[46]/conf/*/forwarding") if kernel.setting(name) == MARK]
+
+
+def _rules_to_clients(version: int, clients: Iterable[Network]) -> list[str]:
+    """The networks are those of all gateways on this machine, so that none removes the rule of another."""
+    to_ranges = [_to_range(network) for network in clients if network.version == version]
+    return to_ranges + [_to_network(network) for network in routed_networks(version)]
+
+
+def _leads_to_a_network(link: Link) -> bool:
+    """The machine's own packets come in through `lo` or a VRF, and those of clients through a gateway's device."""
+    return not (link.name == "lo" or link.kind == "vrf" or link.is_port or link.alias.startswith(ALIAS))
+
+
+def _restore_ipv4(tunnel: str, devices: list[str], used: list[str], to_clients: list[str]) -> list[str]:
+    switches = {device: kernel.setting(f"ipv4/conf/{device}/forwarding") for device in devices}
+    needed = [device for device in used if switches.get(device) == 0] if to_clients else []
+    marked = [device for device, value in switches.items() if value == MARK]
+    changed = _set_rules(4, [*marked, *needed], to_clients)
+    for device in needed:
+        changed += kernel.ensure_setting(f"ipv4/conf/{device}/forwarding", MARK)
+    if to_clients:
+        changed += kernel.ensure_setting(f"ipv4/conf/{tunnel}/forwarding", 1)
+    return changed
+
+
+def _restore_ipv6(inner: str, devices: list[str], to_clients: list[str]) -> list[str]:
+    switch = kernel.setting(_IPV6_SWITCH)
+    is_needed = bool(to_clients) and switch == 0
+    is_ours = is_needed or switch == MARK
+    # From Linux 6.17 on, a single device can be told to forward. That one did so before.
+    guarded = [device for device in devices if not kernel.setting(f"ipv6/conf/{device}/force_forwarding")]
+    changed = _set_rules(6, guarded if is_ours else [], to_clients)
+    if is_needed:
+        for device in (*devices, "default"):
+            changed += _keep_learning_routes(device)
+        changed += kernel.ensure_setting(_IPV6_SWITCH, MARK)
+    if to_clients and kernel.setting(f"ipv6/conf/{inner}/forwarding") == 0:  # Without it the kernel is no NDP proxy.
+        changed += _keep_learning_routes(inner)
+        changed += kernel.ensure_setting(f"ipv6/conf/{inner}/forwarding", MARK)
+    for device in devices:
+        if kernel.setting(f"ipv6/conf/{device}/forwarding") == MARK:
+            changed += _keep_learning_routes(device)
+    return changed
+
+
+def _keep_learning_routes(device: str) -> list[str]:
+    """A device that forwards IPv6 forgets the routes that routers have advertised, unless `accept_ra` is 2."""
+    name = f"ipv6/conf/{device}/accept_ra"
+    return kernel.ensure_setting(name, 2) if kernel.setting(name) == 1 else []
+
+
+def _set_rules(version: int, devices: Collection[str], to_clients: Iterable[str]) -> list[str]:
+    """Let these devices forward only to clients. What allows is added first and removed last.
+
+    While there are such devices, no rule for a range is removed. It may be that of another gateway on this machine, and
+    it only leads to clients that are served here. The rule for a network goes with its route.
+    """
+    present = [words for rule in kernel.rules(version) if (words := _words_of(rule))]
+    wanted = [_to_machine(device) for device in devices]
+    if devices:
+        wanted += [*to_clients, *(words for words in present if words.startswith(f"priority {ALLOW_PRIORITY} to "))]
+    wanted += [_nowhere(device) for device in devices]
+    lines = [f"rule add {words} {KEPT}" for words in wanted if words not in present]
+    lines += [f"rule del {words} {KEPT}" for words in reversed(present) if words not in wanted]
+    kernel.ip_batch(version, dict.fromkeys(lines))
+    return [f"the rules that limit the forwarding of IPv{version}"] if lines else []
+
+
+def _to_machine(device: str) -> str:
+    return f"priority {ALLOW_PRIORITY} iif {device} lookup {LOCAL_TABLE}"  # The kernel's own rule may have been moved.
+
+
+def _to_range(clients: Network) -> str:
+    only_hosts = f"suppress_prefixlength {clients.max_prefixlen - 1}"
+    return f"priority {ALLOW_PRIORITY} to {clients} lookup {MAIN_TABLE} {only_hosts}"
+
+
+def _to_network(network: Network) -> str:
+    no_wider_route = f"suppress_prefixlength {network.prefixlen - 1}"
+    return f"priority {NETWORK_PRIORITY} to {network} lookup {MAIN_TABLE} {no_wider_route}"
+
+
+def _nowhere(device: str) -> str:
+    return f"priority {DENY_PRIORITY} iif {device} blackhole"
+
+
+def _words_of(rule: Rule) -> str | None:
+    """Return the words that have made this rule, or None if it is not the gateway's."""
+    if not rule.is_kept:
+        return None
+    match rule.fields:
+        case {"iif": device, "table": table} if (rule.priority, int(table)) == (ALLOW_PRIORITY, LOCAL_TABLE):
+            return _to_machine(device)
+        case {"dst": address, "suppress_prefixlen": most} if rule.priority == ALLOW_PRIORITY:
+            return _to_range(ip_network((address, rule.fields.get("dstlen", most + 1))))
+        case {"dst": address, "suppress_prefixlen": most} if rule.priority == NETWORK_PRIORITY:
+            return _to_network(ip_network((address, rule.fields.get("dstlen", most + 1))))
+        case {"iif": device, "action": action} if rule.priority == DENY_PRIORITY and action in _BLACKHOLE:
+            return _nowhere(device)
+    return None

@@ -1,0 +1,236 @@
+"""Looks whether this machine can be the gateway that a table [wireguard] describes. Nothing here changes anything.
+
+Each check returns its findings, and none if all is well. It may run before or after the gateway has started. It blocks,
+and raises CommandError if a program or a right is missing. The gateway itself uses the same checks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterable
+from ipaddress import ip_network
+from typing import Literal
+
+from raftstore.config import WireguardTable
+from raftstore.errors import ConfigError
+from raftstore.gate import BpfDeniedError, GateError, find_obstacle
+from raftstore.system import error_texts
+from raftstore.system.programs import CommandError, NotReadyYet, run
+from raftstore.wireguard.clients.entry import public_key, read_key
+from raftstore.wireguard.kernel import state as kernel
+from raftstore.wireguard.kernel.findings import Finding, Severity
+from raftstore.wireguard.kernel.firewall import firewall_findings
+from raftstore.wireguard.kernel.senders import SenderWatch, without_senders
+from raftstore.wireguard.kernel.source_routes import source_routes_of
+from raftstore.wireguard.kernel.state import MAIN_TABLE, Link, Network
+
+__all__ = [
+    "Finding",
+    "Severity",
+    "check_client_ranges",
+    "check_device",
+    "check_filters",
+    "check_firewall",
+    "check_forwarding",
+    "check_links",
+    "check_port",
+    "check_routes",
+    "check_senders",
+    "raise_if_unable",
+]
+
+ALIAS = "raftstore-"  # The alias of a gateway's device is this and the id of its node.
+_WIREGUARD_KINDS = ("wireguard", "tun")  # of the kernel, and of `wireguard-go`
+_TCP_LISTEN = "0A"
+
+
+def raise_if_unable(findings: Iterable[Finding]) -> None:
+    """Raise CommandError if a finding keeps the gateway from starting. It is NotReadyYet if all such may pass."""
+    by_severity = {finding.severity: finding for finding in reversed(list(findings))}
+    if refusal := by_severity.get(Severity.REFUSES):
+        raise CommandError(str(refusal))
+    if delay := by_severity.get(Severity.WAITS):
+        raise NotReadyYet(str(delay))
+
+
+def check_device(settings: WireguardTable, node_id: str) -> list[Finding]:
+    """Look whether the name in `device` belongs to a device of somebody else."""
+    link = kernel.links().get(settings.device)
+    if link is None or link.alias == ALIAS + node_id:
+        return []
+    remedy = "set wireguard.device in cluster.conf to a name that is free"
+    if link.alias.startswith(ALIAS):
+        why = f"belongs to the gateway {link.alias.removeprefix(ALIAS)}"
+        remedy += f", or run `ip link del {link.name}` if that one is gone for good"
+    else:
+        why = _why_foreign(link, settings)
+    return [Finding(Severity.REFUSES, f"the device {link.name} exists already and {why}", remedy)] if why else []
+
+
+def _why_foreign(link: Link, settings: WireguardTable) -> str:
+    """Return why a device without a gateway's alias cannot be adopted, or an empty text.
+
+    An empty device can, and so can one with our key and no address, as the release without aliases has left it. A
+    server of `wg-quick` may have our key too, if it is about to be replaced, but it has an address.
+    """
+    if link.kind not in _WIREGUARD_KINDS:
+        return "is no WireGuard device"
+    if link.addresses:
+        return f"has the address {link.addresses[0]}, so another program uses it"
+    try:
+        key = run("wg", "show", link.name, "public-key").strip()
+    except CommandError as problem:
+        if error_texts.says(problem, error_texts.NO_WIREGUARD_DEVICE):
+            return "is no WireGuard device"
+        raise
+    if key == "(none)":
+        return "has peers of another program" if run("wg", "show", link.name, "peers").strip() else ""
+    with contextlib.suppress(OSError, ConfigError):
+        if key == public_key(read_key(settings.key)):
+            return ""
+    return f"has another key than {settings.key}"
+
+
+def check_links(settings: WireguardTable) -> list[Finding]:
+    """Look whether `outer` and `inner` exist and are connected, and whether the virtual IP is free."""
+    links = kernel.links()
+    found = []
+    for key, name in (("outer", settings.outer), ("inner", settings.inner)):
+        if name not in links:
+            remedy = f"if it does not appear, set wireguard.{key} to one of {', '.join(sorted(links))}"
+            found.append(Finding(Severity.WAITS, f"there is no network device {name}", remedy))
+        elif not kernel.has_link(name):
+            remedy = "check its cable" if links[name].is_up else f"run `ip link set {name} up`"
+            found.append(Finding(Severity.UNHEALTHY, f"{name} has no link", remedy))
+    found += _check_virtual_ip(settings, links.values())
+    addresses = (settings.address, *settings.clients, *settings.tunnel_addresses)
+    if 6 not in kernel.ip_versions() and any(":" in text for text in addresses):
+        remedy = "use IPv4 in wireguard.address, wireguard.clients and wireguard.tunnel_addresses"
+        found.append(Finding(Severity.REFUSES, "this kernel has no IPv6", remedy))
+    return list(dict.fromkeys(found))
+
+
+def _check_virtual_ip(settings: WireguardTable, links: Iterable[Link]) -> list[Finding]:
+    """A routing daemon may announce it from a dummy device, for which the kernel answers no ARP on `outer`."""
+    holders = [link for link in links if settings.address in (str(address.ip) for address in link.addresses)]
+    problem = "the virtual IP {} is also an address of {}, so only this gateway gets packets"
+    remedy = "remove it there, because the gateway sets it by itself, or set wireguard.address to one that is free"
+    return [
+        Finding(Severity.WARNS, problem.format(settings.address, link.name), remedy)
+        for link in holders
+        if link.name != "lo" and link.kind != "dummy"
+    ]
+
+
+def check_port(settings: WireguardTable) -> list[Finding]:
+    """Look whether something other than `device` listens on the UDP port."""
+    link = kernel.links().get(settings.device)
+    if link is not None and link.is_up and link.kind in _WIREGUARD_KINDS:
+        with contextlib.suppress(CommandError):  # `check_device` tells.
+            if int(run("wg", "show", link.name, "listen-port")) == settings.port:
+                return []
+    if not is_port_in_use("udp", settings.port):
+        return []
+    remedy = "stop what `ss -ulpn` or `wg` shows there, or set wireguard.port on all gateways to a port that is free"
+    return [Finding(Severity.REFUSES, f"UDP port {settings.port} is in use", remedy)]
+
+
+def is_port_in_use(protocol: Literal["udp", "tcp"], port: int) -> bool:
+    """Return whether a socket takes packets or connections at this port, on any address."""
+    tables = [path for name in (protocol, f"{protocol}6") if (path := kernel.TABLES / name).exists()]
+    rows = (line.split() for table in tables for line in table.read_text().splitlines()[1:])
+    places = (place for _, place, _, state, *_ in rows if protocol == "udp" or state == _TCP_LISTEN)
+    return any(place.endswith(f":{port:04X}") for place in places)
+
+
+def check_filters(settings: WireguardTable) -> list[Finding]:
+    """Look whether the gate fits beside the `tc` filters and addresses here. A gateway without one need not ask."""
+    both = ("ingress", "egress")
+    needed = {settings.inner: both[1:], settings.outer: both, settings.device: both}
+    links = kernel.links()
+    obstacles = (find_obstacle(name, directions) for name, directions in needed.items() if name in links)
+    found = [Finding(Severity.REFUSES, *obstacle) for obstacle in obstacles if obstacle]
+    for own in (address.ip for link in links.values() if link.name != settings.device for address in link.addresses):
+        for clients in (text for text in settings.clients if own in ip_network(text)):
+            problem = f"the range {clients} contains {own}, which is an address of this machine"
+            found.append(Finding(Severity.REFUSES, problem, "set wireguard.clients to a range that is free"))
+    return found
+
+
+def check_firewall(settings: WireguardTable) -> list[Finding]:
+    """Look whether the firewall drops the clients' packets, or the connections that move here."""
+    return firewall_findings(settings, exits(settings))
+
+
+def check_forwarding(settings: WireguardTable) -> list[Finding]:
+    """Look whether the machine is a router of its own accord. Then the gateway does not keep its networks apart."""
+    switches = {4: "ipv4/conf/all/forwarding", 6: "ipv6/conf/all/forwarding"}
+    versions = [f"IPv{version}" for version, name in switches.items() if kernel.setting(name) == 1]
+    if not versions or settings.outer == settings.inner:
+        return []
+    problem = f"this machine forwards {' and '.join(versions)} between all its networks, with or without the gateway"
+    remedy = 'if it should not, switch that off, or see the page "Firewalls" of the manual'
+    return [Finding(Severity.NOTE, problem, remedy)]
+
+
+def check_routes(settings: WireguardTable) -> list[Finding]:
+    """Look whether handshake initiations reach the clients, with the virtual IP as their source."""
+    return source_routes_of(settings).findings()
+
+
+def check_senders(settings: WireguardTable) -> list[Finding]:
+    """Look whether the mode `balanced` can see who sends to the port. This listens for a moment, on no real device."""
+    try:
+        SenderWatch("lo", settings.port).close()
+    except GateError as problem:
+        if isinstance(problem, BpfDeniedError) and os.geteuid() != 0:
+            raise PermissionError("this user may not load eBPF programs") from None
+        return [without_senders(problem)]
+    return []
+
+
+def check_client_ranges(settings: WireguardTable) -> list[Finding]:
+    """Look whether inside hosts find the clients without a route. Whether they have one cannot be seen from here."""
+    problem = "the range {} is no part of the network of {}, so inside hosts need a route to it"
+    return [
+        Finding(Severity.NOTE, problem.format(clients, settings.inner), route_remedy(clients))
+        for clients in ranges_outside(settings)
+    ]
+
+
+def route_remedy(clients: Network) -> str:
+    """Return what to do about a range that is no part of the inner network."""
+    route = f"run `ip route add {clients} dev LAN` on the router of the inner network, with its device for LAN"
+    return f"{route}, or set wireguard.clients to a free part of the inner network, or wireguard.masquerade to true"
+
+
+def inner_networks(settings: WireguardTable) -> list[Network]:
+    """Return the networks that `inner` reaches without a router."""
+    return [
+        route.destination
+        for version in kernel.ip_versions()
+        for route in kernel.routes(version, without=settings.device)
+        if route.table == MAIN_TABLE and (settings.inner, None) in route.next_hops
+    ]
+
+
+def ranges_outside(settings: WireguardTable) -> list[Network]:
+    """Return those of the clients' ranges that need a route, because they are no part of the inner network."""
+    if settings.masquerade:
+        return []  # Inside hosts never see their addresses.
+    inner = inner_networks(settings)
+    return [
+        clients for clients in map(ip_network, settings.clients) if not any(kernel.covers(n, clients) for n in inner)
+    ]
+
+
+def exits(settings: WireguardTable) -> list[str]:
+    """Return the devices by which clients' packets may leave: `inner`, `outer`, and those that lead to `networks`."""
+    networks = [ip_network(text) for text in settings.networks]
+    devices = [settings.inner, settings.outer]
+    for version in {network.version for network in networks}.intersection(kernel.ip_versions()):
+        for route in kernel.routes(version, without=settings.device):
+            if any(kernel.covers(n, route.destination) or kernel.covers(route.destination, n) for n in networks):
+                devices += [hop.device for hop in route.next_hops]
+    return [device for device in dict.fromkeys(devices) if device not in (settings.device, "lo")]

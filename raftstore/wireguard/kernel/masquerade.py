@@ -1,0 +1,135 @@
+"""Source NAT for what comes out of the tunnel, in one nftables table that belongs to the gateway.
+
+The table is named after the device, so that two gateways can share a machine. No other table is touched.
+
+In the mode "floating", packets that leave by `outer` get the virtual IP as their source. The other end of a connection
+then sees the same address after a failover, and its answers follow the virtual IP. The rule is the same at all
+gateways, so nothing has to be changed at a takeover. A cloud may drop such packets at a former holder that still has
+clients. Its own address would not help there, because it would break each of these connections for good.
+"""
+
+from __future__ import annotations
+
+from ipaddress import ip_address, ip_network
+
+from raftstore.config import WireguardTable
+from raftstore.config.tables import FLOATING
+from raftstore.system import error_texts
+from raftstore.system.programs import CommandError, run, which
+from raftstore.wireguard.kernel.findings import Finding, Severity
+from raftstore.wireguard.kernel.state import MARK
+
+_FAMILIES = {4: "ip", 6: "ip6"}
+_UNPRIVILEGED_PORTS = range(1024, 65_536)
+
+
+def check_masquerade(settings: WireguardTable) -> list[Finding]:
+    """Look whether the program is installed that `masquerade` needs."""
+    if not settings.masquerade or which("nft"):
+        return []
+    problem = "wireguard.masquerade needs the command nft, which is not installed"
+    return [Finding(Severity.REFUSES, problem, "run `apt install nftables`")]
+
+
+def restore_masquerade(settings: WireguardTable) -> list[str]:
+    """Make the table what it should be, or remove it if `masquerade` is false. Return what had to be changed.
+
+    The table is replaced in one transaction, so no packet finds it half made, and tracked connections stay.
+    """
+    if missing := check_masquerade(settings):
+        raise CommandError(str(missing[0]))
+    table = _table_of(settings.device)
+    wanted = _definition(table, settings) if settings.masquerade else ""
+    present = _listing(table)
+    if present.split() == wanted.split():
+        return []
+    try:
+        run("nft", "-f", "-", text=f"add table {table}\ndelete table {table}\n{wanted}")
+    except CommandError as problem:
+        if error_texts.says(problem, error_texts.NOT_IN_NFTABLES):
+            advice = "wireguard.masquerade needs the kernel's modules nft_chain_nat, nft_masq, nft_ct and nft_fib_inet"
+            raise CommandError(f"{problem}; {advice}") from None
+        raise
+    # Another release of `nft` may print the same rules in other words. That is no change.
+    return [] if _listing(table) == present else [f"the nftables table {table}"]
+
+
+def has_table(device: str) -> bool:
+    """Return whether the kernel has the table of the gateway with this device."""
+    return bool(_listing(_table_of(device)))
+
+
+def _table_of(device: str) -> str:
+    return f"inet raftstore-{device}"
+
+
+def _listing(table: str) -> str:
+    """Return the table as `nft` prints it, or an empty text. A machine on which `nft` does not work has no table."""
+    if which("nft") is None:
+        return ""
+    try:
+        return run("nft", "list", "table", *table.split())
+    except CommandError:
+        return ""
+
+
+def _definition(table: str, settings: WireguardTable) -> str:
+    """Return the table in the words in which `nft` prints it."""
+    chains = [_chain("postrouting", "type nat hook postrouting priority srcnat", _translations(settings))]
+    if settings.mode == FLOATING:
+        chains.append(_chain("input", "type filter hook input priority filter", [_no_resets(settings)]))
+        chains.append(_chain("prerouting", "type filter hook prerouting priority raw", [_between_clients(settings)]))
+    return "\n".join([f"table {table} {{", *chains, "}\n"])
+
+
+def _chain(name: str, kind: str, rules: list[str]) -> str:
+    return "\n".join([f"chain {name} {{", f"{kind}; policy accept;", *rules, "}"])
+
+
+def _translations(settings: WireguardTable) -> list[str]:
+    rules = [
+        f'iifname != "{settings.device}" return',
+        f'oifname "{settings.device}" return',
+        # In this hook, the packets that the kernel's WireGuard has encrypted seem to come from its device, too.
+        "fib saddr type local return",
+    ]
+    # A connection that got WireGuard's own port would take the packets that its other end sends to the gateway.
+    from_our_port = f"udp sport {settings.port}"
+    other_ports = _ports_without(settings.port)
+    if settings.mode == FLOATING:
+        address = ip_address(settings.address)
+        outwards = f'oifname "{settings.outer}"'
+        snat = f"snat {_FAMILIES[address.version]} to"
+        host = f"[{address}]" if address.version == 6 else address
+        rules.append(f"{outwards} meta nfproto ipv{address.version} {from_our_port} {snat} {host}:{other_ports}")
+        rules.append(f"{outwards} meta nfproto ipv{address.version} {snat} {address}")
+    else:  # A client of another gateway is reached through `inner`, and sees the same source as one of ours.
+        for clients in map(ip_network, settings.clients):
+            rules.append(f'oifname "{settings.inner}" {_FAMILIES[clients.version]} daddr {clients} return')
+    return [*rules, f"{from_our_port} masquerade to :{other_ports}", "masquerade"]
+
+
+def _no_resets(settings: WireguardTable) -> str:
+    """Return the rule that keeps a new holder from resetting the TCP connections that it does not know yet.
+
+    It learns them from the client's next packet, or from conntrackd. Connections to the machine itself begin without
+    the flag ACK, so they pass.
+    """
+    address = ip_address(settings.address)
+    return f"{_FAMILIES[address.version]} daddr {address} tcp flags ack ct state invalid,new drop"
+
+
+def _between_clients(settings: WireguardTable) -> str:
+    """Return the rule that tracks connections between two clients in a conntrack zone of their own.
+
+    A new holder gets its clients one after the other. A packet for one that is not here yet takes the default route,
+    and is translated. Without the zone, all later packets of its connection would be translated, too.
+    """
+    return f'iifname "{settings.device}" fib daddr oifname "{settings.device}" ct zone set {MARK}'
+
+
+def _ports_without(port: int) -> str:
+    """Return the longest range of unprivileged ports that does not have this one."""
+    first, end = _UNPRIVILEGED_PORTS.start, _UNPRIVILEGED_PORTS.stop
+    ports = max(range(first, port), range(max(first, port + 1), end), key=len)
+    return f"{ports[0]}-{ports[-1]}"

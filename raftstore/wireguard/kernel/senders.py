@@ -1,0 +1,142 @@
+"""Tells from which endpoints packets arrive at WireGuard's port. WireGuard itself says nothing of those that it drops.
+
+An eBPF filter shows each sender once in `AGAIN_MS`. So a busy client cannot hide a quiet one, and the work does not
+grow with the traffic. The sockets get packets after the gate has let them pass, and read only their headers.
+
+Anybody can forge a sender. So nothing that is heard here proves anything.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import struct
+from collections.abc import Iterator
+
+from raftstore.system import bpf
+from raftstore.wireguard.kernel.findings import Finding, Severity
+
+AGAIN_MS = 200
+SENDERS_REMEMBERED = 16_384  # If more of them send within `AGAIN_MS`, some are shown more often.
+READS_MAX = 1_000  # for each IP version at one look
+
+_BUFFER_BYTES = READS_MAX * 2_048  # The kernel counts whole packets, although it shows only their headers.
+_SO_RCVBUFFORCE = 33
+_HEADER_BYTES = 64
+_KEY_BYTES = 24
+_TIME_BYTES = 8
+_IPV6_FRAGMENT = 44
+
+# The key is on the stack, from -24 on: 16 bytes for the address, 4 for the port, and 4 for the IP version.
+_ONCE_IN_A_WHILE = """
+        read4 r0 r6 +4
+        jeq r0 {other_host} pass    # A switch has flooded it.
+        ldhx r0 r7 0
+        write4x r10 r0 +-8
+        mov r0 0
+        write8x r10 r0 +-24
+        write8x r10 r0 +-16
+        read4 r0 r6 +16
+        write4x r10 r0 +-4
+        jeq r0 {ipv6} long
+        ldw 12
+        write4x r10 r0 +-24
+        ja find
+long:   ldw 8
+        write4x r10 r0 +-24
+        ldw 12
+        write4x r10 r0 +-20
+        ldw 16
+        write4x r10 r0 +-16
+        ldw 20
+        write4x r10 r0 +-12
+find:   call 5
+        movx r8 r0                  # r8 = CLOCK_MONOTONIC
+        address r1 r1 {times}       # The second r1 is no register. It says that this is the map itself.
+        address2
+        movx r2 r10
+        add r2 -24
+        call 1                      # r0 points to the time from which this sender is shown again.
+        jeq r0 0 show
+        read8 r1 r0
+        jltx r8 r1 pass
+show:   add r8 {again_ns}
+        write8x r10 r8 +-32
+        address r1 r1 {times}
+        address2
+        movx r2 r10
+        add r2 -24
+        movx r3 r10
+        add r3 -32
+        mov r4 0
+        call 2                      # Store the next such time.
+        mov r0 {header_bytes}
+        exit
+pass:   mov r0 0
+        exit
+"""
+
+
+class SenderWatch:
+    """Listens on a network device for UDP packets to `port`. Raises GateError if this process cannot use eBPF."""
+
+    def __init__(self, device: str, port: int) -> None:
+        times = bpf.create_cache(_KEY_BYTES, _TIME_BYTES, SENDERS_REMEMBERED)
+        try:
+            code = _program(port, times)
+            with contextlib.ExitStack() as opened:
+                self._ipv4 = opened.enter_context(_packet_socket())
+                self._ipv6 = opened.enter_context(_packet_socket())
+                for receiver, version in ((self._ipv4, "ipv4"), (self._ipv6, "ipv6")):
+                    bpf.filter_socket(receiver, code)
+                    # A socket for all protocols would also get what leaves, and what the gate drops.
+                    receiver.bind((device, socket.ntohs(bpf.ETHER_TYPES[version])))
+                opened.pop_all()
+        finally:
+            os.close(times)  # The programs hold it.
+
+    def senders(self) -> set[str]:
+        """Return who has sent since the last look, as "host:port". This does not block."""
+        return {*map(_ipv4_sender, _headers(self._ipv4)), *map(_ipv6_sender, _headers(self._ipv6))}
+
+    def close(self) -> None:
+        """Listen no more."""
+        self._ipv4.close()
+        self._ipv6.close()
+
+
+def without_senders(problem: bpf.GateError) -> Finding:
+    """Return what it means for the mode `balanced` that no `SenderWatch` can be made."""
+    consequence = "without eBPF, a client that the network sends to this gateway is silent for up to 15 s"
+    return Finding(Severity.WARNS, consequence, str(problem))
+
+
+def _program(port: int, times: int) -> bytes:
+    values = {"ip": 0, "protocol": socket.IPPROTO_UDP, "side": 2, "port": port, "other_host": socket.PACKET_OTHERHOST}
+    values |= {"times": times, "again_ns": AGAIN_MS * 1_000_000, "header_bytes": _HEADER_BYTES}
+    return bpf.assemble((bpf.BEGIN + bpf.MATCH_PORT + _ONCE_IN_A_WHILE).format(**values, **bpf.ETHER_TYPES))
+
+
+def _packet_socket() -> socket.socket:
+    made = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+    with contextlib.suppress(PermissionError):  # With the usual buffer, fewer senders are heard at one look.
+        made.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER_BYTES)
+    return made
+
+
+def _headers(receiver: socket.socket) -> Iterator[bytes]:
+    with contextlib.suppress(OSError):  # There is no more, or the device is down.
+        for _ in range(READS_MAX):
+            yield receiver.recv(_HEADER_BYTES)
+
+
+# The filter has read the ports at the same places. So no packet is too short for these two, whatever it claims.
+def _ipv4_sender(header: bytes) -> str:
+    [port] = struct.unpack_from("!H", header, 4 * (header[0] & 15))
+    return f"{socket.inet_ntop(socket.AF_INET, header[12:16])}:{port}"
+
+
+def _ipv6_sender(header: bytes) -> str:
+    [port] = struct.unpack_from("!H", header, 48 if header[6] == _IPV6_FRAGMENT else 40)
+    return f"[{socket.inet_ntop(socket.AF_INET6, header[8:24])}]:{port}"

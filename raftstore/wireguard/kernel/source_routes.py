@@ -1,0 +1,231 @@
+"""Gives what WireGuard sends the virtual IP as its source, because a client behind NAT hears no other address.
+
+A rule sends the UDP packets from WireGuard's port to a routing table of the gateway's own. That has copies of the
+machine's routes, each with the virtual IP as its source. A route is the gateway's if it is in one of `SOURCE_TABLES`
+and has this source. A rule is the gateway's if it leads exactly these packets to one of those tables.
+"""
+
+from __future__ import annotations
+
+import json
+import socket
+from collections.abc import Iterable
+from functools import partial
+from ipaddress import ip_address
+
+from raftstore.config import WireguardTable
+from raftstore.system import error_texts
+from raftstore.system.programs import run
+from raftstore.wireguard.kernel import state as kernel
+from raftstore.wireguard.kernel.findings import Finding, Severity
+from raftstore.wireguard.kernel.state import KEPT, LOCAL_TABLE, MAIN_TABLE, Network, NextHop, Route, Rule
+
+SOURCE_TABLES = range(5182, 5198)  # The gateway takes the first one that nobody else uses.
+RULE_PRIORITY = 5182
+FIRST_PRIORITY = 1  # The rule moves here if another one takes WireGuard's packets away.
+COPIED_ROUTES_MAX = 1_000  # Of more routes, those for the largest networks are copied.
+PROBES_MAX = 16  # for how many of the routes the kernel is asked which source it chooses
+
+_FAR_AWAY = {4: "192.0.2.1", 6: "2001:db8::1"}  # These stand for the Internet. Nothing is sent to them.
+
+
+class SourceRoutes:
+    """The routing table and the rule for what leaves from `port`. Only `restore` changes something."""
+
+    def __init__(self, outer: str, tunnel: str, address: str, port: int) -> None:
+        self._outer = outer
+        self._tunnel = tunnel
+        self._port = port
+        self._source = str(ip_address(address))
+        self._version = ip_address(address).version
+
+    def restore(self) -> list[str]:
+        """Make the table and the rule what they should be, and return what had to be changed."""
+        routes = kernel.routes(self._version, without=self._tunnel)
+        rules = kernel.rules(self._version)
+        table = self._free_table(routes, rules)
+        if table is None:
+            return []  # `findings` tells.
+        wanted = self._copies(routes, table)
+        changed = self._set_routes(wanted, routes)
+        priority = min((rule.priority for rule in rules if self._is_our_rule(rule)), default=RULE_PRIORITY)
+        changed += self._set_rule(priority, table, rules)
+        if priority > FIRST_PRIORITY and self._misrouted(wanted):
+            changed += self._set_rule(FIRST_PRIORITY, table, kernel.rules(self._version))
+        return changed
+
+    def findings(self) -> list[Finding]:
+        """Return why some clients would hear no handshake initiation. Before the first `restore`, less is known."""
+        routes = kernel.routes(self._version, without=self._tunnel)
+        rules = kernel.rules(self._version)
+        table = self._free_table(routes, rules)
+        if table is None:
+            problem = f"others use all routing tables from {SOURCE_TABLES[0]} to {SOURCE_TABLES[-1]}"
+            return [Finding(Severity.WARNS, f"{problem}, so {self._consequence()}", "set one of them free")]
+        copies = self._copies(routes, table)
+        if not any(copy.next_hops[0].device == self._outer for copy in copies):
+            problem = f"no IPv{self._version} route leads through {self._outer}, where the clients are"
+            return [Finding(Severity.WARNS, problem, f"give {self._outer} an address, or set wireguard.outer")]
+        if any(map(self._is_our_rule, rules)) and (place := self._misrouted(copies)):
+            question = f"ip route get {place} ipproto 17 sport {self._port}"
+            remedy = f"`{question}` shows the route; remove the rule before ours in `ip -{self._version} rule`"
+            return [Finding(Severity.WARNS, f"towards {place}, {self._consequence()}", remedy)]
+        if not any(copy.destination.prefixlen == 0 for copy in copies):
+            problem = f"there is no IPv{self._version} default route, so clients on the Internet get no answer"
+            return [Finding(Severity.NOTE, problem, f"run `ip route add default via ROUTER dev {self._outer}`")]
+        return []
+
+    def is_of_former_release(self) -> bool:
+        """Return whether the rule was left by the release that marked nothing as its own."""
+        return any(self._is_our_rule(rule) and not rule.is_kept for rule in kernel.rules(self._version))
+
+    def _consequence(self) -> str:
+        return f"handshake initiations do not leave from {self._source}, and clients behind NAT do not hear them"
+
+    # --- the table ----------------------------------------------------------------------------------------------------
+    def _is_our_route(self, route: Route) -> bool:
+        return route.table in SOURCE_TABLES and route.source == self._source
+
+    def _free_table(self, routes: list[Route], rules: list[Rule]) -> int | None:
+        taken = {route.table for route in routes if not self._is_our_route(route)}
+        taken |= {int(rule.fields.get("table", 0)) for rule in rules if not self._is_our_rule(rule)}
+        return next((table for table in SOURCE_TABLES if table not in taken), None)
+
+    def _copies(self, routes: list[Route], table: int) -> list[Route]:
+        """Return the routes that our table should have, one for each destination.
+
+        Clients are behind `outer`, so its routes win, in whichever table they are. Those of other devices count only
+        where `outer` has none, as on a machine whose default route leads through the inner network.
+        """
+        best: dict[Network, Route] = {}
+        usable = [r for r in routes if r.table != LOCAL_TABLE and not self._is_our_route(r)]
+        usable.sort(key=lambda route: (route.table != MAIN_TABLE, route.metric))
+        for route in usable:
+            if hops := [hop for hop in route.next_hops if hop.device == self._outer]:
+                best.setdefault(route.destination, self._copy(route, hops[0], table))
+        by_outer = list(best)
+        for route in usable:
+            hops = [hop for hop in route.next_hops if hop.device not in (self._tunnel, "lo")]
+            if hops and route.table == MAIN_TABLE and not any(kernel.covers(n, route.destination) for n in by_outer):
+                best.setdefault(route.destination, self._copy(route, hops[0], table))
+        return sorted(best.values(), key=lambda route: route.destination.prefixlen)[:COPIED_ROUTES_MAX]
+
+    def _copy(self, route: Route, hop: NextHop, table: int) -> Route:
+        return route._replace(table=table, source=self._source, next_hops=(hop,), is_kept=True)
+
+    def _set_routes(self, wanted: list[Route], routes: list[Route]) -> list[str]:
+        """Add before removing, so that no packet finds the table empty."""
+        present = {route for route in routes if self._is_our_route(route)}
+        places = {_place(route) for route in wanted}
+        lines = [f"route replace {_place(r)} {_way(r)} {KEPT}" for r in wanted if r not in present]
+        lines += [f"route del {_place(route)}" for route in present if _place(route) not in places]
+        kernel.ip_batch(self._version, lines)
+        return ["the routes for handshake initiations"] if lines else []
+
+    # --- the rule -----------------------------------------------------------------------------------------------------
+    def _is_our_rule(self, rule: Rule) -> bool:
+        return _is_rule_for(self._port, rule)
+
+    def _set_rule(self, priority: int, table: int, rules: list[Rule]) -> list[str]:
+        """Add before removing. Of two rules that differ only in their protocol, `ip` removes the older one."""
+        words = partial(_rule_words, self._port)
+        wanted = words(priority, table)
+        present = {(words(r.priority, r.fields["table"]), r.is_kept) for r in rules if self._is_our_rule(r)}
+        lines = [] if (wanted, True) in present else [f"rule add {wanted} {KEPT}"]
+        lines += [f"rule del {former}" for former, _ in present - {(wanted, True)}]
+        kernel.ip_batch(self._version, lines)
+        return ["the rule for handshake initiations"] if lines else []
+
+    # --- what the kernel makes of it ----------------------------------------------------------------------------------
+    def _misrouted(self, copies: Iterable[Route]) -> str | None:
+        """Ask the kernel, and return an address to which WireGuard's packets would not go from the virtual IP."""
+        places = [self._sample(c.destination) for c in copies if not c.destination.is_link_local][:PROBES_MAX]
+        questions = "\n".join(f"route get {place} {_selector(self._port)}" for place in places)
+        # A place without a route is an error for `ip`. Here it is an answer, so every message is ignored.
+        said = run("ip", "-Numeric", "-json", "-force", "-batch", "-", text=questions, ignore=error_texts.ANY_ERROR)
+        answers = [answer for line in said.splitlines() if line.endswith("]") for answer in json.loads(line)]
+        # An answer with a type is for an address of this machine, or for a broadcast.
+        right = {answer["dst"] for answer in answers if answer.get("prefsrc") == self._source or "type" in answer}
+        return next((place for place in places if place not in right), None)
+
+    def _sample(self, network: Network) -> str:
+        return str(network[network.num_addresses // 2]) if network.prefixlen else _FAR_AWAY[self._version]
+
+
+class NoSourceRoutes:
+    """Takes the place of `SourceRoutes` where there is no virtual IP, so that WireGuard uses the machine's address."""
+
+    def __init__(self, tunnel: str, port: int) -> None:
+        self._tunnel = tunnel
+        self._port = port
+
+    def restore(self) -> list[str]:
+        """Remove the rule and the routes that a run with a virtual IP has left, and return what had to be changed."""
+        changed = []
+        for version in kernel.ip_versions():
+            if rules := [rule for rule in kernel.rules(version) if _is_rule_for(self._port, rule)]:
+                tables = {int(rule.fields["table"]) for rule in rules} - _tables_of_others(version, self._port)
+                routes = [route for route in kernel.routes(version, without=self._tunnel) if route.table in tables]
+                lines = [f"route del {_place(route)}" for route in routes if route.source and route.is_kept]
+                lines += [f"rule del {_rule_words(self._port, rule.priority, rule.fields['table'])}" for rule in rules]
+                kernel.ip_batch(version, lines)
+                changed = ["the source of handshake initiations"]
+        return changed
+
+    def has_remains(self) -> bool:
+        """Return whether `restore` would remove something."""
+        return any(_is_rule_for(self._port, rule) for version in kernel.ip_versions() for rule in kernel.rules(version))
+
+    def findings(self) -> list[Finding]:
+        """Return nothing, because the machine's own routes are the operator's matter."""
+        return []
+
+    def is_of_former_release(self) -> bool:
+        """Return false, because that release always had a virtual IP."""
+        return False
+
+
+def source_routes_of(settings: WireguardTable) -> SourceRoutes | NoSourceRoutes:
+    """Return the source routes that a gateway with these settings needs."""
+    if not settings.address:
+        return NoSourceRoutes(settings.device, settings.port)
+    return SourceRoutes(settings.outer, settings.device, settings.address, settings.port)
+
+
+def is_source_for_others(address: str, port: int) -> bool:
+    """Return whether a gateway on this machine sends from this virtual IP, and has another port."""
+    version = ip_address(address).version
+    tables = _tables_of_others(version, port)
+    return bool(tables) and any(route.table in tables and route.source == address for route in kernel.routes(version))
+
+
+def _tables_of_others(version: int, port: int) -> set[int]:
+    others = (rule for rule in kernel.rules(version) if not _is_rule_for(port, rule))
+    return {int(rule.fields.get("table", 0)) for rule in others}.intersection(SOURCE_TABLES)
+
+
+def _is_rule_for(port: int, rule: Rule) -> bool:
+    fields = dict(rule.fields)
+    table = int(fields.pop("table", 0))
+    protocol = str(fields.pop("ipproto", ""))
+    is_udp = protocol.removeprefix("ipproto-") in ("udp", str(socket.IPPROTO_UDP))
+    return table in SOURCE_TABLES and is_udp and fields == {"src": "all", "iif": "lo", "sport": port}
+
+
+def _selector(port: int) -> str:
+    return f"ipproto {socket.IPPROTO_UDP} sport {port}"  # The name "udp" would need /etc/protocols.
+
+
+def _rule_words(port: int, priority: int, table: int) -> str:
+    return f"priority {priority} iif lo {_selector(port)} lookup {table}"
+
+
+def _place(route: Route) -> str:
+    """Return the words by which `ip` finds a route."""
+    return f"{route.destination} table {route.table} metric {route.metric}"
+
+
+def _way(route: Route) -> str:
+    [(device, router)] = route.next_hops
+    via = "" if router is None else f"via {'inet6' if ':' in router else 'inet'} {router} onlink "
+    return f"{via}dev {device} src {route.source}"

@@ -1,0 +1,1 @@
+"""What WireGuard does for each mode. The rules of the modes are in `raftstore/gateway/modes/`."""

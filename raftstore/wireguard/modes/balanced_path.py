@@ -1,0 +1,145 @@
+"""The data path of the mode `balanced`, which also tells what it hears of the clients that it does not serve.
+
+WireGuard reports no event, so a completed handshake is found only by asking the device for all its peers. That is worth
+it after a packet from a stranger, which is any sender but a served client. Since anybody can send those, the asking has
+a budget of time.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+
+from raftstore.config import WireguardTable
+from raftstore.gate import Gate, GateError
+from raftstore.gateway.balanced import Heard
+from raftstore.system.programs import CommandError, NotReadyYet
+from raftstore.wireguard.kernel.data_path import DataPath, OuterAddress
+from raftstore.wireguard.kernel.device import Peer, usable_endpoint
+from raftstore.wireguard.kernel.findings import Finding
+from raftstore.wireguard.kernel.senders import AGAIN_MS, SenderWatch, without_senders
+from raftstore.wireguard.modes.standby import StandbyDevice, standby_peer
+
+ASKING_SHARE = 0.2  # of the time, at most, the device is asked for handshakes and told whom to call
+ASKING_BURST_S = 0.5  # So much of that time can be saved up, so that a client is fetched without a pause.
+ASK_EVERY_S = 2.0  # even if nothing was heard
+ASK_UNHEARD_EVERY_S = 0.25  # if nothing can be heard, because there is no eBPF
+EXPECT_S = 1.5 * AGAIN_MS / 1_000  # After a stranger's packet, the one that completes a handshake may not be shown.
+
+
+class BalancedPath(DataPath):
+    """A data path whose device has standby peers. All methods block, as those of `DataPath` do."""
+
+    device: StandbyDevice
+
+    def __init__(self, settings: WireguardTable, node_id: str, make_virtual_ip: Callable[[], OuterAddress]) -> None:
+        super().__init__(settings, node_id, make_virtual_ip)
+        self._watch: SenderWatch | None = None
+        self._watch_findings: list[Finding] = []
+        self._budget = _Budget()
+        self._ask_at_s = 0.0  # at the latest
+        self._expect_until_s = 0.0
+        self._table: Mapping[str, bytes] = {}
+        self._read: dict[bytes, Peer | None] = {}  # the standby peer for each entry, or None if that is damaged
+        self._blanks: dict[str, Peer] = {}  # the standby peers by their keys
+        self._session_ids: dict[str, str] = {}  # by key
+        self._proofs: dict[str, str] = {}  # that `listen` has not told yet, by key
+
+    def _make_device(self, key: str) -> StandbyDevice:
+        return StandbyDevice(self._settings.device, key=key, port=self._settings.port)
+
+    def open(self, gate: Gate | None) -> None:
+        """Set everything up, and listen on the outer device. Without eBPF the mode works slowly, and warns."""
+        super().open(gate)
+        self._table = {}  # The file may hold another key now, for which other entries are sound.
+        self._read = {}
+        try:
+            self._watch = SenderWatch(self._settings.outer, self._settings.port)
+            self._watch_findings = []
+        except GateError as problem:
+            self._watch_findings = [without_senders(problem)]
+        except OSError as problem:
+            raise NotReadyYet(f"nobody can listen on {self._settings.outer}: {problem.strerror}") from None
+
+    def close(self) -> None:
+        """Also listen no more."""
+        super().close()
+        if self._watch is not None:
+            self._watch.close()
+            self._watch = None
+
+    def findings(self) -> list[Finding]:
+        """Also tell if senders cannot be heard."""
+        return super().findings() + self._watch_findings
+
+    def listen(self, clients: Mapping[str, bytes]) -> Heard:
+        """Keep the standby peers in step with these entries, and return the new handshakes and the strangers."""
+        senders = set() if self._watch is None else self._watch.senders()
+        if senders.difference(self.device.connected_from):
+            self._ask_at_s = 0.0
+            self._expect_until_s = time.monotonic() + EXPECT_S
+        if clients is not self._table:
+            self._read_table(clients)
+        self._attend_if_due()
+        proofs = {self._session_ids[key]: remote for key, remote in self._proofs.items() if key in self._session_ids}
+        self._proofs = {}
+        return Heard(proofs, senders.difference(self.device.connected_from))
+
+    def begin_rounds(self, calls: Iterable[tuple[str, str]]) -> None:
+        """Send handshake initiations to these sessions' clients at these endpoints. `listen` repeats them."""
+        for session_id, remote in calls:
+            blank = self._read.get(self._table.get(session_id, b""))
+            if blank is not None and blank.key not in self._proofs and (endpoint := usable_endpoint(remote)):
+                self.device.begin_round(blank.key, endpoint)
+        self._attend_if_due()
+
+    def _read_table(self, clients: Mapping[str, bytes]) -> None:
+        known = self._read
+        self._read = {entry: known[entry] if entry in known else self._blank(entry) for entry in clients.values()}
+        blanks = {session_id: blank for session_id, entry in clients.items() if (blank := self._read[entry])}
+        self._blanks = {blank.key: blank for blank in blanks.values()}
+        self._session_ids = {blank.key: session_id for session_id, blank in blanks.items()}
+        self._table = clients
+        self._ask_at_s = 0.0
+
+    def _blank(self, entry: bytes) -> Peer | None:
+        try:
+            return standby_peer(self.entries.read(entry).peer)
+        except CommandError:  # The client's owner says what is wrong when it tries to serve it.
+            return None
+
+    def _attend_if_due(self) -> None:
+        now_s = time.monotonic()
+        is_due = now_s >= self._ask_at_s or now_s < self._expect_until_s or self.device.needs_attention()
+        if not is_due or not self._budget.has_time():
+            return
+        try:
+            self.check_devices()
+        except NotReadyYet:  # The gateway finds that at its next look, and opens the data path anew.
+            return
+        with self._budget.spending():
+            self._proofs |= self.device.attend(self._blanks)
+        self._ask_at_s = time.monotonic() + (ASK_UNHEARD_EVERY_S if self._watch is None else ASK_EVERY_S)
+
+
+class _Budget:
+    """A token bucket of seconds. Work that has begun is finished, and what it has overdrawn is paid back afterwards."""
+
+    def __init__(self) -> None:
+        self._left_s = ASKING_BURST_S
+        self._filled_at_s = time.monotonic()
+
+    def has_time(self) -> bool:
+        now_s = time.monotonic()
+        self._left_s = min(ASKING_BURST_S, self._left_s + ASKING_SHARE * (now_s - self._filled_at_s))
+        self._filled_at_s = now_s
+        return self._left_s > 0
+
+    @contextlib.contextmanager
+    def spending(self) -> Iterator[None]:
+        start_s = time.monotonic()
+        try:
+            yield
+        finally:
+            self._left_s -= time.monotonic() - start_s

@@ -1,0 +1,141 @@
+"""WireGuard's side of each mode: who answers for the virtual IP, and what the mode's rules need of the machine.
+
+The rules themselves know no VPN. They stand in `raftstore/gateway/mode.py` and the files that it names.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Callable
+from concurrent.futures import Executor
+from typing import ClassVar
+
+from raftstore.config import WireguardTable
+from raftstore.config.tables import BALANCED, FLOATING
+from raftstore.errors import InvalidArgument
+from raftstore.gateway.balanced import Balanced, Heard
+from raftstore.gateway.floating import Floating
+from raftstore.gateway.mode import Mode
+from raftstore.gateway.parts import GatewayParts
+from raftstore.wireguard.kernel.batches import Batches
+from raftstore.wireguard.kernel.data_path import DataPath, OuterAddress
+from raftstore.wireguard.kernel.virtual_ip import FloatingIp, SharedIp, VirtualIp
+from raftstore.wireguard.modes.announce import run_announce_program
+from raftstore.wireguard.modes.balanced_path import BalancedPath
+
+TELL_AGAIN_AFTER_S = (0.25, 0.75, 1.75)  # when the gratuitous ARP for the virtual IP is repeated
+
+
+class SharedSide:
+    """WireGuard's side of the mode `shared`, from which the others derive."""
+
+    tells_whom_it_dials: ClassVar[bool] = False  # whether a dialled endpoint counts as the client's for a moment
+
+    def __init__(self, settings: WireguardTable) -> None:
+        self._settings = settings
+
+    def make_rules(self, parts: GatewayParts) -> Mode:
+        """Return the rules of the mode. This is called once."""
+        return Mode(parts)
+
+    def make_data_path(self, node_id: str, thread: Executor) -> DataPath:
+        """Return the data path, all of whose methods run in this thread. This is called once."""
+        return DataPath(self._settings, node_id, self.make_virtual_ip)
+
+    def make_virtual_ip(self) -> OuterAddress:
+        """Return the virtual IP. This is called in the data path's thread, whenever that is set up."""
+        return SharedIp(self._settings.outer, self._settings.address)
+
+
+class FloatingSide(SharedSide):
+    """WireGuard's side of the mode `floating`. `program` moves the address where ARP and NDP cannot."""
+
+    def __init__(self, settings: WireguardTable, node_id: str, program: str | None) -> None:
+        super().__init__(settings)
+        self._node_id = node_id
+        self._program = program
+        self._rules: Floating
+        self._virtual_ip: FloatingIp
+
+    def make_rules(self, parts: GatewayParts) -> Mode:
+        """Return the rules of the mode."""
+        self._rules = Floating(parts, self._announce)
+        return self._rules
+
+    def make_virtual_ip(self) -> VirtualIp:
+        """Return a virtual IP that is answered for while this gateway holds it."""
+        settings = self._settings
+        self._virtual_ip = FloatingIp(settings.outer, settings.address, lambda: self._rules.held_epoch() is not None)
+        return self._virtual_ip
+
+    async def _announce(self, epoch: int) -> None:
+        if self._program is not None:
+            await run_announce_program(self._program, self._settings.address, self._node_id, epoch)
+        self._virtual_ip.tell_all()
+        for after_s in TELL_AGAIN_AFTER_S:
+            asyncio.get_running_loop().call_later(after_s, self._virtual_ip.tell_all)
+
+
+class BalancedSide(SharedSide):
+    """WireGuard's side of the mode `balanced`. It is the `Listener` that the rules need."""
+
+    # A dialled client answers to the virtual IP, and so perhaps to another gateway. That one takes the answer as a hint
+    # only if the cluster knows the endpoint.
+    tells_whom_it_dials = True
+
+    def __init__(self, settings: WireguardTable) -> None:
+        super().__init__(settings)
+        self._calling = Batches(self._call_all)
+        self._parts: GatewayParts
+        self._path: BalancedPath
+        self._thread: Executor
+
+    def make_rules(self, parts: GatewayParts) -> Mode:
+        """Return the rules of the mode."""
+        self._parts = parts
+        return Balanced(parts, self)
+
+    def make_data_path(self, node_id: str, thread: Executor) -> DataPath:
+        """Return a data path with standby peers."""
+        self._path = BalancedPath(self._settings, node_id, self.make_virtual_ip)
+        self._thread = thread
+        return self._path
+
+    def make_virtual_ip(self) -> OuterAddress:
+        """Return a virtual IP for which nobody answers, because routes lead to it."""
+        settings = self._settings
+        return VirtualIp(settings.outer, settings.address) if settings.address else _OwnAddress()
+
+    async def listen(self) -> Heard:
+        """Return the new handshakes, and the senders other than the clients that have a session here."""
+        if not self._parts.installed.is_known:  # Nor is the table, so the standby peers of an earlier process stay.
+            return Heard({}, ())
+        clients = self._parts.table.entries
+        return await asyncio.get_running_loop().run_in_executor(self._thread, self._path.listen, clients)
+
+    async def call(self, session_id: str, remote: str) -> None:
+        """Begin one round of handshake initiations, unless the client has a working session here."""
+        await self._calling.add((session_id, remote))
+
+    async def _call_all(self, calls: list[tuple[str, str]]) -> None:
+        await asyncio.get_running_loop().run_in_executor(self._thread, self._path.begin_rounds, calls)
+
+
+class _OwnAddress:
+    """Behind a balancer that translates addresses, packets come to an address that the machine has anyway."""
+
+    def __init__(self) -> None:
+        self.readers: dict[socket.socket, Callable[[], None]] = {}
+
+    def restore(self) -> list[str]:
+        return []
+
+
+def side_of(settings: WireguardTable, node_id: str, announce: str | None) -> SharedSide:
+    """Return WireGuard's side of the mode that the settings name."""
+    if settings.mode == FLOATING:
+        return FloatingSide(settings, node_id, announce)
+    if announce is not None:
+        raise InvalidArgument("announce", f'is for mode = "floating" in [wireguard], and the mode is "{settings.mode}"')
+    return BalancedSide(settings) if settings.mode == BALANCED else SharedSide(settings)

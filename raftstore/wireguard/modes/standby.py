@@ -1,0 +1,183 @@
+"""The device of the mode `balanced`, which has each client that it does not serve as a *standby peer*.
+
+A standby peer has the client's keys and no allowed IPs. It can complete a handshake, but WireGuard passes none of its
+packets. It has no keepalive, and gets an endpoint only for a round of handshake initiations. So the gateway dials no
+client that it does not serve.
+
+**Why nothing here lets a packet pass.** A peer gets allowed IPs only by `set` and `update`, as in every mode. `peers`
+hides the standby peers, so nobody takes one for a served client that has to be restored. `attend` sets a peer anew only
+with the allowed IPs that the device has just told, and all of this runs in one thread.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, replace
+
+from raftstore.gateway.balanced import PROOF_NS
+from raftstore.wireguard.kernel.device import AGAIN_AFTER_S, AT_ONCE, Device, Peer
+
+ROUND_S = 7.0  # Then a round of initiations ends. WireGuard would repeat the last one after 5 s, and for 90 s.
+SESSION_HEARD_S = 0.25  # A session that was kept counts as working if a packet comes within this time.
+
+
+@dataclass(slots=True)
+class _Round:
+    """The handshake initiations to one client. Times are those of `time.monotonic`."""
+
+    remote: str
+    due_s: list[float]
+    ends_s: float
+    kept_at_bytes: int | None = None  # what the peer had received when its session was kept, until that is replaced
+
+    @classmethod
+    def beginning(cls, remote: str, after_s: float = 0.0, kept_at_bytes: int | None = None) -> _Round:
+        start_s = time.monotonic() + after_s
+        return cls(remote, [start_s + pause_s for pause_s in (0.0, *AGAIN_AFTER_S)], start_s + ROUND_S, kept_at_bytes)
+
+    @property
+    def next_s(self) -> float:
+        return self.due_s[0] if self.due_s else self.ends_s
+
+    def is_answered_by(self, served: Peer) -> bool:
+        return served.is_connected and served.received_bytes != self.kept_at_bytes
+
+
+class StandbyDevice(Device):
+    """Looks like a `Device` that has only the served clients. `attend` takes care of the others."""
+
+    def __init__(self, name: str, *, key: str, port: int) -> None:
+        super().__init__(name, key=key, port=port)
+        self.connected_from: Collection[str | None] = ()  # the endpoints of the served clients that have a session
+        self._served: set[str] = set()  # One of them may have lost its allowed IPs, and needs its release all the same.
+        self._told: dict[str, Peer] = {}  # the standby peers as they were when their handshakes were told
+        self._rounds: dict[str, _Round] = {}
+        self._has_gaps = True  # whether a standby peer may be missing
+
+    # --- the served clients -------------------------------------------------------------------------------------------
+    def peers(self) -> dict[str, Peer]:
+        """Ask the device for the peers that it serves."""
+        return self._look()[0]
+
+    def _look(self) -> tuple[dict[str, Peer], dict[str, Peer]]:
+        """Return the served peers and the standby peers."""
+        there = super().peers()
+        self._served = {key for key, peer in there.items() if peer.addresses or peer.networks or key in self._served}
+        served = {key: there.pop(key) for key in self._served}
+        self.connected_from = {peer.endpoint for peer in served.values() if peer.is_connected}
+        return served, there
+
+    def set(self, peers: Collection[Peer]) -> None:
+        """Let these clients in. One that has just completed a handshake here keeps that session, and is not called.
+
+        That saves it a round trip. But the initiation of another gateway may have crossed this handshake, so that the
+        client has other keys by now. Therefore it is called after all, unless one of its packets comes soon.
+        """
+        standby = self._look()[1] if any(peer.key not in self._served for peer in peers) else {}
+        alike = {p.key: found for p in peers if (found := standby.get(p.key)) and _has_keys_of(p, found)}
+        kept = {key: self._told.get(key, found) for key, found in alike.items() if _has_fresh_handshake(found)}
+        self.remove(peer.key for peer in peers if peer.key in standby and peer.key not in alike)
+        super().set([replace(peer, endpoint=None) if peer.key in kept else peer for peer in peers])
+        for key, proven in kept.items():
+            if proven.endpoint is not None:
+                self._rounds[key] = _Round.beginning(proven.endpoint, SESSION_HEARD_S, alike[key].received_bytes)
+
+    def update(self, peers: Iterable[Peer]) -> None:
+        """Set these peers, which are served from now on."""
+        peers = list(peers)
+        self._served.update(peer.key for peer in peers)
+        super().update(peers)
+
+    def remove(self, keys: Iterable[str]) -> None:
+        """Remove these peers with their sessions and endpoints. The next `attend` makes standby peers of them."""
+        keys = list(keys)
+        super().remove(keys)
+        for key in keys:
+            self._served.discard(key)
+            self._told.pop(key, None)
+            self._rounds.pop(key, None)
+            self._has_gaps = True
+
+    # --- the others ---------------------------------------------------------------------------------------------------
+    def begin_round(self, key: str, remote: str) -> None:
+        """Let `attend` send this client handshake initiations until it answers, unless it has a working session."""
+        if key not in self._rounds or self._rounds[key].kept_at_bytes is None:
+            self._rounds[key] = _Round.beginning(remote)
+
+    def needs_attention(self) -> bool:
+        """Return whether `attend` has something to do, even if no packet has come."""
+        now_s = time.monotonic()
+        return self._has_gaps or any(each.next_s <= now_s for each in self._rounds.values())
+
+    def attend(self, clients: Mapping[str, Peer]) -> dict[str, str]:
+        """Give these clients standby peers unless they are served, and send the handshake initiations that are due.
+
+        Returns the endpoints of the standby peers that have completed a handshake since the last time, by their keys.
+        """
+        served, standby = self._look()
+        blanks = {key: blank for key, blank in clients.items() if key not in served}
+        sound = {key: peer for key, peer in standby.items() if key in blanks and self._is_sound(peer, blanks[key])}
+        shaken = {key: peer for key, peer in sound.items() if peer.last_handshake}
+        told = {key: self._told[key] for key, peer in shaken.items() if self._was_told(peer)}
+        proofs = {key: peer.endpoint for key, peer in shaken.items() if key not in told and peer.endpoint}
+
+        gaps = [key for key in blanks if key not in sound]
+        anew = {key: blanks[key] for key in gaps[:AT_ONCE]}  # After a large import, releases must not wait for all.
+        for key, each in list(self._rounds.items()):
+            if key in served and not each.is_answered_by(served[key]):
+                anew |= self._continue_round(served[key])
+            elif key in blanks and key not in proofs:
+                anew |= self._continue_round(blanks[key])
+            else:
+                del self._rounds[key]
+
+        super().remove((standby.keys() - sound.keys()) | (anew.keys() & (served.keys() | standby.keys())))
+        super().update(anew.values())
+        self._told = {key: peer for key, peer in (shaken | told).items() if key not in anew}
+        self._has_gaps = len(gaps) > AT_ONCE
+        return proofs
+
+    def _is_sound(self, peer: Peer, blank: Peer) -> bool:
+        """Return whether a standby peer may stay as it is.
+
+        The session of a proof that nobody has used must end. WireGuard would answer the client with keepalives, so
+        that it never notices that its packets are dropped. A peer that has only answered an initiation stays, because
+        its client may be about to complete the handshake.
+        """
+        if not _has_keys_of(blank, peer) or peer.keepalive:
+            return False
+        if peer.last_handshake:
+            return _has_fresh_handshake(peer)
+        is_called = peer.endpoint is not None and not peer.received_bytes
+        return not is_called or peer.key in self._rounds  # An earlier process may have left a round.
+
+    def _was_told(self, peer: Peer) -> bool:
+        return peer.key in self._told and self._told[peer.key].last_handshake == peer.last_handshake
+
+    def _continue_round(self, peer: Peer) -> dict[str, Peer]:
+        """Return the peer if it has to be set anew now. With an endpoint that calls it, and without one it hangs up."""
+        each = self._rounds[peer.key]
+        now_s = time.monotonic()
+        if now_s < each.next_s:
+            return {}
+        if not each.due_s:
+            del self._rounds[peer.key]
+            return {} if peer.key in self._served else {peer.key: peer}
+        each.due_s = [due_s for due_s in each.due_s if due_s > now_s]
+        each.kept_at_bytes = None
+        return {peer.key: replace(peer, endpoint=each.remote)}
+
+
+def standby_peer(client: Peer) -> Peer:
+    """Return what the device has of a client that it does not serve."""
+    return Peer(client.key, frozenset(), preshared_key=client.preshared_key)
+
+
+def _has_keys_of(client: Peer, peer: Peer) -> bool:
+    return peer.preshared_key == client.preshared_key
+
+
+def _has_fresh_handshake(peer: Peer) -> bool:
+    """WireGuard tells the time by the wall clock, which may have been set back since."""
+    return abs(time.time() - peer.last_handshake) < PROOF_NS / 10**9

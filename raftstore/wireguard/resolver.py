@@ -1,0 +1,83 @@
+"""Looks host names up in the background, so that a slow or dead DNS server holds up nobody.
+
+A lookup cannot be broken off, and takes as long as /etc/resolv.conf allows. So each one has a thread of its own, for
+which not even the end of the process waits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import threading
+import time
+from collections.abc import Collection
+from dataclasses import dataclass
+from ipaddress import ip_address
+
+from raftstore.config import Address
+from raftstore.wireguard.kernel import state as kernel
+
+LOOKUPS_AT_ONCE = 64
+LOOKUP_EVERY_S = 10.0  # A name is not looked up again so soon after its last lookup has ended.
+LOOKUP_WAIT_S = 2.0  # how long a caller waits for the first lookup of a name, if it waits at all
+_WAIT_STEP_S = 0.01
+
+
+@dataclass(slots=True)
+class _Name:
+    addresses: tuple[kernel.Address, ...] = ()  # of the last lookup that has found any
+    problem: str | None = None  # why the last lookup has failed
+    ended_s: float | None = None  # when the last lookup has ended
+    is_running: bool = False
+
+
+class Names:
+    """The addresses of the hosts that somebody has asked for. Call the methods in the event loop."""
+
+    def __init__(self) -> None:
+        self._names: dict[str, _Name] = {}
+        self._turns = threading.Semaphore(LOOKUPS_AT_ONCE)
+
+    def addresses(self, place: Address) -> tuple[kernel.Address, ...]:
+        """Return what is known now, and look the name up again if that is old."""
+        if place.ip is not None:
+            return (place.ip,)
+        name = self._names.setdefault(place.host, _Name())
+        is_old = name.ended_s is None or time.monotonic() >= name.ended_s + LOOKUP_EVERY_S
+        if is_old and not name.is_running and self._turns.acquire(blocking=False):
+            name.is_running = True
+            threading.Thread(target=self._look_up, args=(place.host, name), name="lookup", daemon=True).start()
+        return name.addresses
+
+    async def wait_for(self, places: Collection[Address]) -> None:
+        """Return when each of these names has been looked up once, or after `LOOKUP_WAIT_S`."""
+        until_s = time.monotonic() + LOOKUP_WAIT_S
+        while time.monotonic() < until_s:
+            unknown = [place for place in places if not self.addresses(place) and not self.problem(place)]
+            if not unknown:
+                return
+            await asyncio.sleep(_WAIT_STEP_S)
+
+    def problem(self, place: Address) -> str | None:
+        """Return why the last lookup of this name has failed, or None."""
+        name = self._names.get(place.host)
+        return None if name is None else name.problem
+
+    def keep_only(self, places: Collection[Address]) -> None:
+        """Forget all other names."""
+        hosts = {place.host for place in places}
+        self._names = {host: name for host, name in self._names.items() if host in hosts}
+
+    def _look_up(self, host: str, name: _Name) -> None:
+        try:
+            found = [str(place[0]) for *_, place in socket.getaddrinfo(host, None, type=socket.SOCK_DGRAM)]
+            name.addresses = tuple(ip_address(text.partition("%")[0]) for text in dict.fromkeys(found))
+            name.problem = None
+        except OSError as problem:
+            name.problem = problem.strerror or str(problem)
+        except UnicodeError:
+            name.problem = "it is no valid name"
+        finally:
+            name.ended_s = time.monotonic()
+            name.is_running = False
+            self._turns.release()
