@@ -43,16 +43,15 @@ FIRST = (
     "jepsen_like/test_check_nodes_wrong.py",
     "session_vpn",
     "gateway",
-    "core",
+    "store/core",
     "jepsen_like/test_sim_runs.py",
-    "properties",
+    "store/properties",
     "wireguard",
     "jepsen_like",
-    "test_hook.py",
-    "node",
+    "hook",
+    "store/node",
     "cli",
     "integration",
-    "test_openvpn.py",
 )
 # The tests in these folders never wait, and each of their files is done quickly.
 QUICK = {"codec", "config", "ownership", "raft", "routing", "storage"}

@@ -16,7 +16,7 @@ from raftstore.store.core.proposals import Answer, Proposals, Request, Requests,
 from raftstore.store.core.replica import Replica
 from raftstore.store.ownership import Machine, SessionRecord
 from raftstore.store.ownership.snapshot import FrozenState, restore
-from tests.core.asked import Asked
+from tests.store.core.asked import Asked
 from tests.support.machines import encode_batch, encode_map, pack
 from tests.support.virtual_cluster import make_config
 

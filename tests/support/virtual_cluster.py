@@ -22,7 +22,7 @@ from raftstore.store.node.environment import local_identity
 from raftstore.store.ownership import SessionRecord
 from raftstore.store.transport.hello import judge
 from raftstore.types import Binding
-from tests.core.asked import Asked
+from tests.store.core.asked import Asked
 from tests.support.machines import state_digest
 from tests.support.virtual_disk import VirtualDisk
 

@@ -1,0 +1,157 @@
+"""The scripts in examples/openvpn/, with three real OpenVPN servers and a stock client in network namespaces."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import os
+import re
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+
+from jepsen_like.cluster.namespaces import why_no_namespaces
+from jepsen_like.tunnel.user import udp, wait_until
+from jepsen_like.tunnel.waiting import until
+from raftstore import SessionState, local
+from raftstore.local import CONFIG_NAME, ChildProcess, LocalProcesses, default_ids, python_environment
+from raftstore.system.programs import run, which
+from raftstore.testing.network import PEER_PORT, SIDES, Namespace, Network
+
+SCRIPTS = Path(__file__).parents[2] / "examples" / "openvpn"
+GUIDE = Path(__file__).parents[2] / "docs" / "hook.md"
+NOBODY = ("setpriv", "--reuid", "65534", "--regid", "65534", "--clear-groups")
+SERVICE = ("10.8.0.1", 9000)  # Each gateway has this address inside the tunnel, so it shows which one serves.
+SERVER = """
+dev tun0
+persist-tun
+keepalive 1 3
+script-security 2
+management {directory}/{node_id}.openvpn unix
+{restriction}
+client-connect {scripts}/client-connect
+client-disconnect {scripts}/client-disconnect
+setenv RAFTSTORE_NODE {node_id}
+setenv RAFTSTORE_CONFIG {directory}/cluster.conf
+setenv OPENVPN_SOCKET {directory}/{node_id}.openvpn
+setenv PATH {programs}:/usr/bin:/bin
+server 10.8.0.0 255.255.255.0
+topology subnet
+dh none
+"""
+CLIENT = """
+client
+nobind
+explicit-exit-notify 1
+dev tun
+auth-retry nointeract
+connect-retry 1 1
+server-poll-timeout 2
+"""
+
+
+class OpenVpnGateways(LocalProcesses):
+    """Three nodes with `--hook`, each beside an OpenVPN on a host of its own."""
+
+    def __init__(self) -> None:
+        self.net = Network(gateways=3)
+        self.hosts = dict(zip(default_ids(3), self.net.gateways, strict=True))
+        super().__init__(
+            {name: {"peer": f"{SIDES['inner'][0]}.{n}:{PEER_PORT}"} for n, name in enumerate(self.hosts, 1)}
+        )
+        for name in ("server", "alice"):
+            files = "-keyout", f"{self.directory}/{name}.key", "-out", f"{self.directory}/{name}.crt"
+            run("openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-subj", f"/CN={name}", *files)
+
+    def start(self, *node_ids: str) -> None:  # type: ignore[override]
+        for node_id in node_ids:
+            host = self.hosts[node_id]
+            host.run("openvpn", "--mktun", "--dev", "tun0")
+            command = [*host.enter, sys.executable, "-m", "raftstore", "run", "--node", node_id]
+            command += ["--config", str(self.directory / CONFIG_NAME), "--hook", str(SCRIPTS / "hook")]
+            command += ["--gate", "tun0", "--gate", "outer:1194/udp"]
+            places = {"directory": self.directory, "scripts": SCRIPTS, "programs": Path(sys.executable).parent}
+            restriction = "\n".join(re.findall(r"^management-client-.*", GUIDE.read_text(), re.MULTILINE))
+            self.openvpn(host, "server", "alice", SERVER.format(node_id=node_id, restriction=restriction, **places))
+            env = {**python_environment(), "OPENVPN_SOCKET": f"{self.directory}/{node_id}.openvpn"}
+            self.processes[node_id] = local.ChildProcess(command, log=self._log_path(node_id), env=env)
+
+    def openvpn(self, host: Namespace, name: str, trusts: str, settings: str) -> None:
+        """Start an OpenVPN on this host, and return when it has begun to work."""
+        path, files = self.directory / f"openvpn-{host.pid}", f"{self.directory}/{name}"
+        path.write_text(f"{settings}\ncert {files}.crt\nkey {files}.key\nca {self.directory}/{trusts}.crt\n")
+        log = path.with_suffix(".log")
+        host.processes.append(ChildProcess([*host.enter, str(which("openvpn")), str(path)], log=log))
+        wait_until(lambda: "link remote" in log.read_text())
+
+    def close(self) -> None:
+        for log in sorted(self.directory.glob("*.log")):
+            print(log.name, log.read_text(), sep="\n")  # A test that fails shows this.
+        self.net.close()
+        super().close()
+
+
+def test_a_client_of_openvpn_is_moved_and_survives_the_death_of_its_node() -> None:
+    """The OpenVPN of the killed node lives on. Only the gate makes the client leave it."""
+    if missing := [name for name in ("openvpn", "openssl", "nc", "pgrep", "tc") if which(name) is None]:
+        pytest.skip(f"{' and '.join(missing)} must be installed")
+    if why := why_no_namespaces():
+        pytest.skip(why)
+
+    async def main(site: OpenVpnGateways, sockets: contextlib.ExitStack) -> None:
+        ears = {name: sockets.enter_context(udp(host, "0.0.0.0", SERVICE[1])) for name, host in site.hosts.items()}
+        mouth = sockets.enter_context(udp(site.net.near, "0.0.0.0"))
+        numbers, heard = itertools.count(), dict[int, str]()  # which gateway has got each packet
+
+        async def is_served_by(node_id: str) -> bool:
+            with contextlib.suppress(OSError):  # There is no route while the client connects.
+                mouth.sendto(b"%d" % next(numbers), SERVICE)
+            for name, ear in ears.items():
+                with contextlib.suppress(BlockingIOError):
+                    heard[int(ear.recv(20))] = name
+            return bool(heard) and heard[max(heard)] == node_id
+
+        async def move() -> bool:
+            session = await site.clients["vpn-1"].get("alice")
+            if session.owner == "vpn-1":
+                await site.clients["vpn-1"].migrate("alice", expected_version=session.state_version, to="vpn-2")
+            return True
+
+        remotes = "".join(f"remote {SIDES['outer'][0]}.{number}\n" for number in (1, 2, 3))
+        site.openvpn(site.net.near, "alice", "server", CLIENT + remotes)
+        await until("vpn-1 serves the client", lambda: is_served_by("vpn-1"))
+        await until("the client can be moved", move)
+        await until("vpn-2 serves the client", lambda: is_served_by("vpn-2"))
+        site.kill("vpn-2")
+        await until("vpn-3 serves the client", lambda: is_served_by("vpn-3"))
+        assert await site.clients["vpn-3"].owns("alice")
+        assert [name for name, _ in itertools.groupby(heard[number] for number in sorted(heard))] == list(site.hosts)
+
+        async def is_heard_again() -> bool:
+            await is_served_by("vpn-3")
+            return max(heard) > last_from_old_address
+
+        async def is_detached() -> bool:
+            return (await site.clients["vpn-3"].get("alice")).state is not SessionState.ATTACHED
+
+        site.net.near.run("ip", "-4", "address", "flush", "dev", "outer")
+        last_from_old_address = next(numbers)
+        site.net.near.run("ip", "address", "add", f"{SIDES['outer'][0]}.202/16", "dev", "outer")
+        await until("the client is served at its new address", is_heard_again)
+        os.kill(site.net.near.processes[-1].pid, signal.SIGTERM)
+        await until("the client that has left is detached", is_detached)
+
+        site.directory.chmod(0o755)
+        ask = f"cd {site.directory}; (echo version; sleep 0.3) | $@ nc -N -U vpn-3.openvpn || true"
+        assert "OpenVPN Version" in run("sh", "-c", ask, "-")
+        assert "OpenVPN Version" not in run("sh", "-c", ask, "-", *NOBODY)
+
+    async def on_site() -> None:
+        async with OpenVpnGateways() as site:
+            with contextlib.ExitStack() as sockets:
+                await main(site, sockets)
+
+    asyncio.run(on_site())

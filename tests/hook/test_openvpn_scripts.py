@@ -1,0 +1,65 @@
+"""The scripts in examples/openvpn/ without OpenVPN, beside a `raftstore` that notes its calls and answers as told."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+SCRIPTS = Path(__file__).parents[2] / "examples" / "openvpn"
+CLIENT = {"common_name": "alice", "time_unix": "1700000000", "trusted_port": "4000"}
+UNREADABLE = "echo 'raftstore: vpn-1.key: this file cannot be read: Permission denied' >&2; exit 1"
+SESSION = """case $2 in get) printf '"state_version": 7,\\n"transport_id": "1700000000",\\n'; exit ;; esac"""
+
+
+def call(directory: Path, script: str, answer: str = "", **variables: str) -> subprocess.CompletedProcess[str]:
+    """Run a script as OpenVPN does. `answer` is the shell code with which `raftstore` answers."""
+    shutil.copy(SCRIPTS / script, directory)
+    programs = {"raftstore": f'echo "$*" >> calls\n{answer}', "hook": "exit 1", "sleep": ""}
+    for name, code in programs.items():
+        (directory / name).write_text(f"#!/bin/sh\n{code}\n")
+        (directory / name).chmod(0o755)
+    environment = {"PATH": f"{directory}:/usr/bin:/bin", "client_connect_deferred_file": "verdict"}
+    environment |= CLIENT | variables
+    # `cat` ends only when the part in the background has ended too, because that holds descriptor 3.
+    command = ["sh", "-c", f"{directory / script} 3>&1 | cat"]
+    return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, timeout=60)
+
+
+@pytest.mark.parametrize(
+    ("variable", "address", "remote"),
+    [("trusted_ip", "192.0.2.7", "192.0.2.7:4000"), ("trusted_ip6", "2001:db8::7", "[2001:db8::7]:4000")],
+)
+def test_the_binding_has_the_address_of_the_client(tmp_path: Path, variable: str, address: str, remote: str) -> None:
+    call(tmp_path, "client-connect", **{variable: address})
+    assert f"--binding 1700000000 udp {remote} " in (tmp_path / "calls").read_text()
+    assert (tmp_path / "verdict").read_text() == "1\n"
+
+
+@pytest.mark.parametrize("name", ["alice smith", "192.0.2.7:4000", 'a"b'])
+def test_a_name_that_the_hook_could_not_stop_is_refused_with_a_reason(tmp_path: Path, name: str) -> None:
+    done = call(tmp_path, "client-connect", common_name=name, trusted_ip="192.0.2.7")
+    assert f"{name} is refused" in done.stderr
+    assert not (tmp_path / "calls").exists()
+
+
+@pytest.mark.parametrize("script", ["client-connect", "client-disconnect"])
+def test_the_reason_of_a_failure_is_in_the_log_of_openvpn(tmp_path: Path, script: str) -> None:
+    """This is what happens with OpenVPN's option `user`."""
+    done = call(tmp_path, script, UNREADABLE, trusted_ip="192.0.2.7")
+    [line] = done.stderr.splitlines()
+    assert "alice" in line and "vpn-1.key: this file cannot be read" in line
+
+
+def test_a_client_is_detached_although_its_session_was_renewed_meanwhile(tmp_path: Path) -> None:
+    refuses_once = f"{SESSION}\n[ -e refused ] || {{ touch refused; exit 4; }}"
+    done = call(tmp_path, "client-disconnect", refuses_once, trusted_ip="192.0.2.8")
+    assert (tmp_path / "calls").read_text().count("session detach --expected-version 7") == 2
+    assert done.stderr == ""
+
+
+def test_a_client_that_has_connected_again_is_not_detached(tmp_path: Path) -> None:
+    call(tmp_path, "client-disconnect", SESSION, time_unix="1600000000", trusted_ip="192.0.2.7")
+    assert "detach" not in (tmp_path / "calls").read_text()

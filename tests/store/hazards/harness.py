@@ -1,0 +1,31 @@
+"""Runs one schedule on the stock class and on ours, through the same few methods.
+
+A schedule says who campaigns, which messages arrive, get lost, repeat or come late, and when a process dies. It never
+looks inside the classes. The drivers do what an embedding program would do: they ask the leader and tell the caller the
+result. The state machine is a toy. `acquire(session, who)` succeeds for the first caller, and `put(value)` appends to
+the history.
+"""
+
+from __future__ import annotations
+
+from tests.store.hazards.hazard_links import Told
+from tests.store.hazards.our_driver import Ours
+from tests.store.hazards.stock_driver import Stock, StockSessions, StockTransport, virtual_stock_time
+
+__all__ = [
+    "Driver",
+    "Ours",
+    "Stock",
+    "StockSessions",
+    "StockTransport",
+    "Told",
+    "two_owners",
+    "virtual_stock_time",
+]
+
+Driver = Stock | Ours
+
+
+def two_owners(one: Told, two: Told) -> bool:
+    """Whether two clients were both told that the session is theirs."""
+    return one.succeeded and two.succeeded

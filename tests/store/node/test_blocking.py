@@ -1,0 +1,110 @@
+"""`BlockingNode`: behaviour that only programs with threads see."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import sys
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftstore.errors import Unavailable
+from raftstore.types import OpId, Reason, Session
+from tests.store.node.one_node import PATIENCE_S, blocking_node, cancelled_create, config_in
+
+
+def test_a_thread_keeps_a_binding_that_committed_late(tmp_path: Path) -> None:
+    """The callback runs in another thread and returns True, so the node owns the session after all."""
+    asked: list[tuple[OpId, Session]] = []
+    answered = threading.Event()
+
+    def keep(op_id: OpId, session: Session) -> bool:
+        asked.append((op_id, session))
+        answered.set()
+        return True
+
+    with blocking_node(config_in(tmp_path)) as node:
+        node.on_late_commit(keep)
+        node._run(cancelled_create(node._node))
+        assert answered.wait(PATIENCE_S)
+        ((_, late),) = asked
+        while node.owned_epoch("s") is None:  # The callback's answer is still on its way to the node.
+            node.status()
+        assert node.owns("s", late.epoch)
+        events = node.events()
+        assert [next(events)["number"] for _ in range(node.audit_end())] == list(range(1, node.audit_end() + 1))
+
+
+def test_a_second_start_is_refused_and_does_no_harm(tmp_path: Path) -> None:
+    """The running node still answers, and can be stopped."""
+    with blocking_node(config_in(tmp_path)) as node:
+        with pytest.raises(Unavailable, match="started before"):
+            node.start()
+        assert node.create("s").epoch == 1
+
+
+def test_a_thread_that_is_interrupted_leaves_no_call_behind(tmp_path: Path) -> None:
+    """Otherwise the node could own a session of which nobody knows."""
+    has_ended, caller = threading.Event(), threading.get_ident()
+
+    async def wait() -> None:
+        try:
+            while sys._current_frames()[caller].f_code.co_name != "wait":  # noqa: ASYNC110 - no event tells that
+                await asyncio.sleep(0.001)
+            signal.pthread_kill(caller, signal.SIGALRM)
+            await asyncio.Event().wait()
+        finally:
+            has_ended.set()
+
+    def interrupt(*_: object) -> None:
+        raise InterruptedError
+
+    former = signal.signal(signal.SIGALRM, interrupt)
+    try:
+        with blocking_node(config_in(tmp_path)) as node:
+            with pytest.raises(InterruptedError):
+                node._run(wait())
+            assert has_ended.wait(PATIENCE_S)
+    finally:
+        signal.signal(signal.SIGALRM, former)
+
+
+def test_a_callback_that_would_wait_for_itself_is_told(tmp_path: Path) -> None:
+    """Callbacks run in the thread that carries out all calls, so a call from there raises an error."""
+    problems: list[RuntimeError] = []
+    called = threading.Event()
+
+    def ask(op_id: OpId, session: Session) -> bool:
+        try:
+            node.get("s")
+        except RuntimeError as problem:
+            problems.append(problem)
+        called.set()
+        return False
+
+    with blocking_node(config_in(tmp_path)) as node:
+        node.on_late_commit(ask)
+        node._run(cancelled_create(node._node))
+        assert called.wait(PATIENCE_S)
+    assert "another thread" in str(problems[0])
+
+
+@pytest.mark.parametrize("wait", [lambda node: node.wait_failed(), lambda node: next(node.events(after=1_000))])
+def test_a_thread_that_waits_hears_that_the_node_has_stopped(tmp_path: Path, wait: Callable[[Any], object]) -> None:
+    """A thread that waits for news gets an error when the node stops, and so does each later call."""
+    node = blocking_node(config_in(tmp_path))
+    node.start()
+    with ThreadPoolExecutor(1) as threads:
+        begun = threading.Event()
+        waiting = threads.submit(lambda: (begun.set(), wait(node)))
+        assert begun.wait(PATIENCE_S)
+        node.stop()
+        problem = waiting.exception(PATIENCE_S)
+    assert isinstance(problem, Unavailable) and problem.reason is Reason.NODE_STOPPING
+    with pytest.raises(Unavailable):
+        node.wait_failed()

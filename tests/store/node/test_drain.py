@@ -1,0 +1,155 @@
+"""A drain moves the sessions of a node away, or waits for their end if they cannot move."""
+
+import asyncio
+
+import pytest
+
+from raftstore import ops
+from raftstore.errors import Rejected, Unavailable
+from raftstore.store.core.proposals import Answer, Request
+from raftstore.store.node import drain
+from raftstore.store.node.drain import Drain, StickyDrain
+from raftstore.store.node.migration import migrate
+from raftstore.store.node.session_lists import SESSIONS_AT_ONCE
+from raftstore.types import Reason
+from tests.store.node.stepped_node import SteppedNode
+from tests.support.node_parts import ME, REQUESTS
+from tests.support.virtual_cluster import BINDING
+
+
+def test_a_drain_shares_the_sessions_among_the_live_nodes() -> None:
+    """The node is marked as draining first, so that no new session comes."""
+    node = SteppedNode()
+    node.create(*"abcdefgh")
+    progress = asyncio.run(Drain(node).run(node.requests, None))
+    assert node.kinds[0] == "drain"
+    assert (progress["moved"], progress["failed"], progress["remaining"]) == (8, 0, 0)
+    assert {node.rig.record(s).owner for s in "abcdefgh"} == {"vpn-2", "vpn-3"}
+
+
+def test_a_drain_spreads_sessions_that_move_at_the_same_time() -> None:
+    """All of them begin before the first one has moved."""
+
+    class SlowNode(SteppedNode):
+        async def execute(self, request: Request, *, begun: bool = False) -> Answer:
+            await asyncio.sleep(0)
+            return await super().execute(request, begun=begun)
+
+    node = SlowNode()
+    node.create("a", "b", "c", "d")
+    asyncio.run(Drain(node).run(node.requests, None))
+    assert sorted(node.rig.record(s).owner for s in "abcd") == ["vpn-2", "vpn-2", "vpn-3", "vpn-3"]
+
+
+def test_a_drain_moves_a_session_that_changed_meanwhile() -> None:
+    """The drain tries again with the new version."""
+    node = SteppedNode()
+    node.create("s")
+    node.dead = {"vpn-2"}
+
+    async def give_up(request: Request) -> Answer:
+        node.give_up = node.execute
+        assert node.rig.do(REQUESTS.reattach("s", 1, BINDING, None, None)).reason is None
+        return await node.execute(request)
+
+    node.give_up = give_up
+    asyncio.run(Drain(node).run(node.requests, None))
+    assert node.kinds.count("freeze") == 2 and node.rig.record("s").owner == "vpn-3"
+
+
+@pytest.mark.parametrize("step", ["freeze", "transfer"])
+def test_a_drain_chooses_another_target_if_the_first_begins_to_drain(step: str) -> None:
+    node = SteppedNode()
+    node.create("a", "b")
+    node.before[step] = [("vpn-2", ops.drain)]
+    progress = asyncio.run(Drain(node).run(node.requests, None))
+    assert (progress["moved"], progress["failed"]) == (2, 0)
+    assert {node.rig.record(s).owner for s in "ab"} == {"vpn-3"}
+
+
+@pytest.mark.parametrize("is_resumed", [True, False])
+def test_a_drain_waits_for_a_session_that_is_just_arriving(is_resumed: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another node is drained at the same time. If the session stays frozen, it counts as failed."""
+    node = SteppedNode()
+    node.create("s")
+    asyncio.run(migrate(node, node.requests, "s", 1, "vpn-2", "MIGRATION", None))
+    node.rig.by("vpn-2", ops.resume, "s", 3, BINDING)
+    node.rig.by("vpn-2", ops.freeze, "s", 4, "DRAIN", ME)
+    node.rig.by("vpn-2", ops.transfer, "s", 5)
+    assert node.rig.record("s").owner == ME
+    if not is_resumed:
+        monkeypatch.setattr(drain, "THAW_GRACE_S", 0.2 - node.machine.params["freeze_timeout_ms"] / 1_000)
+
+    async def main() -> dict[str, object]:
+        running = asyncio.create_task(Drain(node).run(node.requests, None))
+        for _ in range(20):
+            await asyncio.sleep(0)
+        if is_resumed:
+            await node.execute(node.requests.make(ops.resume, ("s", 6, BINDING)))
+        return await running
+
+    progress = asyncio.run(main())
+    assert (progress["moved"], progress["failed"]) == (is_resumed, not is_resumed)
+    assert (node.rig.record("s").owner != ME) == is_resumed
+
+
+def test_a_drain_needs_a_live_target() -> None:
+    """Without a live target the node is not even marked as draining."""
+    node = SteppedNode()
+    node.create("s")
+    node.dead = {"vpn-2", "vpn-3"}
+    with pytest.raises(Rejected) as refused:
+        asyncio.run(Drain(node).run(node.requests, None))
+    assert refused.value.reason is Reason.NODE_NOT_LIVE and node.kinds == []
+
+
+def test_what_a_drain_could_not_move_is_counted_and_named() -> None:
+    """The other sessions move. The progress shows the last problem."""
+    node = SteppedNode()
+    node.create("a", "b")
+
+    async def give_up(request: Request) -> Answer:
+        if request.session_id == "a":
+            raise Unavailable(Reason.NOT_RELEASED)
+        return await node.execute(request)
+
+    node.give_up = give_up
+    progress = asyncio.run(Drain(node).run(node.requests, None))
+    assert progress["failed"] == 1 and progress["moved"] == 1
+    assert progress["last_problem"] == "a: NOT_RELEASED"
+
+
+def test_sessions_that_cannot_move_keep_their_time() -> None:
+    """The drain reports how many sessions are left and when the last one ends. It ends none of them earlier."""
+    node = SteppedNode()
+    node.create("a", "b")
+    assert node.rig.do(REQUESTS.renew("a", 1, 90_000, None)).reason is None
+    emptying = StickyDrain(node)
+    progress = asyncio.run(emptying.run(node.requests, None))
+    assert node.kinds == ["drain"]
+    last_ms = node.rig.record("b").expires_at_ms
+    assert last_ms > node.rig.record("a").expires_at_ms
+    assert (progress["remaining"], progress["empty_in_ms"]) == (2, last_ms - node.machine.clock_ms)
+
+
+def test_sessions_that_cannot_move_are_ended_at_a_time_that_is_given() -> None:
+    """The embedding program is told of each. If two times are given, the last one counts."""
+    node = SteppedNode()
+    names = [f"s{i}" for i in range(SESSIONS_AT_ONCE + 2)]
+    node.create(*names)
+    # Another node terminates this session first.
+    node.before["terminate"] = [("vpn-2", ops.terminate, "s0", 1, "POLICY", True)]
+
+    async def work() -> None:
+        emptying = StickyDrain(node)
+        assert (await emptying.run(node.requests, 60_000))["empty_in_ms"] == 60_000
+        assert (await emptying.run(node.requests, 0))["remaining"] == len(names)
+        async with asyncio.timeout(30):
+            while emptying.progress()["remaining"]:  # noqa: ASYNC110 - there is no event to wait for
+                await asyncio.sleep(0)
+        emptying.cancel()
+
+    asyncio.run(work())
+    expected = {"s0": "POLICY"} | dict.fromkeys(names[1:], "DRAIN")
+    assert {name: node.rig.record(name).reason for name in names} == expected
+    assert {name: reason for name, _, reason in node.rig.news.fenced_log} == expected

@@ -1,0 +1,174 @@
+"""Reads of an embedding program. None is answered before a majority has confirmed that the answer is not too old."""
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from raftstore.errors import Unavailable
+from raftstore.local import LocalNode
+from raftstore.store.node.bridge import INBOX_MAX
+from raftstore.store.node.node import Node
+from raftstore.types import Reason, Session
+from tests.store.node.one_node import PATIENCE_S, config_in
+from tests.support.waiting import until
+
+Waiters = list[Callable[[bool], None]]
+
+
+@asynccontextmanager
+async def node_with_a_deaf_leader(directory: Path, *, own_thread: bool) -> AsyncIterator[tuple[Node, Waiters]]:
+    """A node with the session "s". Only the test answers its questions to the leader."""
+    async with LocalNode(config_in(directory), "vpn-1", insecure=True, own_thread=own_thread) as node:
+        await node.create("s")
+        waiters: Waiters = []
+        node._runtime.core.may_read_now = lambda: False  # type: ignore[method-assign]
+        node._runtime.core.read = waiters.append  # type: ignore[method-assign]
+        yield node, waiters
+
+
+def on_the_loop(node: Node, work: Callable[[], None]) -> None:
+    node._bridge.call(work)
+
+
+@pytest.mark.plain
+@pytest.mark.parametrize("own_thread", [True, False])
+def test_a_linearizable_read_waits_for_the_majority_and_a_local_one_does_not(tmp_path: Path, own_thread: bool) -> None:
+    """This holds with the configured timeout and with one that the caller gives."""
+
+    async def main() -> None:
+        async with node_with_a_deaf_leader(tmp_path, own_thread=own_thread) as (node, waiters):
+            assert (await node.get("s", consistency="local")).state_version == 1
+            assert not waiters
+            for timeout_ms in (None, 20_000):
+                read = asyncio.create_task(node.get("s", timeout_ms=timeout_ms))
+                await until(lambda: bool(waiters))
+                await asyncio.sleep(0)
+                assert not read.done()
+                on_the_loop(node, lambda: waiters.pop()(True))
+                assert (await read).state_version == 1
+
+    asyncio.run(main())
+
+
+@pytest.mark.plain
+def test_a_read_whose_leader_is_gone_asks_the_next_one(tmp_path: Path) -> None:
+    """A late answer of the first leader changes nothing."""
+
+    async def main() -> None:
+        async with node_with_a_deaf_leader(tmp_path, own_thread=True) as (node, waiters):
+            read = asyncio.create_task(node.get("s"))
+            await until(lambda: len(waiters) == 1)
+            on_the_loop(node, lambda: waiters[0](False))
+            await until(lambda: len(waiters) == 2)
+            assert not read.done()
+            on_the_loop(node, lambda: waiters[1](True))
+            await read
+            on_the_loop(node, lambda: waiters[0](True))
+
+    asyncio.run(main())
+
+
+@pytest.mark.plain
+@pytest.mark.parametrize("answer", [None, False])
+def test_a_read_that_no_majority_confirms_is_refused_in_time(tmp_path: Path, answer: bool | None) -> None:
+    """Either nobody answers, or each leader is lost at once."""
+
+    async def main() -> None:
+        async with node_with_a_deaf_leader(tmp_path, own_thread=True) as (node, waiters):
+            read = asyncio.create_task(node.get("s", timeout_ms=100))
+            while not read.done():
+                if waiters and answer is not None:
+                    on_the_loop(node, lambda: waiters.pop()(False))
+                await asyncio.wait([read], timeout=0.005)
+            with pytest.raises(Unavailable, match=r"no majority has confirmed to .* within 100 ms") as refused:
+                await read
+            assert refused.value.reason is Reason.NO_QUORUM
+
+    asyncio.run(main())
+
+
+@pytest.mark.plain
+def test_what_waits_as_the_node_s_loop_ends_is_told_so(tmp_path: Path) -> None:
+    """This concerns a read that came at the last moment, and unfinished work on that loop."""
+
+    async def main() -> None:
+        node = LocalNode(config_in(tmp_path), "vpn-1", insecure=True)
+        await node.start()
+        node._runtime.core.may_read_now = lambda: False  # type: ignore[method-assign]
+        node._bridge.inbox.post = lambda task: None  # type: ignore[method-assign]  # posted, but never run
+
+        async def never() -> Session:
+            await asyncio.Event().wait()
+            raise AssertionError
+
+        callers = [asyncio.create_task(node.get("s")), asyncio.create_task(node._bridge.run(never()))]
+        await asyncio.sleep(0)
+        await node.stop()
+        for caller in callers:
+            with pytest.raises(Unavailable) as refused:
+                await caller
+            assert refused.value.reason is Reason.NODE_STOPPING
+
+    asyncio.run(main())
+
+
+@pytest.mark.plain
+def test_a_call_does_not_wait_for_ever_for_a_node_that_stands_still(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The error says how long the call has waited, and the function is not called later.
+
+    A TimeoutError of the called function itself is passed on.
+    """
+    monkeypatch.setattr("raftstore.store.node.bridge.CALL_WAIT_S", 0.05)
+
+    async def main() -> None:
+        def late() -> None:
+            raise TimeoutError("its own")
+
+        async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
+            with pytest.raises(TimeoutError, match="its own"):
+                node._bridge.call(late)
+            post, waiting, called = node._bridge.inbox.post, [], []
+            node._bridge.inbox.post = waiting.append  # type: ignore[method-assign]
+            with pytest.raises(Unavailable, match=r"has not answered for 0\.05 s"):
+                node._bridge.call(lambda: called.append("too late"))
+            waiting[0]()
+            assert not called
+            node._bridge.inbox.post = post  # type: ignore[method-assign]
+
+    asyncio.run(main())
+
+
+def test_a_node_that_stands_still_takes_a_bounded_number_of_requests(tmp_path: Path) -> None:
+    """Operations, coroutines and quick questions count alike. The node takes requests again when its loop turns."""
+    stands, may_go_on = threading.Event(), threading.Event()
+
+    def stand_still() -> None:
+        stands.set()
+        may_go_on.wait(PATIENCE_S)
+
+    async def main() -> None:
+        async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
+            node._bridge.loop.call_soon_threadsafe(stand_still)
+            await until(stands.is_set)
+            for _ in range(INBOX_MAX - 2):
+                node._bridge.inbox.post(lambda: None)
+            taken = [asyncio.create_task(node.list_sessions()), asyncio.create_task(node.create("s"))]
+            await asyncio.sleep(0)
+            for ask in (node.list_sessions, node.create, lambda: asyncio.to_thread(node.status)):
+                with pytest.raises(Unavailable, match="stands still") as refused:
+                    await ask()
+                assert refused.value.reason is Reason.OVERLOADED
+            may_go_on.set()
+            await asyncio.gather(*taken, return_exceptions=True)
+            assert await node.list_sessions() is not None
+
+    try:
+        asyncio.run(main())
+    finally:
+        may_go_on.set()
