@@ -15,8 +15,8 @@ fault. The result does not depend on how the network cut the stream into pieces.
 
 `MessageCodec` turns a message into bytes and back, and checks every field of what was received. A message is a msgpack
 array. It holds the number of its kind, and then the fields in the order of its schema. The schemas themselves belong to
-their users, `raftstore/store/raft/messages.py` and `raftstore/store/core/peer_exchange.py`. A field has the same type in all
-messages of one user.
+their users, `raftstore/store/raft/messages.py` and `raftstore/store/core/peer_exchange.py`. A field has the same type
+in all messages of one user.
 
 A message that does not fit its schema raises `MalformedMessage`, and the node drops the connection that sent it. So the
 code behind this module only ever sees fields of the right type. Nothing is unpickled, so no message can run code. The

@@ -28,8 +28,8 @@ from typing import NamedTuple
 from zlib import crc32
 
 from raftstore.errors import CorruptionError
-from raftstore.store.formats import other_format
 from raftstore.routing import MINTED_CHARS, Placement, is_minted
+from raftstore.store.formats import other_format
 from raftstore.system.disk import Disk, replace_file
 
 FILE_NAME = "converted"

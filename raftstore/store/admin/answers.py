@@ -15,10 +15,10 @@ from typing import TypedDict
 
 from aiohttp import web
 
-from raftstore.store.admin.bodies import ErrorAnswer, ForbiddenAnswer, InvalidAnswer, UnknownAnswer
-from raftstore.store.admin.roles import Forbidden
 from raftstore.errors import ChangeUnknown, InvalidArgument, OutcomeUnknown, Rejected, Unavailable
 from raftstore.status import SessionJson
+from raftstore.store.admin.bodies import ErrorAnswer, ForbiddenAnswer, InvalidAnswer, UnknownAnswer
+from raftstore.store.admin.roles import Forbidden
 from raftstore.types import Reason
 
 log = logging.getLogger("raftstore.admin.answers")

@@ -26,6 +26,7 @@ from pathlib import Path
 import orjson
 from aiohttp import web
 
+from raftstore.errors import RaftstoreError, Unavailable
 from raftstore.store.admin import node_routes
 from raftstore.store.admin.answers import answer, invalid
 from raftstore.store.admin.bodies import AuditFiles, ErrorAnswer, SignedHead
@@ -35,7 +36,6 @@ from raftstore.store.audit.heads import sign_head
 from raftstore.store.audit.lines import FILE_NAME, TIME_ENDS, layout_of, parse_line, position_of
 from raftstore.store.audit.read import PIECE_BYTES
 from raftstore.store.audit.verify import VerifyReport
-from raftstore.errors import RaftstoreError, Unavailable
 from raftstore.store.node.node import Node
 from raftstore.types import Reason
 

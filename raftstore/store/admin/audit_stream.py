@@ -12,11 +12,11 @@ import json
 
 from aiohttp import web
 
+from raftstore.errors import Unavailable
 from raftstore.store.admin import node_routes
 from raftstore.store.admin.callers import ApiConnection
 from raftstore.store.admin.roles import caller_of
 from raftstore.store.admin.routes import Served
-from raftstore.errors import Unavailable
 from raftstore.store.node.node import Node
 from raftstore.types import Reason
 

@@ -10,16 +10,16 @@ from heapq import nsmallest
 
 from aiohttp import web
 
+from raftstore.errors import Unavailable
+from raftstore.members import ClusterMap, map_as_dict
+from raftstore.status import DrainAnswer, FailoverAnswer, IsolateAnswer, TransferAnswer
 from raftstore.store.admin import node_routes
 from raftstore.store.admin.answers import answer
 from raftstore.store.admin.bodies import TablePage, TableVersion
 from raftstore.store.admin.roles import asked
 from raftstore.store.admin.routes import Served
-from raftstore.errors import Unavailable
-from raftstore.members import ClusterMap, map_as_dict
 from raftstore.store.node.listing import Turns
 from raftstore.store.node.node import Node
-from raftstore.status import DrainAnswer, FailoverAnswer, IsolateAnswer, TransferAnswer
 from raftstore.types import Reason
 
 TABLE_PAGE = 256  # entries in one answer. With the longest values they take about 360 KB.

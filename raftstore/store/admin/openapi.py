@@ -10,11 +10,11 @@ from __future__ import annotations
 from typing import Any
 
 from raftstore import __version__
+from raftstore.compat.api import OLD_ROUTES
 from raftstore.store.admin import node_routes, session_routes, values
 from raftstore.store.admin.components import Components
 from raftstore.store.admin.routes import COMMON_ERRORS, REJECTED, UNKNOWN, Answer, Route
 from raftstore.store.admin.values import Argument
-from raftstore.compat.api import OLD_ROUTES
 
 Json = dict[str, Any]
 

@@ -1,7 +1,7 @@
 """Who uses the API, and what each role may do there.
 
-On a TCP port the caller's certificate has the role (see `raftstore/store/transport/certs.py`). Whoever may open the node's
-Unix socket may do everything, because that is the user who runs the node.
+On a TCP port the caller's certificate has the role (see `raftstore/store/transport/certs.py`). Whoever may open the
+node's Unix socket may do everything, because that is the user who runs the node.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from typing import Final, cast
 
 from aiohttp import web
 
+from raftstore.ops import is_id
 from raftstore.store.admin.callers import ApiConnection, ExtraInfo
 from raftstore.store.node.node import Node
-from raftstore.ops import is_id
 from raftstore.store.transport.certs import GATEWAY, OPERATOR, ROLES
 from raftstore.store.transport.tls import ApiUser, TlsContexts
 

@@ -12,8 +12,8 @@ from typing import NoReturn
 
 from aiohttp import web
 
-from raftstore.store.admin.values import Arguments
 from raftstore.errors import InvalidArgument
+from raftstore.store.admin.values import Arguments
 
 BODY_TIMEOUT_S = 10.0  # enough for a few kilobytes on any connection
 

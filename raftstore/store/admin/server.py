@@ -27,6 +27,8 @@ import orjson
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
+from raftstore.compat import api as compat
+from raftstore.compat.config import PLAIN_TCP
 from raftstore.store.admin import node_routes, openapi
 from raftstore.store.admin.answers import Handler, invalid, outcomes
 from raftstore.store.admin.audit_files import AuditFileHandlers
@@ -37,8 +39,6 @@ from raftstore.store.admin.nodes import NodeHandlers
 from raftstore.store.admin.roles import identify
 from raftstore.store.admin.routes import Served
 from raftstore.store.admin.sessions import SessionHandlers
-from raftstore.compat import api as compat
-from raftstore.compat.config import PLAIN_TCP
 from raftstore.store.node.listing import Turns
 from raftstore.store.node.node import Node
 from raftstore.store.transport.counters import Notices

@@ -10,15 +10,15 @@ from collections.abc import Mapping
 from inspect import Parameter, getdoc, signature
 
 from raftstore import ops
+from raftstore.errors import InvalidArgument
+from raftstore.session_ops import PROMISE_MAX_MS, PROMISE_MS, SESSION_OPS, SessionOps
+from raftstore.status import Explanation, Outcome, Ownership
 from raftstore.store.admin import bodies, values
 from raftstore.store.admin.routes import REJECTED, UNKNOWN, Answer, Route
 from raftstore.store.admin.schema import read_object
 from raftstore.store.admin.values import Argument, Arguments, Kind, Parts, checked, number_text
-from raftstore.errors import InvalidArgument
 from raftstore.store.node.listing import LIST_LIMIT_MAX
 from raftstore.store.node.node import CONSISTENCY
-from raftstore.session_ops import PROMISE_MAX_MS, PROMISE_MS, SESSION_OPS, SessionOps
-from raftstore.status import Explanation, Outcome, Ownership
 from raftstore.store.transport.certs import GATEWAY, READ
 from raftstore.types import Binding
 

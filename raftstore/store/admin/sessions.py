@@ -11,15 +11,15 @@ from typing import TypedDict, Unpack
 import orjson
 from aiohttp import web
 
+from raftstore.errors import Rejected, Unavailable
+from raftstore.status import SessionJson
 from raftstore.store.admin import session_routes
 from raftstore.store.admin.answers import answer, rejected, with_preference
 from raftstore.store.admin.bodies import UnknownOperation
 from raftstore.store.admin.roles import asked, caller_of, check_role, may_see_values
 from raftstore.store.admin.routes import Served
-from raftstore.errors import Rejected, Unavailable
 from raftstore.store.node.listing import Turns
 from raftstore.store.node.node import Node
-from raftstore.status import SessionJson
 from raftstore.store.transport.certs import OPERATOR
 from raftstore.types import OpId, Reason, Session, SessionState
 

@@ -1,12 +1,12 @@
-"""Puts into words what an event says about the address of a client. `raftstore/store/ownership/addresses.py` defines that."""
+"""Puts into words what an event says about the address of a client. `ownership/addresses.py` defines that."""
 
 from __future__ import annotations
 
 import json
 import re
 
-from raftstore.store.audit.lines import Line
 from raftstore.members import CLIENT_ADDRESSES
+from raftstore.store.audit.lines import Line
 from raftstore.store.ownership.addresses import OMITTED
 
 _PLAIN = re.compile(r"[A-Za-z0-9_.:%\[\]-]+")

@@ -23,12 +23,12 @@ from collections.abc import Sequence
 from enum import Enum
 from pathlib import Path
 
+from raftstore.config.tables import AuditTable
+from raftstore.errors import FormatError, StorageError
 from raftstore.store.audit.ending import Ending, Rest, read_ending
 from raftstore.store.audit.layouts import DATA_FORMAT_1, LEVEL_1, Layout, layout_of_batch
 from raftstore.store.audit.lines import LINE_BYTES_MAX, Position, Stretch, file_name, header_line, layout_of, parse_line
 from raftstore.store.audit.read import OS_DISK, list_files, open_lines
-from raftstore.config.tables import AuditTable
-from raftstore.errors import FormatError, StorageError
 from raftstore.store.ownership.events import GENESIS_HEAD
 from raftstore.system.disk import Disk, File, replace_file
 

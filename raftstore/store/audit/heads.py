@@ -12,15 +12,15 @@ from typing import Any, TypedDict, cast
 
 from cryptography import x509
 
-from raftstore.store.audit.verify import VerifyReport, stops
 from raftstore.config import NodeConfig
 from raftstore.errors import ConfigError, StorageError
-from raftstore.system.text_files import expanded, read_lines, with_plain_spaces
+from raftstore.store.audit.verify import VerifyReport, stops
 from raftstore.store.transport.certs import node_uri
 from raftstore.store.transport.chains import chain_to, extension_of
 from raftstore.store.transport.pem import certificates_in, foreign_key, key_block_in, pem_of, signing_key
 from raftstore.store.transport.signatures import is_signed, sign
 from raftstore.store.transport.tls import own_certificates, uris_in
+from raftstore.system.text_files import expanded, read_lines, with_plain_spaces
 
 HEADS_BYTES_MAX = 256 * 1024 * 1024
 HEADS_LINES_MAX = 250_000

@@ -22,8 +22,8 @@ from typing import Any, NamedTuple
 
 import orjson
 
-from raftstore.store.audit.layouts import BY_FIELD_COUNT, LAYOUTS, VERSIONS, Layout
 from raftstore.errors import FormatError
+from raftstore.store.audit.layouts import BY_FIELD_COUNT, LAYOUTS, VERSIONS, Layout
 from raftstore.store.ownership.events import GENESIS_HEAD, Event, rows_of
 
 Line = dict[str, Any]

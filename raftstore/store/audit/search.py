@@ -15,10 +15,10 @@ from typing import NamedTuple
 
 import orjson
 
+from raftstore.ops import NUMBER_MAX
 from raftstore.store.audit.lines import GAP_EVENT, LINE_BYTES_MAX, TIME_ENDS, Line, first_of
 from raftstore.store.audit.read import OS_DISK, Source, Trail, event_in, lines_of, open_lines, read_layout
 from raftstore.store.audit.verify import VerifyReport
-from raftstore.ops import NUMBER_MAX
 
 BLOCK_BYTES = 1 << 16
 BEGINNING_LINES = 1000  # A file without an event among so many lines has no time, and is always searched.

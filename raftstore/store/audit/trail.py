@@ -23,10 +23,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from raftstore.config.tables import AuditTable
 from raftstore.store.audit.files import AuditFiles, Trouble
 from raftstore.store.audit.lines import RENDER_SLICE_EVENTS, Line, Stretch, batch_lines, gap_line
 from raftstore.store.audit.read import OS_DISK, read_events
-from raftstore.config.tables import AuditTable
 from raftstore.store.ownership.events import GENESIS_HEAD, Event
 from raftstore.system.disk import Disk
 from raftstore.system.plurals import counted

@@ -27,8 +27,10 @@ from collections.abc import Callable
 from random import Random
 from typing import Final
 
-from raftstore.store.codec import MalformedMessage
 from raftstore.config import Address, ClusterConfig
+from raftstore.errors import StorageError, Unavailable
+from raftstore.members import LEVEL_MAX, LEVEL_MIN, ClusterMap, Hello, KnownMap, why_level_too_low
+from raftstore.store.codec import MalformedMessage
 from raftstore.store.core.agreement import Agreement
 from raftstore.store.core.leader import LeaderDuties
 from raftstore.store.core.lease import ClusterClock, LeaseKeeper, Owned
@@ -36,8 +38,6 @@ from raftstore.store.core.membership import Membership
 from raftstore.store.core.peer_exchange import Links, PeerExchange, ReadRequests, Waiter, is_node_message
 from raftstore.store.core.proposals import Answer, Proposals, Ticket, why_refused, why_unread
 from raftstore.store.core.replica import Observer, Replica
-from raftstore.errors import StorageError, Unavailable
-from raftstore.members import LEVEL_MAX, LEVEL_MIN, ClusterMap, Hello, KnownMap, why_level_too_low
 from raftstore.store.ownership import Machine, SessionRecord
 from raftstore.store.ownership.sessions import ReplicaDiverged
 from raftstore.store.raft import messages as raft_messages

@@ -1,8 +1,8 @@
 """Changes the cluster map: it begins a cluster, gives and takes seats, and brings in what operators ask for.
 
-`raftstore/members/__init__.py` explains the map and its rules. Only the leader changes the map, one change at a time. Other
-nodes send it the map that they want. Whoever asked learns from the own replica whether that map came into force. The
-leader gives and takes seats without being asked (`next_seat_change`).
+`raftstore/members/__init__.py` explains the map and its rules. Only the leader changes the map, one change at a time.
+Other nodes send it the map that they want. Whoever asked learns from the own replica whether that map came into force.
+The leader gives and takes seats without being asked (`next_seat_change`).
 
 The map also holds the revoked certificates. Revoking that of a node only ends its connections, which the others cannot
 tell from a partition. It keeps its seat and its sessions, and its lease runs out as that of any node that is cut off.
@@ -18,8 +18,6 @@ from typing import TYPE_CHECKING, Any
 
 from raftstore.config import Address
 from raftstore.config.pasted_addresses import read_public_address
-from raftstore.store.converted import as_converted
-from raftstore.store.core.answer_times import why_too_short
 from raftstore.errors import ConfigError
 from raftstore.members import (
     ClusterMap,
@@ -33,8 +31,10 @@ from raftstore.members import (
     why_no_public_addresses,
     why_not_change,
 )
-from raftstore.store.raft.seams import LEADER
 from raftstore.members.revoked_names import beyond, why_not_listed
+from raftstore.store.converted import as_converted
+from raftstore.store.core.answer_times import why_too_short
+from raftstore.store.raft.seams import LEADER
 from raftstore.system.plurals import counted
 
 if TYPE_CHECKING:

@@ -22,8 +22,8 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
-from raftstore.store.codec import MessageCodec, Schemas, is_bytes
 from raftstore.config import Address
+from raftstore.store.codec import MessageCodec, Schemas, is_bytes
 from raftstore.store.core.agreement import StateSum
 from raftstore.store.ownership.batches import pack_group
 from raftstore.types import Reason

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 GROUPS_IN_FLIGHT_MAX = 4  # With so many groups on their way, operations gather for the next one.
 UNKNOWN_OPS_MAX = 65_536  # how many operations of unknown outcome are remembered. With so many, no new one is taken.
-UPKEEP_OPS_MAX = 8_192  # how many operations are taken beyond the limits for callers, see raftstore/store/node/upkeep.py
+UPKEEP_OPS_MAX = 8_192  # how many operations are taken beyond the limits for callers, see store/node/upkeep.py
 DECIDED_OPS_MAX = 4_096  # how many results are kept for `outcome`, after their callers had heard "unknown"
 
 SEQ_BITS: Final = 63  # enough for the number of every operation
@@ -498,8 +498,8 @@ def why_refused(core: Core) -> Unavailable | None:
     """Return why this node would refuse a caller's operation now, or None if it would take it.
 
     If there are several reasons, this gives the one that an operator must deal with first. So it looks at the process,
-    the majority, the lease, the disk and the queue in this order. raftstore/store/node/upkeep.py has the exceptions to the
-    last two.
+    the majority, the lease, the disk and the queue in this order. raftstore/store/node/upkeep.py has the exceptions to
+    the last two.
     """
     node_id = core.node_id
     if core.is_stopping and core.stopped is None:

@@ -29,6 +29,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from raftstore import ops
+from raftstore.status import HistogramStatus
 from raftstore.store.core.lease import OWN_TIMEOUT_MS, AnyCore, ClusterClock, Owned
 from raftstore.store.core.proposals import Answer, Proposals, Request, Ticket, committed_or_rejected
 from raftstore.store.ownership.events import Event, RecentEvents
@@ -43,7 +44,6 @@ from raftstore.store.ownership.records import (
     lease_length_ms,
 )
 from raftstore.store.ownership.sweep import LEFT_OVER, DueIndex
-from raftstore.status import HistogramStatus
 
 COMPARE_EVERY_MS = 60_000  # of cluster time. So often the nodes compare their states, and after each join.
 

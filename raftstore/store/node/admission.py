@@ -1,8 +1,8 @@
 """What callers ask of a running node: their operations and reads, from the question to the one answer that each gets.
 
 A node first refuses what belongs to another node, then what it cannot take right now. It also knows what becomes of an
-operation whose caller has left. `raftstore/store/core/proposals.py` knows how an operation is decided, and `bridge.py` how
-questions and answers cross between the threads.
+operation whose caller has left. `raftstore/store/core/proposals.py` knows how an operation is decided, and `bridge.py`
+how questions and answers cross between the threads.
 
 In the sticky strategy a node serves only the sessions whose id names it. Such a session never has two owners, because:
 
@@ -16,8 +16,8 @@ In the sticky strategy a node serves only the sessions whose id names it. Such a
 An id names a node by a tag of 32 bits. `ClusterConfig` refuses two nodes with the same tag, because a caller could then
 be sent to the wrong one.
 
-A node whose data was converted from data format 1 also serves ids that callers choose. `raftstore/store/converted.py` has the
-argument for those.
+A node whose data was converted from data format 1 also serves ids that callers choose. `raftstore/store/converted.py`
+has the argument for those.
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ from functools import partial
 
 from raftstore import ops
 from raftstore.config import ClusterConfig
+from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
+from raftstore.members import ClusterMap
+from raftstore.routing import Placement, mint
 from raftstore.store.converted import FormerMapping
 from raftstore.store.core.core import Core
 from raftstore.store.core.proposals import BEFORE_PROPOSAL, Answer, Request, Ticket, error_of
-from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
-from raftstore.members import ClusterMap
 from raftstore.store.node.bridge import settle
 from raftstore.store.node.upkeep import why_not_taken
 from raftstore.store.ownership import Machine
-from raftstore.routing import Placement, mint
 from raftstore.types import OpId, Reason
 
 ASK_AGAIN_S = 0.02  # how long a read waits before it asks again, if the leader could not confirm it

@@ -12,9 +12,9 @@ import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import Concatenate, ParamSpec, Self, TypeVar
 
-from raftstore.store.audit.lines import Line
 from raftstore.config import ClusterConfig
 from raftstore.errors import Unavailable
+from raftstore.store.audit.lines import Line
 from raftstore.store.node.node import START_TIMEOUT_MS, Node
 from raftstore.types import Reason
 

@@ -9,10 +9,10 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
-from raftstore.store.core.core import Core
-from raftstore.store.core.membership import BUSY
 from raftstore.errors import ChangeUnknown, Unavailable
 from raftstore.members import ClusterMap, keeping_unsaid
+from raftstore.store.core.core import Core
+from raftstore.store.core.membership import BUSY
 from raftstore.store.node.waiting import LOOK_AGAIN_S, becomes_true
 from raftstore.store.raft.seams import LEADER
 from raftstore.types import Reason

@@ -5,10 +5,10 @@ over, they are still bound here afterwards. The others see a living owner, so wi
 
 **Why no other node acts for a session that comes back.** The node holds a lease again, so its replica has applied the
 renewal, and with it every takeover before. That state names this very process as the one that has bound the session.
-From here on all is as for any session on the list (`raftstore/store/core/lease.py`). A takeover has to wait for the end of
-the new lease. A transfer needs a freeze by this process, and no session comes back while such a proposal is undecided.
-The look at the state and the change of the list happen in one turn of the node's event loop. If the watchdog fences in
-between, it takes the lease away too.
+From here on all is as for any session on the list (`raftstore/store/core/lease.py`). A takeover has to wait for the end
+of the new lease. A transfer needs a freeze by this process, and no session comes back while such a proposal is
+undecided. The look at the state and the change of the list happen in one turn of the node's event loop. If the watchdog
+fences in between, it takes the lease away too.
 """
 
 from __future__ import annotations

@@ -29,13 +29,13 @@ from functools import partial
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
-from raftstore.store.core.proposals import Answer, Request
 from raftstore.errors import Unavailable
+from raftstore.status import UnreleasedSession
+from raftstore.store.core.proposals import Answer, Request
 from raftstore.store.node.callbacks import Calls
 from raftstore.store.node.session_lists import for_each, living_sessions
 from raftstore.store.node.upkeep import why_not_taken
 from raftstore.store.ownership import ATTACHED, to_session
-from raftstore.status import UnreleasedSession
 from raftstore.types import OpId, Reason, Session, SessionState, Table
 
 if TYPE_CHECKING:

@@ -7,8 +7,9 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftstore import ops
-from raftstore.store.core.proposals import Request, Requests
 from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
+from raftstore.status import DrainProgress
+from raftstore.store.core.proposals import Request, Requests
 from raftstore.store.node.migration import migrate
 from raftstore.store.node.session_lists import (
     for_each,
@@ -20,7 +21,6 @@ from raftstore.store.node.successors import owner_of, successors
 from raftstore.store.node.upkeep import why_not_taken
 from raftstore.store.ownership import to_session
 from raftstore.store.ownership.records import FROZEN, SessionRecord
-from raftstore.status import DrainProgress
 from raftstore.types import Reason
 
 if TYPE_CHECKING:

@@ -15,17 +15,17 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from raftstore.store.audit.trail import AuditTrail
 from raftstore.config import ClusterConfig
-from raftstore.store.core.core import Core
 from raftstore.members.revoked_names import NOBODY
+from raftstore.store.audit.trail import AuditTrail
+from raftstore.store.core.core import Core
 from raftstore.store.storage.worker import StorageWorker
-from raftstore.system.clock import Clock
-from raftstore.system.disk import Disk, OsDisk
 from raftstore.store.transport.hello import LocalIdentity
 from raftstore.store.transport.interfaces import LinkLimits
 from raftstore.store.transport.links import PeerLinks
 from raftstore.store.transport.tls import TlsFiles
+from raftstore.system.clock import Clock
+from raftstore.system.disk import Disk, OsDisk
 
 log = logging.getLogger("raftstore.node")
 

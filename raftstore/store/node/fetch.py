@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
 from raftstore import ops
+from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
 from raftstore.store.core.peer_exchange import (
     HAND_OVER_DEADLINE_LEVEL,
     HAND_OVER_EPOCH_LEVEL,
@@ -28,7 +29,6 @@ from raftstore.store.core.peer_exchange import (
     HandOverRequest,
 )
 from raftstore.store.core.proposals import BEFORE_PROPOSAL, Request
-from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
 from raftstore.store.ownership import TERMINATED, SessionRecord
 from raftstore.store.ownership.events import EVENT_CODES, FIELDS, Event
 from raftstore.store.ownership.records import acts_until_ms

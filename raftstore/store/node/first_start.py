@@ -16,8 +16,8 @@ This cannot begin a second cluster, because a directory counts only while it has
 - A mark grants no seat. A node on a copy of an unused directory gets a new store id, as on an empty one. It could begin
   a cluster only if all other nodes were put back to such copies too, which is the same as to type `init` again.
 
-The founding itself is that of `bootstrap` (raftstore/store/raft/election.py). If the founder crashes before the first cluster
-map is on its disk, nobody has heard of that map, all marks are still there, and it begins again.
+The founding itself is that of `bootstrap` (raftstore/store/raft/election.py). If the founder crashes before the first
+cluster map is on its disk, nobody has heard of that map, all marks are still there, and it begins again.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ import asyncio
 import logging
 
 from raftstore.config import ClusterConfig
-from raftstore.store.core.core import Core
 from raftstore.errors import StorageError
+from raftstore.store.core.core import Core
 from raftstore.store.storage.identity import read_identity
 from raftstore.store.storage.start_mark import StartMark, read_mark
 from raftstore.system.disk import Disk

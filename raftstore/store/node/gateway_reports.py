@@ -1,6 +1,7 @@
 """How a gateway writes its report into the shared table, and why nobody else may.
 
-`raftstore/store/ownership/gateway_reports.py` has the report itself, and `ungated.py` beside it what the cluster concludes.
+`raftstore/store/ownership/gateway_reports.py` has the report itself, and `ungated.py` beside it what the cluster
+concludes.
 """
 
 from __future__ import annotations

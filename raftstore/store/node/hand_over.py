@@ -11,9 +11,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftstore import ops
+from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
 from raftstore.store.core.peer_exchange import HAND_OVER_AGAIN_MS, HandOverAnswer, HandOverRequest
 from raftstore.store.core.proposals import Requests
-from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
 from raftstore.store.node.migration import move
 from raftstore.store.node.session_lists import usable
 from raftstore.types import Reason

@@ -1,7 +1,8 @@
 """Refuses to take a client whom a gateway without a gate may still serve, and says what an operator has to do.
 
-`raftstore/store/ownership/ungated.py` has the rules. At protocol level 1 the machine does not apply them, so all that callers
-ask of a node passes here before it is proposed. At level 2 the machine has the last word, and this adds the advice.
+`raftstore/store/ownership/ungated.py` has the rules. At protocol level 1 the machine does not apply them, so all that
+callers ask of a node passes here before it is proposed. At level 2 the machine has the last word, and this adds the
+advice.
 """
 
 from __future__ import annotations

@@ -17,11 +17,11 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 
+from raftstore.errors import InvalidArgument, Unavailable
+from raftstore.ops import Choice
 from raftstore.store.audit.lines import Line
 from raftstore.store.audit.trail import AuditTrail
 from raftstore.store.core.replica import Replica
-from raftstore.errors import InvalidArgument, Unavailable
-from raftstore.ops import Choice
 from raftstore.store.ownership import Machine, to_session
 from raftstore.store.ownership.events import event_as_dict
 from raftstore.store.ownership.sessions import IdOrder, Sessions

@@ -10,8 +10,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftstore import ops
-from raftstore.store.core.proposals import Request, Requests
 from raftstore.errors import Rejected
+from raftstore.store.core.proposals import Request, Requests
 from raftstore.store.ownership import to_session
 from raftstore.types import Session
 

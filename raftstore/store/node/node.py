@@ -18,13 +18,16 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 from uvloop import new_event_loop
 
 from raftstore import ops
-from raftstore.store.audit.lines import Line
 from raftstore.compat import node as compat
 from raftstore.config import ClusterConfig
-from raftstore.store.converted import is_converted
-from raftstore.store.core.proposals import Answer, Request, Requests, Ticket
 from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.members import ClusterMap, plain_settings
+from raftstore.routing import Placement
+from raftstore.session_ops import PROMISE_MS, PROMISED_FOR, SessionOps
+from raftstore.status import DrainProgress, Explanation, FailoverResult, GatewayStatus, Outcome, Ownership, Status
+from raftstore.store.audit.lines import Line
+from raftstore.store.converted import is_converted
+from raftstore.store.core.proposals import Answer, Request, Requests, Ticket
 from raftstore.store.node import cluster_changes, status
 from raftstore.store.node.attach import Attachment, Terms
 from raftstore.store.node.bridge import INBOX_MAX, Bridge
@@ -43,14 +46,11 @@ from raftstore.store.node.migration import migrate
 from raftstore.store.node.runtime import Runtime
 from raftstore.store.node.successors import placement_of, successors
 from raftstore.store.ownership import to_session
-from raftstore.routing import Placement
-from raftstore.session_ops import PROMISE_MS, PROMISED_FOR, SessionOps
-from raftstore.status import DrainProgress, Explanation, FailoverResult, GatewayStatus, Outcome, Ownership, Status
 from raftstore.store.storage.snapshot_format import SnapshotHeader, encode_file
 from raftstore.store.storage.wal_format import digest16
-from raftstore.system.clock import Clock, SystemClock
 from raftstore.store.table_limits import operation_for
 from raftstore.store.transport.tls import TlsContexts, TlsFiles
+from raftstore.system.clock import Clock, SystemClock
 from raftstore.types import Binding, OpId, Reason, Session, SessionState, Table
 
 if TYPE_CHECKING:

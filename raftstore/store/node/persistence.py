@@ -23,9 +23,9 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
+from raftstore.errors import StorageError
 from raftstore.store.converted import Conversion, read_conversion
 from raftstore.store.core.replica import Histogram
-from raftstore.errors import StorageError
 from raftstore.store.node.snapshot_keeper import SnapshotKeeper
 from raftstore.store.ownership import Machine
 from raftstore.store.ownership.sessions import ReplicaDiverged

@@ -24,8 +24,8 @@ from collections import OrderedDict
 from typing import TYPE_CHECKING
 
 from raftstore import ops
-from raftstore.store.core.proposals import Answer, Request
 from raftstore.status import Ownership
+from raftstore.store.core.proposals import Answer, Request
 from raftstore.types import Reason
 
 if TYPE_CHECKING:

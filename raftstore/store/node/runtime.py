@@ -22,15 +22,16 @@ from random import Random
 from weakref import WeakSet
 
 from raftstore import ops
-from raftstore.store.audit.trail import AuditTrail
 from raftstore.config import ClusterConfig
+from raftstore.errors import RaftstoreError, StorageError, Unavailable
+from raftstore.status import SecurityEvent
+from raftstore.store.audit.trail import AuditTrail
 from raftstore.store.converted import FormerMapping, is_converted
 from raftstore.store.core.core import INCARNATION_BITS, Core
 from raftstore.store.core.lease import Owned
 from raftstore.store.core.peer_exchange import HAND_OVERS_MAX, HandOverAnswer, HandOverRequest
 from raftstore.store.core.proposals import Requests, Ticket
 from raftstore.store.core.replica import GIVEN_UP, LATE_COMMIT
-from raftstore.errors import RaftstoreError, StorageError, Unavailable
 from raftstore.store.node import cluster_changes, waiting
 from raftstore.store.node.admission import Admission
 from raftstore.store.node.comeback import Comeback
@@ -52,12 +53,11 @@ from raftstore.store.node.upkeep import why_not_taken
 from raftstore.store.ownership import ATTACHED, Machine, SessionRecord, to_session
 from raftstore.store.ownership.events import Event
 from raftstore.store.ownership.records import FROZEN
-from raftstore.status import SecurityEvent
 from raftstore.store.storage.worker import CLOSE_MAX_S
-from raftstore.system.clock import Clock
-from raftstore.system.plurals import counted
 from raftstore.store.transport.links import PeerLinks
 from raftstore.store.transport.tls import is_authority_of_format_1
+from raftstore.system.clock import Clock
+from raftstore.system.plurals import counted
 from raftstore.types import Reason
 
 # Any other loss is a move, an end or a stop that somebody wants, or a failure of the node, which has its own line.

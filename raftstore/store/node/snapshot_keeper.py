@@ -1,7 +1,7 @@
 """Connects Raft, which sends and receives snapshots in pieces, with storage, which keeps them as files.
 
-`SnapshotKeeper` implements the `SnapshotStore` that the Raft node expects (raftstore/store/raft/snapshots.py). It runs on the
-node's event loop. Other threads check, sync and load a received snapshot, because that can take seconds.
+`SnapshotKeeper` implements the `SnapshotStore` that the Raft node expects (raftstore/store/raft/snapshots.py). It runs
+on the node's event loop. Other threads check, sync and load a received snapshot, because that can take seconds.
 """
 
 from __future__ import annotations

@@ -9,16 +9,16 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftstore.compat.mapping import sticky_mapping
-from raftstore.store.core.proposals import BEFORE_PROPOSAL
 from raftstore.errors import Rejected, Unavailable
-from raftstore.store.node.session_lists import living
 from raftstore.ops import SESSION_ID
+from raftstore.status import Explanation, LeaseStatus, Outcome, OutcomeKind, PeerStatus, Role, Status
+from raftstore.store.core.proposals import BEFORE_PROPOSAL
+from raftstore.store.node.session_lists import living
 from raftstore.store.ownership import ATTACHED, SessionRecord, to_session
 from raftstore.store.ownership.records import acts_until_ms, is_lost
 from raftstore.store.raft.seams import CANDIDATE, LEADER
-from raftstore.status import Explanation, LeaseStatus, Outcome, OutcomeKind, PeerStatus, Role, Status
-from raftstore.system.plurals import counted
 from raftstore.store.transport.revocations import Revocations, told_names
+from raftstore.system.plurals import counted
 from raftstore.types import OpId, Reason, Session
 
 if TYPE_CHECKING:

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
+from raftstore.routing import Placement
 from raftstore.store.node.gateway_reports import GatewayReport
 from raftstore.store.ownership import TERMINATED, Machine
-from raftstore.routing import Placement
 
 if TYPE_CHECKING:
     from raftstore.store.node.runtime import Runtime

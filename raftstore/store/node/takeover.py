@@ -8,7 +8,8 @@ hang. Then every node takes what is left. No two nodes ever act for a session be
 `raftstore/store/ownership/transitions.py`):
 
 - **The former owner** has stopped. The machine refuses the failover unless, at the time of its entry, all leases of all
-  processes of that node have ended (`is_lost`). `raftstore/store/core/lease.py` explains why the node noticed that earlier.
+  processes of that node have ended (`is_lost`). `raftstore/store/core/lease.py` explains why the node noticed that
+  earlier.
 - **Another successor** may ask for the same session. Both name its version, and the first failover changes that. So the
   machine refuses the second.
 - **This node** acts only when its own replica has applied its failover while it holds its lease.
@@ -23,8 +24,9 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftstore import ops
-from raftstore.store.core.proposals import BEFORE_PROPOSAL, Answer, Ticket
 from raftstore.errors import InvalidArgument, Rejected
+from raftstore.status import FailoverResult
+from raftstore.store.core.proposals import BEFORE_PROPOSAL, Answer, Ticket
 from raftstore.store.node.bridge import settle
 from raftstore.store.node.gateway_reports import GATEWAYS, GatewayReport
 from raftstore.store.node.outages import Outages
@@ -37,7 +39,6 @@ from raftstore.store.node.successors import successor_rule, successors
 from raftstore.store.node.upkeep import why_not_taken
 from raftstore.store.ownership import ATTACHED, SessionRecord, to_session
 from raftstore.store.ownership.ungated import may_serve
-from raftstore.status import FailoverResult
 from raftstore.types import Reason
 
 if TYPE_CHECKING:

@@ -4,9 +4,9 @@ An event is a tuple of the fields in FIELDS. The events of one log entry are pac
 hashes covers them (`chain_next`). So two nodes with the same chain head have the same history. Entries without events
 do not change the chain.
 
-Audit files and the HTTP API show events as JSON. Nothing is lost by that, and `raftstore/store/audit/layouts.py` reads them
-back. So an auditor can compute the chain again from the JSON alone, by packing all events with the same index as one
-list, in their order.
+Audit files and the HTTP API show events as JSON. Nothing is lost by that, and `raftstore/store/audit/layouts.py` reads
+them back. So an auditor can compute the chain again from the JSON alone, by packing all events with the same index as
+one list, in their order.
 
 From protocol level 2 on, every event has one more field, `remote`. The chain covers an event as it was made, so older
 events never get that field.

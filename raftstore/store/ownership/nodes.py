@@ -24,8 +24,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftstore.store.frozen_map import with_changes
 from raftstore.ops import NUMBER_AT, SEQ_AT
+from raftstore.store.frozen_map import with_changes
 from raftstore.store.ownership.batches import INCARNATION_MAX
 from raftstore.store.ownership.records import NodeRecord, Op, Result, is_lost, lease_length_ms
 from raftstore.types import Reason, Table

@@ -17,13 +17,21 @@ from zlib import crc32
 
 import msgpack
 
-from raftstore.store.formats import DATA_FORMAT, DATA_FORMAT_WITH_VALUES, SNAPSHOT_FORMATS
 from raftstore.members import read_map
 from raftstore.ops import NUMBER_MAX, SEQ_MAX, Value, change_table, is_id, is_number
+from raftstore.store.formats import DATA_FORMAT, DATA_FORMAT_WITH_VALUES, SNAPSHOT_FORMATS
 from raftstore.store.ownership import records as r
 from raftstore.store.ownership.batches import INCARNATION_MAX, unpack
 from raftstore.store.ownership.machine import Machine
-from raftstore.store.ownership.records import VALUE_AT, NodeRecord, Remembered, Row, SessionRecord, params_of, stored_fields
+from raftstore.store.ownership.records import (
+    VALUE_AT,
+    NodeRecord,
+    Remembered,
+    Row,
+    SessionRecord,
+    params_of,
+    stored_fields,
+)
 from raftstore.types import POLICIES, Reason, Table
 
 FORMAT_NAME = "raftstore-ownership"

@@ -23,7 +23,14 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport, entries_without_gate, is_report
 from raftstore.store.ownership.nodes import FORMER_CLUSTER
-from raftstore.store.ownership.records import REATTACH_WINDOW, TERMINATED, NodeRecord, SessionRecord, acts_until_ms, is_lost
+from raftstore.store.ownership.records import (
+    REATTACH_WINDOW,
+    TERMINATED,
+    NodeRecord,
+    SessionRecord,
+    acts_until_ms,
+    is_lost,
+)
 from raftstore.types import Reason, Table
 
 if TYPE_CHECKING:

@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from raftstore.store.formats import check_level, unknown_format
 from raftstore.members import LEVEL_MAX, MAP_FORMAT, read_map_entry
+from raftstore.store.formats import check_level, unknown_format
 from raftstore.store.ownership.batches import BATCH_FORMAT
 from raftstore.store.raft.journal import NEW_MAP, NO_OP, REGULAR
 from raftstore.store.storage.values import Entry

@@ -22,13 +22,13 @@ from random import Random
 
 from pysyncobj.transport import Transport
 
-from raftstore.store.codec import MalformedMessage
 from raftstore.members import ClusterMap
+from raftstore.status import PeerReplication
+from raftstore.store.codec import MalformedMessage
 from raftstore.store.raft.journal import NEW_MAP, NO_OP, REGULAR, HardenedJournal
 from raftstore.store.raft.messages import Message
 from raftstore.store.raft.seams import FOLLOWER, LEADER, Peer, RaftTiming
 from raftstore.store.raft.snapshots import Snapshots, SnapshotStore
-from raftstore.status import PeerReplication
 from raftstore.system.clock import Clock
 
 TERM_LEAP_MAX = 1 << 32  # No member can have missed so many elections, because they would take more than 40 years.

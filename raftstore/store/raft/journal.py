@@ -8,9 +8,9 @@ When storage reports that a job is on disk, `durable_index` moves forward. The l
 When a snapshot covers the beginning of the log, the log is cut there. Position 0 of the list always holds the **base**,
 which stands for the last entry that was cut off. Only its index and its term are kept. In a new log both are 0.
 
-Some entries hold a new cluster map (raftstore/members/__init__.py). Raft goes by the newest map in its log from the moment in
-which the entry is added, whether or not it is committed. If the entry is removed again, the map before it counts. So
-the journal remembers the maps in the log, and the one that was in force at the base.
+Some entries hold a new cluster map (raftstore/members/__init__.py). Raft goes by the newest map in its log from the
+moment in which the entry is added, whether or not it is committed. If the entry is removed again, the map before it
+counts. So the journal remembers the maps in the log, and the one that was in force at the base.
 
 PySyncObj calls this class as its own journal, which is why some methods have names in its style. Marks such as H5 name
 the holes of PySyncObj that docs/divergence.md lists.

@@ -34,8 +34,8 @@ from typing import Any
 
 from pysyncobj.transport import Transport
 
-from raftstore.store.codec import MalformedMessage, MessageCodec, Schemas, is_bool, is_bytes, is_entries
 from raftstore.members import LEVEL_MIN, read_map_entry
+from raftstore.store.codec import MalformedMessage, MessageCodec, Schemas, is_bool, is_bytes, is_entries
 from raftstore.store.raft.journal import NEW_MAP, HardenedJournal
 
 # What the fields hold that are no numbers.

@@ -11,9 +11,9 @@ An entry is committed when a majority has it on disk. No crash can remove it the
 - A follower regards an entry as committed only if the present leader has confirmed that both logs are equal up to there
   (H1).
 
-The leader sends its log to all members of the newest cluster map, but only seats count (raftstore/members/__init__.py). What a
-member has acknowledged belongs to the data directory that it had then. If the member connects with another directory,
-the leader forgets all of it.
+The leader sends its log to all members of the newest cluster map, but only seats count (raftstore/members/__init__.py).
+What a member has acknowledged belongs to the data directory that it had then. If the member connects with another
+directory, the leader forgets all of it.
 
 Marks such as H3 name the holes of PySyncObj that docs/divergence.md lists.
 """

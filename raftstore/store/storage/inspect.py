@@ -27,7 +27,14 @@ from raftstore.store.storage.wal_format import (
     decode_segment_header,
     find_group,
 )
-from raftstore.store.storage.wal_reading import LogContents, check_segment_format, corrupt, list_segments, read_file, read_log
+from raftstore.store.storage.wal_reading import (
+    LogContents,
+    check_segment_format,
+    corrupt,
+    list_segments,
+    read_file,
+    read_log,
+)
 from raftstore.system.disk import Disk
 
 OK = "ok"

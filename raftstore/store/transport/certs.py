@@ -5,7 +5,8 @@ made with other tools. A certificate says in one URI what it is for:
 
 - `raftstore://CLUSTER/NODE` is for a node.
 - `raftstore-client://CLUSTER/NAME/ROLE` is for a person or a program that uses the HTTP API. The role says what it may
-  do there, see ROLES. Without a role it may only read, unless the cluster is converted (`raftstore/store/converted.py`).
+  do there, see ROLES. Without a role it may only read, unless the cluster is converted
+  (`raftstore/store/converted.py`).
 - `raftstore-client://CLUSTER/NAME/gateway/NODE` is for a program that steers the sessions of one node.
 
 The forms differ, so nobody can pretend to be a node with a certificate for the API. A name has no "/", so nobody gets a
@@ -31,12 +32,12 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from raftstore.errors import TransportError
-from raftstore.system.text_files import expanded
 from raftstore.store.transport.chains import chain_to, extension_of, is_root, may_sign
 from raftstore.store.transport.pem import certificates_in, foreign_key, key_block_in, pem_of, signing_key
 from raftstore.store.transport.revocations import read_revocations, with_lines
 from raftstore.store.transport.revocations import revoked_path as revoked_path
 from raftstore.store.transport.signatures import SigningKey, belongs_to, sign_certificate
+from raftstore.system.text_files import expanded
 
 CA_LIFE = timedelta(days=3_650)
 LEAF_LIFE = timedelta(days=730)

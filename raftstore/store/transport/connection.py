@@ -15,8 +15,8 @@ import ssl
 from collections import deque
 from typing import TYPE_CHECKING, cast
 
-from raftstore.store.codec import FrameDecoder, FrameFault, FrameType, encode_frame, frame_header
 from raftstore.members import Hello
+from raftstore.store.codec import FrameDecoder, FrameFault, FrameType, encode_frame, frame_header
 from raftstore.store.transport.counters import LinkEvent
 from raftstore.store.transport.hello import Refusal, decode_hello, decode_refusal, encode_hello, encode_refusal
 from raftstore.store.transport.interfaces import Accepted

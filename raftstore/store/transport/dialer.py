@@ -15,12 +15,12 @@ import ssl
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from raftstore.system.descriptors import SHORTAGE
 from raftstore.store.transport.connection import Connection
 from raftstore.store.transport.counters import LinkEvent
 from raftstore.store.transport.hello import dials_first
 from raftstore.store.transport.interfaces import Endpoint
 from raftstore.store.transport.sockets import Resolved, connect, handshake_failure, hang_up, in_words
+from raftstore.system.descriptors import SHORTAGE
 
 if TYPE_CHECKING:
     from raftstore.store.transport.links import PeerLinks

@@ -24,10 +24,10 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from raftstore.store.codec import is_u64
 from raftstore.config import CLUSTER_NAME, NODE_ID
-from raftstore.store.formats import DATA_FORMAT, FIRST_DATA_FORMAT, UPGRADE
 from raftstore.members import LEVEL_MAX, LEVEL_MIN, Hello, KnownMap
+from raftstore.store.codec import is_u64
+from raftstore.store.formats import DATA_FORMAT, FIRST_DATA_FORMAT, UPGRADE
 from raftstore.store.transport.tls import PeerName
 
 PROTOCOL_VERSION = 1  # of the hello itself

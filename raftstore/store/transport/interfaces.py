@@ -6,9 +6,9 @@ import asyncio
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
-from raftstore.store.codec import FRAME_BYTES_MAX, HELLO_BYTES_MAX
 from raftstore.config.addresses import Address
 from raftstore.members import Hello
+from raftstore.store.codec import FRAME_BYTES_MAX, HELLO_BYTES_MAX
 from raftstore.store.transport.counters import LinkEvent
 
 Endpoint = Address  # a host name or an IP address, and a port. A node that listens on port 0 gets any free port.

@@ -27,15 +27,23 @@ from math import inf
 from raftstore.errors import TransportError
 from raftstore.members import Hello
 from raftstore.members.revoked_names import NOBODY
-from raftstore.system.clock import Clock
 from raftstore.store.transport.connection import FAREWELL_S, Connection
 from raftstore.store.transport.counters import LinkEvent, Notices
 from raftstore.store.transport.dialer import INSECURE, Dialer
-from raftstore.store.transport.hello import NEEDS_UPGRADE, LocalIdentity, Origin, Refusal, RefusalReason, judge, replaces
+from raftstore.store.transport.hello import (
+    NEEDS_UPGRADE,
+    LocalIdentity,
+    Origin,
+    Refusal,
+    RefusalReason,
+    judge,
+    replaces,
+)
 from raftstore.store.transport.interfaces import Endpoint, LinkHandler, LinkLimits, PeerInfo
 from raftstore.store.transport.listener import Listener
 from raftstore.store.transport.sockets import Resolver, in_words
 from raftstore.store.transport.tls import TlsContexts, TlsFiles, start_of
+from raftstore.system.clock import Clock
 
 log = logging.getLogger("raftstore.transport")
 

@@ -27,7 +27,6 @@ from pathlib import Path
 from typing import Any
 
 from raftstore.errors import TransportError
-from raftstore.system.descriptors import SHORTAGE
 from raftstore.store.transport import own_address
 from raftstore.store.transport.counters import LinkEvent, Notices
 from raftstore.store.transport.interfaces import Accepted, AcceptLimits, Endpoint
@@ -42,6 +41,7 @@ from raftstore.store.transport.sockets import (
     listen_unix,
     prepare_socket,
 )
+from raftstore.system.descriptors import SHORTAGE
 
 _SUBJECT = "listening"
 

@@ -12,9 +12,9 @@ from pathlib import Path
 from cryptography import x509
 
 from raftstore.errors import TransportError
-from raftstore.system.text_files import expanded
 from raftstore.store.transport.pem import certificates_in, foreign_key, key_block_in, pem_of, signing_key
 from raftstore.store.transport.signatures import belongs_to
+from raftstore.system.text_files import expanded
 
 _MFD_CLOEXEC = 1
 _TOO_WEAK = ("EE_KEY_TOO_SMALL", "CA_KEY_TOO_SMALL", "CA_MD_TOO_WEAK")

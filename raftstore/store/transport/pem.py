@@ -18,8 +18,8 @@ from cryptography.exceptions import InternalError, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 
 from raftstore.errors import ConfigError, TransportError
-from raftstore.system.text_files import decode, expanded, with_plain_spaces
 from raftstore.store.transport.signatures import SigningKey
+from raftstore.system.text_files import decode, expanded, with_plain_spaces
 
 PEM_BYTES_MAX = 1024 * 1024
 

@@ -19,10 +19,10 @@ from pathlib import Path
 from typing import Any
 
 from raftstore.errors import TransportError
-from raftstore.system.descriptors import keep_from_children
-from raftstore.system.socket_paths import short_path
 from raftstore.store.transport.counters import LinkEvent
 from raftstore.store.transport.interfaces import Endpoint
+from raftstore.system.descriptors import keep_from_children
+from raftstore.system.socket_paths import short_path
 
 ADDRESSES_MAX = 4  # how many addresses of one host name are tried
 LOOKUPS_MAX = 4  # how many names are looked up at the same time

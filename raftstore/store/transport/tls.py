@@ -29,7 +29,6 @@ from cryptography.hazmat.primitives import hashes
 
 from raftstore.errors import TransportError
 from raftstore.members.revoked_names import NOBODY
-from raftstore.system.text_files import expanded
 from raftstore.store.transport.certs import CLIENT_URI, GATEWAY, NODE_URI, OPERATOR, READ, has_name_of_our_ca, node_uri
 from raftstore.store.transport.chains import chain_to, extension_of, may_sign
 from raftstore.store.transport.loading import load_authorities, load_identity, reason_of
@@ -42,6 +41,7 @@ from raftstore.store.transport.revocations import (
     revoked_path,
     told_names,
 )
+from raftstore.system.text_files import expanded
 
 log = logging.getLogger("raftstore.transport")
 

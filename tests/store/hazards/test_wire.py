@@ -1,4 +1,4 @@
-"""Defects of connections and frames (H12, H26). tests/store/transport and tests/store/codec have more tests of our own."""
+"""Defects of connections and frames (H12, H26). tests/store/transport and tests/store/codec test more of them."""
 
 import asyncio
 import errno
