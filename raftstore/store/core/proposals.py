@@ -34,7 +34,6 @@ from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavaila
 from raftstore.members import ClusterMap
 from raftstore.store.ownership import to_session
 from raftstore.store.ownership.batches import pack_op
-from raftstore.store.ownership.nodes import TABLE_ENTRIES_MAX
 from raftstore.types import OpId, Reason
 
 if TYPE_CHECKING:
@@ -70,7 +69,9 @@ _MEANING: Final = {
 }
 _MEANING_FOR_TABLE: Final = {
     Reason.VERSION_MISMATCH: "somebody else has changed the table; read it and decide again",
-    Reason.LIMIT_EXCEEDED: f"the table would have more than {TABLE_ENTRIES_MAX} entries; remove some that nobody needs",
+    Reason.LIMIT_EXCEEDED: (
+        f"the table would have more than {ops.TABLE_ENTRIES_MAX} entries; remove some that nobody needs"
+    ),
 }
 
 

@@ -24,7 +24,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftstore.ops import NUMBER_AT, SEQ_AT
+from raftstore.ops import NUMBER_AT, SEQ_AT, TABLE_ENTRIES_MAX
 from raftstore.store.frozen_map import with_changes
 from raftstore.store.ownership.batches import INCARNATION_MAX
 from raftstore.store.ownership.records import NodeRecord, Op, Result, is_lost, lease_length_ms
@@ -39,7 +39,6 @@ NODES_MAX = 128  # how many nodes the machine can know at once; the join of anot
 FORMER_INCARNATIONS_MAX = 16
 # In a restored cluster this stands for all processes that a node had before (recovery.py). No process chooses it.
 FORMER_CLUSTER = INCARNATION_MAX
-TABLE_ENTRIES_MAX = 16_384  # With the longest values, so many take about 20 MB.
 
 _OK: Result = (None, None)
 

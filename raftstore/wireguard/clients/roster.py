@@ -9,8 +9,7 @@ from raftstore.config import ClusterConfig
 from raftstore.config.addresses import Address
 from raftstore.errors import InvalidArgument
 from raftstore.members import ClusterMap, why_level_too_low
-from raftstore.ops import TABLE_VALUE_BYTES_MAX
-from raftstore.store.ownership.nodes import TABLE_ENTRIES_MAX
+from raftstore.ops import TABLE_ENTRIES_MAX, TABLE_VALUE_BYTES_MAX
 from raftstore.wireguard.clients.entry import (
     DISABLED,
     ClientEntry,
