@@ -65,11 +65,13 @@ async def local_cluster(size: Nodes = 3, **settings: Any) -> AsyncIterator[dict[
     """
     with _files(size, settings) as config:
         nodes: dict[str, Node] = {node_id: LocalNode(config, node_id) for node_id in config.node_ids}
-        try:
+        # The nodes stop one after the other, so that each knows whether a majority is left to commit its goodbye. If
+        # they stopped together, the last one would wait for that in vain.
+        async with contextlib.AsyncExitStack() as stops:
+            for node in nodes.values():
+                stops.push_async_callback(node.stop)
             await asyncio.gather(*(node.start() for node in nodes.values()))
             yield nodes
-        finally:
-            await asyncio.gather(*(node.stop() for node in nodes.values()))
 
 
 @contextlib.contextmanager

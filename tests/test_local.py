@@ -1,4 +1,4 @@
-"""Local clusters that cannot start say why, and leave no files behind."""
+"""Local clusters that cannot start say why, and leave no files behind. At their end they wait for nothing in vain."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from raftstore import ConfigError, local_cluster
+from raftstore import ConfigError, RaftstoreError, blocking_local_cluster, local_cluster, ops
 from raftstore.local import LocalProcesses, NodeFailed
+from raftstore.store.node import runtime
 
 
 @pytest.fixture
@@ -48,3 +49,34 @@ def test_a_node_that_ends_at_its_start_is_named_with_its_log(temporary: Path) ->
     with socket.create_server(peer), pytest.raises(NodeFailed, match=f"vpn-1 has ended(.|\n)*{peer}"):
         asyncio.run(start())
     assert list(temporary.iterdir()) == []
+
+
+@pytest.fixture
+def goodbyes(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """What has become of each goodbye. Each has so much time that it fails only if it has no majority."""
+    outcomes = []
+    execute = runtime.Runtime.execute
+
+    async def execute_and_note(self, request, **options):
+        if request.op is not ops.leave:
+            return await execute(self, request, **options)
+        try:
+            await execute(self, request, **options)
+            outcomes.append("committed")
+        except RaftstoreError as problem:
+            outcomes.append(repr(problem))
+
+    monkeypatch.setattr(runtime, "STOP_STEP_MS", 20_000)
+    monkeypatch.setattr(runtime.Runtime, "execute", execute_and_note)
+    return outcomes
+
+
+def test_no_node_waits_for_a_goodbye_that_has_no_majority(goodbyes: list[str]) -> None:
+    async def start_and_stop() -> None:
+        async with local_cluster(3):
+            pass
+
+    asyncio.run(start_and_stop())
+    with blocking_local_cluster(3):
+        pass
+    assert set(goodbyes) == {"committed"}

@@ -87,7 +87,8 @@ async def gateways(directory: Path, size: int = 3, **settings: Any) -> AsyncIter
         found = [Vpn(node, directory) for node in nodes.values()]
         await asyncio.gather(*(vpn.hook.start() for vpn in found))
         yield found
-        await asyncio.gather(*(vpn.hook.stop() for vpn in found))
+        for vpn in found:
+            await vpn.hook.stop()
 
 
 def test_a_session_moves_only_after_its_release(tmp_path: Path) -> None:

@@ -53,6 +53,7 @@ def test_commands_find_the_owner_and_say_when_it_is_gone(tmp_path):
                 assert (again.exit_code, "done already" in again.stderr) == (0, True), again.output
             assert (await typed("failover --from vpn3")).exit_code == 2
         finally:
-            await asyncio.gather(*(node.stop() for node in nodes))
+            for node in nodes:
+                await node.stop()
 
     asyncio.run(main())

@@ -9,9 +9,8 @@ from tests.support.site import Site
 
 
 @pytest.fixture
-def run(tmp_path, monkeypatch):
+def run(tmp_path):
     """Run a test with a cluster that serves."""
-    monkeypatch.setattr("raftstore.store.node.runtime.STOP_STEP_MS", 300)  # The last nodes would wait for a majority.
 
     @asynccontextmanager
     async def running(size, public_addresses, settings):

@@ -223,7 +223,8 @@ async def gateways(
                 path.may_carry.set()
                 path.may_release.set()
                 path.may_look.set()
-            await asyncio.gather(*(path.stop() for path in paths))
+            for path in paths:
+                await path.stop()
         assert [path.mistakes for path in paths] == [[]] * len(paths)
 
 

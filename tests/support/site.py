@@ -54,7 +54,8 @@ class Site:
         await self.nodes[node_id].start(wait_ms=None)
 
     async def stop(self, *node_ids):
-        await asyncio.gather(*(self.nodes.pop(node_id).stop() for node_id in node_ids))
+        for node_id in node_ids:
+            await self.nodes.pop(node_id).stop()
 
     async def serving(self, *node_ids):
         await until(lambda: all(self.nodes[node_id].status()["ready"] for node_id in node_ids), f"{node_ids} serve")

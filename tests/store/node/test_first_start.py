@@ -47,7 +47,8 @@ async def running(*configs):
                 await node.start(wait_ms=None)
             yield nodes
     finally:
-        await asyncio.gather(*(node.stop() for node in nodes))
+        for node in nodes:
+            await node.stop()
 
 
 async def serve(nodes):

@@ -59,7 +59,8 @@ def test_the_answers_of_a_shared_cluster_have_the_declared_keys_and_types(tmp_pa
                 assert conforms(await client.drain(), DrainAnswer)
                 return [await client.status(), *(node.status() for node in nodes)]
         finally:
-            await asyncio.gather(*(node.stop() for node in nodes))
+            for node in nodes:
+                await node.stop()
 
     statuses = asyncio.run(main())
     for status in statuses:
