@@ -10,7 +10,7 @@ import pytest
 
 from raftstore.local import LocalProcesses
 from raftstore.system.clock import SystemClock
-from tests.support.waiting import PATIENCE_S
+from raftstore.testing.waiting import PATIENCE_S
 
 GUIDE = Path(__file__).parents[1] / "docs" / "other-languages.md"
 

@@ -393,6 +393,10 @@ class Cluster:
                 return await client.status()
         return None
 
+    async def serves(self, node: str) -> bool:
+        """Return whether a node serves and votes. If it had lost its disk, it has everything again."""
+        return has_all(await self.status(node) or {})
+
     async def owned_epoch(self, node: str, key: str) -> int | None:
         """Return the epoch under which the node owns the session, or None if it does not own it or does not answer."""
         client = self._onlookers.get(node)

@@ -14,6 +14,7 @@ from jepsen_like.cluster.namespaces import in_namespace, mac
 from jepsen_like.cluster.proxy import Shape
 from raftstore.local import ChildProcess, python_environment
 from raftstore.system.programs import CommandError
+from raftstore.testing.waiting import until
 
 START_WAIT_S = 10.0
 ANSWER_WAIT_S = 5.0
@@ -35,13 +36,14 @@ class SwitchProcess:
         self.counts: dict[str, int] = {}
 
     async def start(self) -> None:
-        async with asyncio.timeout(START_WAIT_S):
-            while self._writer is None:
-                if not self._child.is_running:
-                    raise CommandError(f"the packet switch ended: {self._log.read_text(errors='replace')[-500:]}")
-                with contextlib.suppress(OSError):
-                    self._reader, self._writer = await asyncio.open_unix_connection(str(self._control))
-                await asyncio.sleep(0.02)
+        self._reader, self._writer = await until(
+            self._connect, "the packet switch listens", within_s=START_WAIT_S, forgiven=(OSError,), error=TimeoutError
+        )
+
+    async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        if not self._child.is_running:
+            raise CommandError(f"the packet switch ended: {self._log.read_text(errors='replace')[-500:]}")
+        return await asyncio.open_unix_connection(str(self._control))
 
     async def cut(self, pairs: Iterable[tuple[str, str]]) -> None:
         await self._order({"cuts": [list(pair) for pair in pairs]})

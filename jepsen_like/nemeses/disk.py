@@ -14,8 +14,9 @@ import random
 from collections.abc import Sequence
 from pathlib import Path
 
-from jepsen_like.cluster.cluster import Cluster, has_all
+from jepsen_like.cluster.cluster import Cluster
 from jepsen_like.nemeses.fault import Detail, Done, NotNow, check_whole, minority, named, one_or_leader
+from raftstore.testing.waiting import WaitFailed, until
 
 ERRORS = {"write-eio": ("writes", "EIO"), "full": ("writes", "ENOSPC"), "sync-eio": ("syncs", "EIO")}
 DAMAGES = ("flip", "truncate")
@@ -102,10 +103,12 @@ class Disk:
 
 async def judged_its_files(cluster: Cluster, node: str) -> None:
     """Wait until a node that was started answers or ends, but not for ever."""
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(START_LOOK_S):
-            while cluster.is_running(node) and await cluster.status(node) is None:  # noqa: ASYNC110 - no event tells
-                await asyncio.sleep(POLL_S)
+
+    async def answers_or_has_ended() -> bool:
+        return not cluster.is_running(node) or await cluster.status(node) is not None
+
+    with contextlib.suppress(WaitFailed):
+        await until(answers_or_has_ended, within_s=START_LOOK_S, poll_s=POLL_S)
 
 
 async def rebuild_refusing(cluster: Cluster) -> None:
@@ -124,14 +127,16 @@ async def rebuild_refusing(cluster: Cluster) -> None:
 
 async def back(cluster: Cluster, besides: str | None = None) -> None:
     """Wait a while until all nodes that lost their disks serve again. Until then no other disk may be lost."""
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(BACK_WAIT_S):
-            while cluster.lost_disks - {besides}:
-                for node in sorted(cluster.lost_disks):
-                    status = await cluster.status(node)
-                    if status is not None and has_all(status):
-                        cluster.note_serving(node)
-                await asyncio.sleep(POLL_S)
+
+    async def are_back() -> bool:
+        for node in sorted(cluster.lost_disks):
+            if await cluster.serves(node):
+                cluster.note_serving(node)
+        return not cluster.lost_disks - {besides}
+
+    if cluster.lost_disks - {besides}:
+        with contextlib.suppress(WaitFailed):
+            await until(are_back, within_s=BACK_WAIT_S, poll_s=POLL_S)
 
 
 def damage(data_dir: Path, form: str, which: float, place: float) -> str | None:

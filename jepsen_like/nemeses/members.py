@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import random
 from collections.abc import Callable, Mapping, Sequence
@@ -14,6 +13,7 @@ from jepsen_like.nemeses.fault import Detail, Done, NotNow, check_whole, named, 
 from raftstore.client import Client
 from raftstore.errors import RaftstoreError
 from raftstore.members import ClusterMap, Member, Setting
+from raftstore.testing.waiting import WaitFailed, until
 
 CHANGE_WAIT_S = 12.0  # how long to ask for a change until it is given up
 DRAIN_WAIT_S = 4.0
@@ -132,13 +132,17 @@ async def change(cluster: Cluster, edit: Edit) -> None:
     Raises NotNow with the last refusal if that takes too long.
     """
     said = "no node answers"
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(CHANGE_WAIT_S):
-            while (refusal := await asked(cluster, edit)) is not None:
-                said = refusal or said
-                await asyncio.sleep(POLL_S)
-            return
-    raise NotNow(said)
+
+    async def is_in_force() -> bool:
+        nonlocal said
+        refusal = await asked(cluster, edit)
+        said = refusal or said
+        return refusal is None
+
+    try:
+        await until(is_in_force, within_s=CHANGE_WAIT_S, poll_s=POLL_S)
+    except (WaitFailed, TimeoutError):
+        raise NotNow(said) from None
 
 
 async def asked(cluster: Cluster, edit: Edit) -> str | None:

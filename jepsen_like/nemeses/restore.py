@@ -11,13 +11,12 @@ that it gets an empty disk, and joins the new cluster.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import random
 from collections.abc import Sequence
 from pathlib import Path
 
 import raftstore.manage.backup.saving
-from jepsen_like.cluster.cluster import Cluster, Restoration, has_all
+from jepsen_like.cluster.cluster import Cluster, Restoration
 from jepsen_like.cluster.programs import Raftstore
 from jepsen_like.nemeses.disk import back
 from jepsen_like.nemeses.fault import Detail, Done, NotNow, check_whole, started_to_be_refused
@@ -29,6 +28,7 @@ from raftstore.manage.backup.recovery import CONFIRMATION
 from raftstore.manage.backup.saving import load_backup, stopped_node
 from raftstore.members import Member
 from raftstore.store.ownership import Machine
+from raftstore.testing.waiting import WaitFailed, until
 
 BEGINS_WAIT_S = 45.0  # how long to wait for a restored cluster, which waits for the leases of the former one
 POLL_S = 0.1
@@ -109,7 +109,7 @@ async def return_with_old_disk(cluster: Cluster, former: str) -> None:
     cluster.kill(former)
     await cluster.isolate(None)
     await started_to_be_refused(cluster, former, REFUSED)
-    if has_all(await cluster.status(former) or {}):
+    if await cluster.serves(former):
         cluster.surprises.append(f"{former} serves with a disk of the former cluster")
 
 
@@ -156,10 +156,8 @@ async def begin_again(cluster: Cluster, case: Restoration) -> None:
         cluster.changing.difference_update(members)
         for node in members:
             cluster.start(node)
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(BEGINS_WAIT_S):
-            while not has_all(await cluster.status(case.first) or {}):  # noqa: ASYNC110 - no event tells
-                await asyncio.sleep(POLL_S)
-            program.write_config(cluster.directory, cluster.nodes, cluster.hosts)
-            return
-    raise NotNow(f"the restored cluster does not serve: {cluster.log_end(case.first)}")
+    try:
+        await until(lambda: cluster.serves(case.first), within_s=BEGINS_WAIT_S, poll_s=POLL_S)
+    except WaitFailed:
+        raise NotNow(f"the restored cluster does not serve: {cluster.log_end(case.first)}") from None
+    program.write_config(cluster.directory, cluster.nodes, cluster.hosts)

@@ -9,12 +9,11 @@ each fault starts one node with the old release, and that node must not serve.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import random
 from collections.abc import Sequence
 
-from jepsen_like.cluster.cluster import Cluster, has_all
+from jepsen_like.cluster.cluster import Cluster
 from jepsen_like.cluster.programs import Raftstore
 from jepsen_like.nemeses.fault import Detail, Done, NotNow, check_whole, started_to_be_refused
 from jepsen_like.nemeses.members import asked, change
@@ -22,6 +21,7 @@ from jepsen_like.sim.releases import NEW
 from raftstore.client import Client
 from raftstore.errors import RaftstoreError, Unavailable
 from raftstore.members import ClusterMap
+from raftstore.testing.waiting import WaitFailed, until
 
 SERVES_WAIT_S = 10.0  # how long an operator waits for a node that has another release now
 CHANGE_ANSWER_S = 12.0  # A node asks the leader for up to ten seconds.
@@ -75,7 +75,7 @@ class Upgrade:
 
     async def stop(self, cluster: Cluster, detail: Detail) -> None:
         for node in sorted(cluster.changing - cluster.upgraded) if not cluster.may_go_back else ():
-            if has_all(await cluster.status(node) or {}):
+            if await cluster.serves(node):
                 cluster.surprises.append(f"{node} serves with the old release at protocol level {NEW}")
         await self.heal(cluster)
 
@@ -92,10 +92,8 @@ async def install(cluster: Cluster, node: str, *, is_next: bool = True) -> None:
     await cluster.stop(node)
     cluster.changing.discard(node)
     cluster.start(node)
-    with contextlib.suppress(TimeoutError):  # Perhaps other faults keep it from serving.
-        async with asyncio.timeout(SERVES_WAIT_S):
-            while not has_all(await cluster.status(node) or {}):  # noqa: ASYNC110 - no event tells
-                await asyncio.sleep(POLL_S)
+    with contextlib.suppress(WaitFailed):  # Perhaps other faults keep it from serving.
+        await until(lambda: cluster.serves(node), within_s=SERVES_WAIT_S, poll_s=POLL_S)
 
 
 def raising(now: ClusterMap) -> ClusterMap | None:

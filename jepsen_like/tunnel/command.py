@@ -34,6 +34,7 @@ from raftstore.local import NodeFailed
 from raftstore.system.programs import which
 from raftstore.system.time_options import Duration
 from raftstore.testing.devices import implementation, uses_kernel
+from raftstore.testing.waiting import WaitFailed
 
 LONGEST = ("silent_ms", "tcp_silent_ms", "last_ms", "later_ms")  # the fields of a trial that the table shows
 CLIENTS_MAX = 1_000  # Each has a network device, and with wireguard-go also a process with some threads.
@@ -169,7 +170,7 @@ def tunnel_command(
             click.echo(f"{trial.fault}: silent for {trial.silent_ms:.0f} ms", err=True)
     except ConfigError as problem:
         raise click.UsageError(str(problem)) from None
-    except (TrialError, TimeoutError, NodeFailed) as problem:
+    except (TrialError, WaitFailed, TimeoutError, NodeFailed) as problem:
         problems.append(str(problem))
     except KeyboardInterrupt:
         click.echo("interrupted; nothing is left running", err=True)

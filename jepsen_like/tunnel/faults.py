@@ -80,18 +80,18 @@ class Faults:
             case "outer":
                 plug(site.net, host, "outer", "down")
             case "move" | "rehash":
-                await until("the client can be moved", await site.order_to_move(CLIENT, owner))
+                await until(await site.order_to_move(CLIENT, owner), "the client can be moved")
             case "hang":
                 await self._hang(owner)
             case "end":
                 order = await site.order_for(CLIENT, owner, site.clients[owner].terminate)
-                await until("the session can be ended", order)
+                await until(order, "the session can be ended")
             case "remove":
-                await until("the client can be removed", partial(site.change_clients, {CLIENT: None}))
-                await until("her session ends", self._has_ended)
-                await until("the client can be added", partial(site.change_clients, {CLIENT: self._user.entry}))
+                await until(partial(site.change_clients, {CLIENT: None}), "the client can be removed")
+                await until(self._has_ended, "her session ends")
+                await until(partial(site.change_clients, {CLIENT: self._user.entry}), "the client can be added")
             case "drain":
-                await until("the gateway can be drained", partial(self._drain, owner))
+                await until(partial(self._drain, owner), "the gateway can be drained")
                 process.terminate()
             case "stop" | "rolling":
                 process.terminate()
@@ -141,4 +141,4 @@ class Faults:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 await asyncio.to_thread(process.wait, EXIT_WAIT_S)
         site.heal_network()
-        await until("all gateways are well", site.are_well)
+        await until(site.are_well, "all gateways are well")

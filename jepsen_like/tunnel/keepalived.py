@@ -16,11 +16,12 @@ from pathlib import Path
 
 from jepsen_like.tunnel.traffic import Traffic, longest_gap_ms
 from jepsen_like.tunnel.trials import FLOWING, Trial
-from jepsen_like.tunnel.user import User, plug, udp, wait_until
+from jepsen_like.tunnel.user import User, plug, udp
 from raftstore.local import ChildProcess
 from raftstore.system.programs import which
 from raftstore.testing.devices import make_device
 from raftstore.testing.network import CLIENTS, PORT, SERVER_KEY, SHARED, SIDES, Network
+from raftstore.testing.waiting import wait_until
 
 FAULTS = ("crash", "off")
 INNER = ("10.20.0.99", "fd02::99")  # where the inside host sends what is for clients
@@ -92,7 +93,7 @@ class Host:
 
 
 def run(fault: str) -> Trial:
-    """Break the gateway that serves the client, and wait until another one does. Raises TimeoutError if none does."""
+    """Break the gateway that serves the client, and wait until another one does. Raises WaitFailed if none does."""
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         net = Network(gateways=3)
@@ -101,18 +102,20 @@ def run(fault: str) -> Trial:
         for clients, gateway in zip(CLIENTS, INNER, strict=True):
             net.inside.run("ip", "route", "add", clients, "via", gateway)
         hosts = [Host(net, number, user, directory, stack) for number in (1, 2, 3)]
-        wait_until(lambda: sum(host.has_address() for host in hosts) == 1)
+        wait_until(lambda: sum(host.has_address() for host in hosts) == 1, "one host has the virtual IP")
         user.connect(f"{SHARED[0]}:{PORT}")
         traffic = stack.enter_context(contextlib.closing(Traffic(net, user)))
-        wait_until(lambda: len(traffic.answers) > FLOWING and bool(traffic.tcp_answers))
+        wait_until(lambda: len(traffic.answers) > FLOWING and bool(traffic.tcp_answers), "the traffic flows")
         [broken] = [host for host in hosts if host.has_address()]
         start_s = time.monotonic()
         former = traffic.served[user.addresses[0]].gateway
         broken.break_(fault)
-        wait_until(lambda: traffic.served[user.addresses[0]].gateway != former)
+        wait_until(lambda: traffic.served[user.addresses[0]].gateway != former, "another host serves the client")
         middle_s = time.monotonic()
         enough = len(traffic.answers) + FLOWING
-        wait_until(lambda: len(traffic.answers) > enough and traffic.tcp_answers[-1:] > [middle_s])
+        wait_until(
+            lambda: len(traffic.answers) > enough and traffic.tcp_answers[-1:] > [middle_s], "the traffic flows again"
+        )
         end_s = time.monotonic()
         successor = next(host.name for host in hosts if host is not broken and host.has_address())
         return Trial(

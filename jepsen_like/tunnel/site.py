@@ -71,7 +71,7 @@ class LabSite(Site):
     async def order_for(self, session_id: str, owner: str, operation: Callable[..., Awaitable[Session]]) -> Order:
         """Return what asks for an operation on the session, unless an earlier call has had its effect."""
         api = self.clients[owner]
-        before = await until(f"{session_id} can be read", partial(api.get, session_id))
+        before = await until(partial(api.get, session_id), f"{session_id} can be read")
 
         async def order() -> bool:
             now = await api.get(session_id)

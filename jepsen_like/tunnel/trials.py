@@ -94,9 +94,9 @@ class Laboratory:
                 yield made
 
     async def _begin(self, endpoint: str) -> None:
-        await until("all gateways are well", self.site.are_well)
+        await until(self.site.are_well, "all gateways are well")
         for name, entry in self._entries.items():
-            await until(f"{name} can be added", partial(self.site.change_clients, {name: entry}))
+            await until(partial(self.site.change_clients, {name: entry}), f"{name} can be added")
         self._crowd.connect(self.site.setup.endpoint)
         await asyncio.to_thread(self.user.connect, endpoint)
 
@@ -108,7 +108,7 @@ class Laboratory:
         """
         before = await self._settled()
         wanted = {before.owner} if as_leader else self.site.hosts.keys() - {before.owner}
-        await until(f"{' or '.join(sorted(wanted))} leads", partial(self.site.is_led_by, wanted))
+        await until(partial(self.site.is_led_by, wanted), f"{' or '.join(sorted(wanted))} leads")
         await asyncio.sleep(random.random())  # Otherwise all faults would come at the same moment of a lease.
         begin_s = time.monotonic()
         traffic = self.traffic
@@ -121,30 +121,30 @@ class Laboratory:
 
         if fault == "rolling":
             await self._faults.restart_others(before.owner)
-            await until(f"{before.owner} serves the user", is_back)  # A balancer moves her whenever a gateway goes.
+            await until(is_back, f"{before.owner} serves the user")  # A balancer moves her whenever a gateway goes.
         concerned = [address for address, last in traffic.served.items() if last.gateway == former]
         last_ms = None
         start_s = time.monotonic()
         await self._faults.inject(fault, before.owner)
         if fault in self.site.concern_one:
-            await until("the user's session has another epoch", partial(self._served, than=before.epoch))
+            await until(partial(self._served, than=before.epoch), "the user's session has another epoch")
         else:
 
             async def have_left() -> bool:
                 return all(traffic.served[address].gateway != former for address in concerned)
 
-            await until(f"other gateways than {before.owner} serve its clients", have_left)
+            await until(have_left, f"other gateways than {before.owner} serve its clients")
             last_s = max(traffic.served[address].since_s for address in concerned)
             last_ms = round(1000 * (last_s - start_s), 1)
         await self._flows()
         middle_s = time.monotonic()
-        successor = await until("a gateway carries the user", self._carrier)
+        successor = await until(self._carrier, "a gateway carries the user")
         await self._faults.heal(before.owner)
         self._healed_s = time.monotonic()
         await self._flows()
         end_s = time.monotonic()
         last_packet = len(traffic.arrived)
-        after = await until("the user has one gateway", self._served)
+        after = await until(self._served, "the user has one gateway")
         problems = overlaps_in_words(self.watch.carriers.overlaps[self._known_overlaps :])
         self._known_overlaps = len(self.watch.carriers.overlaps)
         moved = moves([gateway for _, gateway in traffic.arrived[first_packet:last_packet]])
@@ -170,9 +170,9 @@ class Laboratory:
         One that was cut off takes that for an outage of the cluster, and waits before it takes over from another one.
         """
         await asyncio.sleep(self._healed_s + WAIT_MAX_MS / 1_000 - time.monotonic())
-        await until("all gateways stay well", partial(self.site.are_well, WELL_FOR_MS))
+        await until(partial(self.site.are_well, WELL_FOR_MS), "all gateways stay well")
         await self._flows()
-        return await until("the user has one gateway", self._served)
+        return await until(self._served, "the user has one gateway")
 
     async def _carrier(self) -> str:
         return " and ".join(sorted(self.watch.carriers.of(CLIENT)))
@@ -195,7 +195,7 @@ class Laboratory:
             is_heard = len(traffic.answers) >= enough and traffic.tcp_answers[-1:] > [traffic.answers[enough - 1]]
             return is_heard and all(traffic.served[a].at_s > now_s for a in traffic.addresses)
 
-        await until("packets of all clients pass", have_come)
+        await until(have_come, "packets of all clients pass")
 
 
 def overlaps_in_words(overlaps: Iterable[tuple[str, str, str]]) -> list[str]:

@@ -10,7 +10,6 @@ import socket
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
 from typing import Any
 
 from jepsen_like.cluster.namespaces import why_no_namespaces
@@ -18,6 +17,7 @@ from raftstore.system.programs import which
 from raftstore.testing.devices import make_device, why_no_tunnel
 from raftstore.testing.namespace import Namespace
 from raftstore.testing.network import CLIENTS, INNER_NETWORKS, INSIDE, PORT, SERVER_KEY, SHARED, Network
+from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients import entry as clients
 
 SERVER = clients.public_key(SERVER_KEY)  # what all clients expect of their gateway
@@ -80,7 +80,7 @@ class User:
                     far.sendto(said, sender)
                 return question in [said for said, _ in received(near)]
 
-            wait_until(is_answered)
+            wait_until(is_answered, "the inside host answers", within_s=ARRIVES_S)
 
     def roam(self) -> None:
         """Send from another port, as after a change of the network. Nothing answers at the former one any more."""
@@ -219,11 +219,3 @@ def received(receiver: socket.socket) -> list[tuple[bytes, Any]]:
     while select.select([receiver], [], [], 0 if found else 0.01)[0]:
         found.append(receiver.recvfrom(2000))
     return found
-
-
-def wait_until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + ARRIVES_S
-    while not condition():
-        if time.monotonic() > deadline:
-            raise TimeoutError("this never becomes true")
-        time.sleep(0.01)

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from raftstore.errors import RaftstoreError
+from raftstore.testing import waiting
 
 T = TypeVar("T")
 
@@ -19,14 +18,9 @@ class TrialError(Exception):
     """Something that must happen did not happen in time. The message says what."""
 
 
-async def until(what: str, ask: Callable[[], Awaitable[T | None]]) -> T:
+async def until(ask: Callable[[], Awaitable[T | None]], what: str, error: Callable[[str], Exception] = TrialError) -> T:
     """Ask until the answer is not false, and return it. A refusal or an error of the cluster is no answer."""
     try:
-        async with asyncio.timeout(PATIENCE_S):
-            while True:
-                with contextlib.suppress(RaftstoreError):
-                    if answer := await ask():
-                        return answer
-                await asyncio.sleep(POLL_S)
-    except TimeoutError:
-        raise TrialError(f"this did not happen within {PATIENCE_S:g} seconds: {what}") from None
+        return await waiting.until(ask, within_s=PATIENCE_S, poll_s=POLL_S, forgiven=(RaftstoreError,))
+    except (waiting.WaitFailed, TimeoutError):
+        raise error(f"this did not happen within {PATIENCE_S:g} seconds: {what}") from None

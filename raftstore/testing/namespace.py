@@ -6,9 +6,9 @@ or root inside `unshare --user --map-root-user --net`.
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import os
-import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -16,10 +16,12 @@ from typing import TypeVar
 
 from raftstore.local import ChildProcess, kill_all
 from raftstore.system.programs import CommandError, run
+from raftstore.testing.waiting import WaitFailed, wait_until
 
 T = TypeVar("T")
 
 READY_WAIT_S = 5.0
+READY_POLL_S = 0.002
 _CLONE_FS = 0x200
 # Each host has gates of its own, and names of its own for the devices of `wireguard-go`. Not every root may mount that.
 _MOUNTS = "mount -t bpf bpf /sys/fs/bpf; cd /run; mkdir -p wireguard; mount -t tmpfs tmpfs wireguard"
@@ -27,12 +29,12 @@ _MOUNTS = "mount -t bpf bpf /sys/fs/bpf; cd /run; mkdir -p wireguard; mount -t t
 
 def wait_started(process: ChildProcess, is_ready: Callable[[], bool], problem: str) -> None:
     """Return when the process is ready. If it ends before or takes too long, raise CommandError with this problem."""
-    deadline = time.monotonic() + READY_WAIT_S
-    while not is_ready():
-        if not process.is_running or time.monotonic() > deadline:
-            process.kill()
-            raise CommandError(problem)
-        time.sleep(0.002)
+    with contextlib.suppress(WaitFailed):
+        wait_until(lambda: is_ready() or not process.is_running, within_s=READY_WAIT_S, poll_s=READY_POLL_S)
+        if process.is_running:
+            return
+    process.kill()
+    raise CommandError(problem)
 
 
 class Namespace(ChildProcess):

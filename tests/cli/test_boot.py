@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import configparser
+import contextlib
 import sys
 import time
 from collections.abc import Iterator
@@ -12,7 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from jepsen_like.tunnel.user import wait_until
 from raftstore import Binding, Node, local
 from raftstore.errors import TransportError
 from raftstore.local import CONFIG_NAME, LocalProcesses, free_ports, python_environment
@@ -22,6 +22,7 @@ from raftstore.system import programs
 from raftstore.system.programs import which
 from raftstore.testing.devices import make_device, why_no_tunnel
 from raftstore.testing.namespace import Namespace
+from raftstore.testing.waiting import WaitFailed, wait_until
 from raftstore.wireguard.clients.entry import new_key
 
 UNIT = Path(__file__).parents[2] / "deploy" / "raftstore@.service"
@@ -43,10 +44,12 @@ class Machine(LocalProcesses):
         self.processes["vpn-1"] = local.ChildProcess(command, log=self._log_path("vpn-1"), env=python_environment())
 
     def logs(self, text: str, times: int = 1) -> None:
-        deadline = time.monotonic() + WAIT_S
-        while self.log("vpn-1").count(text) < times:
-            assert self.processes["vpn-1"].is_running and time.monotonic() < deadline, self.log("vpn-1")
-            time.sleep(0.02)
+        def has_logged() -> bool:
+            return self.log("vpn-1").count(text) >= times
+
+        with contextlib.suppress(WaitFailed):
+            wait_until(lambda: has_logged() or not self.running(), within_s=WAIT_S)
+        assert has_logged(), self.log("vpn-1")
 
     def exit_status(self) -> int:
         return self.processes["vpn-1"].wait(WAIT_S)

@@ -30,6 +30,7 @@ from raftstore.service.process import LATE_POLLS, _notify_when_ready, serve
 from raftstore.store.storage.store import Store
 from raftstore.store.transport.tls import TlsFiles, check_files
 from raftstore.system.disk import OsDisk
+from raftstore.testing.waiting import until
 from tests.support.effort import SMALL_LOG
 from tests.support.fake_cluster import cli
 
@@ -208,12 +209,12 @@ def one_node(directory: Path) -> ClusterConfig:
 
 async def begin(client: Client) -> None:
     """Begin the cluster as soon as the node answers."""
-    while True:
-        try:
-            await client.bootstrap()
-            return
-        except Unreachable:
-            await asyncio.sleep(0.01)
+
+    async def has_begun() -> bool:
+        await client.bootstrap()
+        return True
+
+    await until(has_begun, "the node answers", forgiven=(Unreachable,))
 
 
 async def run_for_a_while(config: ClusterConfig) -> list[str]:

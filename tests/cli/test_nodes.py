@@ -18,11 +18,11 @@ from raftstore.config import Address, ApiEndpoint, ClusterConfig
 from raftstore.store.transport.certs import issue_node
 from raftstore.store.transport.tls import server_context
 from raftstore.system.times import format_timestamp
+from raftstore.testing.waiting import until
 from raftstore.types import OpId
 from tests.support.fake_cluster import CONFIG, cli
 from tests.support.fake_node import FakeNode
 from tests.support.serving import Api, Pki
-from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from tests.support.fake_cluster import FakeCluster

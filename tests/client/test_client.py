@@ -15,10 +15,10 @@ from raftstore.client.reading import placed_from, session_from
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
 from raftstore.session_ops import PROMISE_MS
 from raftstore.store.admin import nodes
+from raftstore.testing.waiting import until
 from raftstore.types import Binding, OpId, Reason, Session, SessionState, Table
 from tests.support.fake_node import FakeNode
 from tests.support.serving import serving
-from tests.support.waiting import until
 
 BINDING = Binding("t1", "udp", "198.51.100.7:51820")
 

@@ -25,7 +25,7 @@ from raftstore.local import free_ports, temporary_directory, write_cluster
 from raftstore.store.storage.identity import Identity, write_identity
 from raftstore.store.transport.certs import LEAF_LIFE, Issued, issue_node
 from raftstore.system.disk import OsDisk
-from tests.support.waiting import until
+from raftstore.testing.waiting import until
 
 
 @pytest.fixture

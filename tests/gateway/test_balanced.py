@@ -7,8 +7,8 @@ import contextlib
 
 from raftstore.gateway import NOWHERE, balanced
 from raftstore.gateway.balanced import Balanced, Heard
+from raftstore.testing.waiting import until
 from tests.support.data_path import carrier, change, drain, gateways, names_for, serve
-from tests.support.waiting import until
 
 HOME = "198.51.100.7:1"  # from where the data path of the tests hears a new client
 AWAY = "198.51.100.8:1"

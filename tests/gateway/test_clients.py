@@ -12,6 +12,7 @@ import pytest
 from raftstore import Binding, Reason, SessionState, Unavailable, local_cluster
 from raftstore.gateway import ASLEEP, NOWHERE, health, installed, node_view, parts, reconciler
 from raftstore.store.node import dispatch
+from raftstore.testing.waiting import until
 from tests.support.data_path import (
     PATIENCE_S,
     TIMING,
@@ -27,7 +28,6 @@ from tests.support.data_path import (
     serve,
     until_session,
 )
-from tests.support.waiting import until
 
 # --- the life of a client --------------------------------------------------------------------------------------------
 

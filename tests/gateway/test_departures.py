@@ -7,8 +7,8 @@ from random import Random
 
 from raftstore.gateway.api import parts_of
 from raftstore.gateway.departures import Departures
+from raftstore.testing.waiting import until
 from tests.support.data_path import change, gateways, serve
-from tests.support.waiting import until
 
 
 def test_a_look_is_cleared_exactly_when_all_that_it_and_earlier_ones_found_have_left() -> None:

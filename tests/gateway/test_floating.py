@@ -13,6 +13,7 @@ from raftstore.gateway.floating import Floating
 from raftstore.gateway_names import ADDRESS
 from raftstore.manage.health.remarks import remarks
 from raftstore.manage.health.verdict import Condition, verdict
+from raftstore.testing.waiting import until
 from tests.support.data_path import (
     PATIENCE_S,
     POLL_S,
@@ -25,7 +26,6 @@ from tests.support.data_path import (
     gateways,
     serve,
 )
-from tests.support.waiting import until
 
 NAMES = [f"c{i}" for i in range(8)]
 

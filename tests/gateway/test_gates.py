@@ -14,6 +14,7 @@ from raftstore.gate import FOR_GOOD, Gate, GateError
 from raftstore.gateway import NOWHERE, lifecycle
 from raftstore.store.node import dispatch
 from raftstore.store.node.gateway_reports import GatewayReport
+from raftstore.testing.waiting import until
 from tests.support.data_path import (
     TIMING,
     DataPath,
@@ -30,7 +31,6 @@ from tests.support.data_path import (
     remove_member,
     serve,
 )
-from tests.support.waiting import until
 
 
 def test_the_gate_stays_as_it_is_while_a_stranger_is_in_the_data_path() -> None:

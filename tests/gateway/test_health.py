@@ -10,8 +10,8 @@ from raftstore import local_cluster
 from raftstore.gateway import guard, health
 from raftstore.manage.health.verdict import verdict
 from raftstore.manage.views import rows
+from raftstore.testing.waiting import until
 from tests.support.data_path import TIMING, DataPath, gateways
-from tests.support.waiting import until
 
 
 def test_a_warning_is_shown_and_logged_once_and_the_gateway_stays_ready(caplog: pytest.LogCaptureFixture) -> None:

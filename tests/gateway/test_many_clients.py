@@ -11,8 +11,8 @@ from raftstore.gateway import agenda, guard, repairs
 from raftstore.gateway.agenda import SWEEP_ROUNDS_MAX, Agenda
 from raftstore.gateway.repairs import Repairs
 from raftstore.store.ownership import table_journal
+from raftstore.testing.waiting import until
 from tests.support.data_path import change, end, gateways, serve
-from tests.support.waiting import until
 
 CLIENTS = [f"c{i}" for i in range(10_000)]
 

@@ -9,8 +9,8 @@ import pytest
 from raftstore import Node, Reason, Unavailable, local_cluster
 from raftstore.gateway import NOWHERE, node_view
 from raftstore.store.core import proposals
+from raftstore.testing.waiting import until
 from tests.support.data_path import carrier, cut_off, gateways, is_well, names_for, order_failover, serve, until_session
-from tests.support.waiting import until
 
 
 async def fill_disk(node: Node) -> None:

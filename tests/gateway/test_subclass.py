@@ -6,8 +6,8 @@ import asyncio
 from unittest.mock import MagicMock
 
 from raftstore import Gateway, local_cluster
+from raftstore.testing.waiting import until
 from tests.support.data_path import TIMING, DataPath, serve
-from tests.support.waiting import until
 
 # Names that come to mind for a gateway's own state, and so to the authors of subclasses too.
 TEMPTING = """

@@ -9,8 +9,8 @@ import pytest
 from raftstore import Gateway, InvalidArgument, local_cluster
 from raftstore.gate import GateError
 from raftstore.gateway import UserSpaceGate
+from raftstore.testing.waiting import until
 from tests.support.data_path import TIMING, change, cut_off
-from tests.support.waiting import until
 
 
 class InProcess(Gateway):

@@ -9,9 +9,9 @@ import pytest
 
 from raftstore import InvalidArgument, Node, Reason, Rejected, local_cluster
 from raftstore.store.node.gateway_reports import GATEWAYS, GatewayReport
+from raftstore.testing.waiting import until
 from tests.hook.test_hook import PHONE, Vpn
 from tests.support.data_path import end, gateways, order_failover, serve, write_reserved
-from tests.support.waiting import until
 
 PATIENCE_MS = 20_000
 TIMING = {"lease_ttl_ms": 1_200}

@@ -18,8 +18,8 @@ from raftstore.gateway import hook, node_view
 from raftstore.hook import GatedPlace, Hook, HookError
 from raftstore.store.node import dispatch
 from raftstore.store.node.gateway_reports import GatewayReport
+from raftstore.testing.waiting import until
 from tests.support.data_path import TIMING, FakeGate, end, now, remove_member, write_reserved
-from tests.support.waiting import until
 
 PHONE = Binding("t1", "udp", "198.51.100.7:1194")
 SCRIPT = """#!/bin/sh

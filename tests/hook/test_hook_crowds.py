@@ -15,10 +15,10 @@ from raftstore import Node, SessionState, local_cluster
 from raftstore.gateway import hook, hook_program, node_view
 from raftstore.hook import PROGRAMS_AT_ONCE, GatedPlace, Hook
 from raftstore.store.node import dispatch
+from raftstore.testing.waiting import until
 from tests.gateway.test_overload import fill_disk
 from tests.hook.test_hook import PHONE, TestGate
 from tests.support.data_path import cut_off, end, now, order_failover
-from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 VPNS: dict[str, Vpn] = {}

@@ -14,12 +14,13 @@ from pathlib import Path
 import pytest
 
 from jepsen_like.cluster.namespaces import why_no_namespaces
-from jepsen_like.tunnel.user import udp, wait_until
+from jepsen_like.tunnel.user import udp
 from jepsen_like.tunnel.waiting import until
 from raftstore import SessionState, local
 from raftstore.local import CONFIG_NAME, ChildProcess, LocalProcesses, default_ids, python_environment
 from raftstore.system.programs import run, which
 from raftstore.testing.network import PEER_PORT, SIDES, Namespace, Network
+from raftstore.testing.waiting import wait_until
 
 SCRIPTS = Path(__file__).parents[2] / "examples" / "openvpn"
 GUIDE = Path(__file__).parents[2] / "docs" / "hook.md"
@@ -122,11 +123,11 @@ def test_a_client_of_openvpn_is_moved_and_survives_the_death_of_its_node() -> No
 
         remotes = "".join(f"remote {SIDES['outer'][0]}.{number}\n" for number in (1, 2, 3))
         site.openvpn(site.net.near, "alice", "server", CLIENT + remotes)
-        await until("vpn-1 serves the client", lambda: is_served_by("vpn-1"))
-        await until("the client can be moved", move)
-        await until("vpn-2 serves the client", lambda: is_served_by("vpn-2"))
+        await until(lambda: is_served_by("vpn-1"), "vpn-1 serves the client")
+        await until(move, "the client can be moved")
+        await until(lambda: is_served_by("vpn-2"), "vpn-2 serves the client")
         site.kill("vpn-2")
-        await until("vpn-3 serves the client", lambda: is_served_by("vpn-3"))
+        await until(lambda: is_served_by("vpn-3"), "vpn-3 serves the client")
         assert await site.clients["vpn-3"].owns("alice")
         assert [name for name, _ in itertools.groupby(heard[number] for number in sorted(heard))] == list(site.hosts)
 
@@ -140,9 +141,9 @@ def test_a_client_of_openvpn_is_moved_and_survives_the_death_of_its_node() -> No
         site.net.near.run("ip", "-4", "address", "flush", "dev", "outer")
         last_from_old_address = next(numbers)
         site.net.near.run("ip", "address", "add", f"{SIDES['outer'][0]}.202/16", "dev", "outer")
-        await until("the client is served at its new address", is_heard_again)
+        await until(is_heard_again, "the client is served at its new address")
         os.kill(site.net.near.processes[-1].pid, signal.SIGTERM)
-        await until("the client that has left is detached", is_detached)
+        await until(is_detached, "the client that has left is detached")
 
         site.directory.chmod(0o755)
         ask = f"cd {site.directory}; (echo version; sleep 0.3) | $@ nc -N -U vpn-3.openvpn || true"

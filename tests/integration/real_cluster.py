@@ -24,7 +24,7 @@ from raftstore.local import LocalProcesses, loopback_nodes, write_config
 from raftstore.store.audit.lines import parse_line
 from raftstore.store.audit.read import list_files
 from raftstore.store.audit.verify import VerifyReport, compare, verify_files
-from tests.integration.real_waiting import WAIT_S, until
+from tests.integration.real_waiting import WAIT_S, showing, until
 from tests.support import prepared
 from tests.support.effort import SMALL_STORAGE
 
@@ -142,7 +142,7 @@ class RealCluster(LocalProcesses):
     async def _heal_links(self) -> None:
         async with self.connect() as clients:
             for node_id in self.node_ids:
-                await until(f"{node_id} answers", clients[node_id].status, told=lambda n=node_id: self.log(n))
+                await until(clients[node_id].status, f"{node_id} answers", error=showing(lambda n=node_id: self.log(n)))
                 await clients[node_id].isolate([])
         await self.wait_ready(*self.node_ids)
 
@@ -171,7 +171,7 @@ class RealCluster(LocalProcesses):
                 return None
             return reports
 
-        reports: list[VerifyReport] = await until("the audit files hold every event", settled, poll_s=VERIFY_EVERY_S)
+        reports: list[VerifyReport] = await until(settled, "the audit files hold every event", poll_s=VERIFY_EVERY_S)
         assert [r.problems for r in reports] == [[]] * len(reports)
         assert compare(reports) == []
         return reports

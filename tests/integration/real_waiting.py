@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import time
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 from raftstore.client import Client, NoAnswer, Unreachable
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
+from raftstore.testing import waiting
 from raftstore.types import Binding, Reason, Session
 
 WAIT_S = 30.0  # This is generous, because the machine may be busy.
 POLL_S = 0.05
 LOG_SHOWN_CHARS = 3_000
+
+# Real nodes may be away or refuse while a test waits.
+until = partial(waiting.until, within_s=WAIT_S, poll_s=POLL_S, forgiven=(Unreachable, NoAnswer, Unavailable))
+
+
+def showing(read_log: Callable[[], str]) -> Callable[[str], Exception]:
+    """Return an `error` for `until` that adds the end of a log to the message."""
+    return lambda message: waiting.WaitFailed(f"{message}\n{read_log()[-LOG_SHOWN_CHARS:]}")
 
 
 def binding(name: str = "t1") -> Binding:
@@ -22,29 +30,10 @@ def binding(name: str = "t1") -> Binding:
     return Binding(name, "udp", "198.51.100.7:51820")
 
 
-async def until(
-    what: str,
-    check: Callable[[], Awaitable[Any]],
-    *,
-    told: Callable[[], str] = str,
-    wait_s: float = WAIT_S,
-    poll_s: float = POLL_S,
-) -> Any:
-    """Repeat `check` until its answer is true, and return it. Nodes may be away or refuse meanwhile."""
-    deadline = time.monotonic() + wait_s
-    while time.monotonic() < deadline:
-        with contextlib.suppress(Unreachable, NoAnswer, Unavailable):
-            found = await check()
-            if found:
-                return found
-        await asyncio.sleep(poll_s)
-    raise AssertionError(f"waited {wait_s:g} s in vain: {what}\n{told()[-LOG_SHOWN_CHARS:]}")
-
-
 async def created(client: Client, session_id: str, **arguments: Any) -> Session:
     """Create a session with a binding as soon as the node can do it."""
     session: Session = await until(
-        f"{session_id} is created", lambda: client.create(session_id, binding=binding(), **arguments)
+        lambda: client.create(session_id, binding=binding(), **arguments), f"{session_id} is created"
     )
     return session
 
@@ -64,7 +53,7 @@ async def failed_over(client: Client, session: Session, name: str = "t2") -> tup
             refusals += 1
             return None
 
-    taken: Session = await until(f"failover of {session.session_id}", once)
+    taken: Session = await until(once, f"failover of {session.session_id}")
     return taken, refusals
 
 

@@ -115,7 +115,7 @@ class Storm:
         async def done():
             return await self.nodes[node_id].isolate(peers)
 
-        await until(f"{node_id} is cut off from {peers}", done)
+        await until(done, f"{node_id} is cut off from {peers}")
 
     async def faults(self):
         """Cause some faults, one after the other."""
@@ -135,7 +135,7 @@ class Storm:
         try:
             await work
             await self.cluster.wait_ready(*self.cluster.node_ids)
-            await until("watchers and callers have done enough", watched)
+            await until(watched, "watchers and callers have done enough")
         finally:
             # Stop callers and watchers after a failure too. A cancellation may not reach a watcher inside `wait_for`.
             self.over = True

@@ -28,7 +28,7 @@ def test_a_session_lives_through_every_transition_at_the_nodes_that_own_it(clust
                 seen = await nodes["vpn-3"].get("life")
                 return seen if seen.state is SessionState.RECOVERING else None
 
-            s = await until("vpn-2 resumes", resumed)
+            s = await until(resumed, "vpn-2 resumes")
             assert (s.owner, s.epoch, s.state_version) == ("vpn-2", 2, 7)
             s = await nodes["vpn-2"].reattach("life", expected_version=7, binding=binding("t3"))
             assert await nodes["vpn-2"].owns("life", epoch=2)
@@ -76,7 +76,7 @@ def test_a_failover_from_a_live_owner_is_refused(cluster):
             async def written():
                 return len(cluster.audit_events("vpn-3", "alive")) == 2
 
-            await until("both events are in the files", written)
+            await until(written, "both events are in the files")
             assert cluster.audit_events("vpn-3", "alive")[1]["reason"] == "OWNER_STILL_LIVE"
 
     asyncio.run(main())
@@ -196,7 +196,7 @@ def test_the_command_line_says_what_happened_by_exit_status(cluster):
             status = await cluster.cli("status", "-o", "json")
             return json.loads(status.stdout)["nodes"] if status.returncode == 0 else None
 
-        nodes = await until("status finds a majority", healthy)  # The leader may just have changed.
+        nodes = await until(healthy, "status finds a majority")  # The leader may just have changed.
         assert [n["node"] for n in nodes] == cluster.node_ids
         assert [n["role"] for n in nodes].count("leader") == 1 and all(n["quorum"] for n in nodes)
 
@@ -217,7 +217,7 @@ def test_a_drained_node_has_no_session_and_takes_none(cluster):
                 seen = [await nodes["vpn-1"].get(n) for n in names]
                 return all(s.owner != "vpn-3" and s.state is SessionState.RECOVERING for s in seen)
 
-            await until("the others resume", taken_up)
+            await until(taken_up, "the others resume")
             refused = await cluster.cli("session", "create", "too-late", "--node", "vpn-3")
             assert refused.returncode == 4 and "NODE_DRAINING" in refused.stderr, refused
             assert await nodes["vpn-3"].list_sessions(owner="vpn-3", state=SessionState.ATTACHED) == []

@@ -19,7 +19,7 @@ from aiohttp import web
 import raftstore
 from raftstore.local import free_ports
 from raftstore.routing import mint
-from tests.integration.real_waiting import until
+from tests.integration.real_waiting import showing, until
 
 DOCS = Path(__file__).parents[2] / "docs" / "routing.md"
 # Not every user has these directories in PATH.
@@ -172,7 +172,7 @@ async def balancer(program: str, directory: Path, weights: dict[str, int]) -> As
                 assert process.returncode is None, log_path.read_text()
                 return await running.answers()
 
-            await until(f"{program} answers", answers, told=log_path.read_text)
+            await until(answers, f"{program} answers", error=showing(log_path.read_text))
             yield running
         finally:
             await stopped(process)

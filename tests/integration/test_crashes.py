@@ -43,7 +43,7 @@ class Load:
             return self.total >= ACKNOWLEDGED_MIN
 
         try:
-            await until("enough is acknowledged", enough)
+            await until(enough, "enough is acknowledged")
             cut()
             await asyncio.wait_for(asyncio.gather(*callers), 20)
         finally:
@@ -90,14 +90,14 @@ def test_a_node_that_lost_its_disk_has_no_vote_until_it_has_caught_up(cluster):
                 peers = {row["node"]: row for row in (await nodes["vpn-2"].status())["peers"]}
                 return peers["vpn-3"]["connected"] and (await nodes["vpn-3"].status())["role"] in NO_VOTE
 
-            await until("vpn-3 has no vote and is connected to vpn-2", empty_node_is_up)
+            await until(empty_node_is_up, "vpn-3 has no vote and is connected to vpn-2")
 
             async def lease_is_over():
                 status = await nodes["vpn-2"].status()
                 assert not (status["ready"] and status["lease_remaining_ms"] == 0)
                 return status["lease_remaining_ms"] == 0 and not status["quorum"]
 
-            await until("vpn-2 has found no majority for a whole lease", lease_is_over)
+            await until(lease_is_over, "vpn-2 has found no majority for a whole lease")
             assert (await nodes["vpn-3"].status())["role"] in NO_VOTE
             cluster.thaw("vpn-1")
             await cluster.wait_ready(*cluster.node_ids)
@@ -105,7 +105,7 @@ def test_a_node_that_lost_its_disk_has_no_vote_until_it_has_caught_up(cluster):
             async def votes():
                 return (await nodes["vpn-3"].status())["role"] in ("follower", "leader")
 
-            await until("vpn-3 is a voter again", votes)
+            await until(votes, "vpn-3 is a voter again")
             assert (await nodes["vpn-3"].get("during-the-loss")).owner == "vpn-2"
             cluster.kill("vpn-1")
             # Two of three nodes run, and vpn-3 is one of them, so its vote counts.

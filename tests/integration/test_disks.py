@@ -1,9 +1,11 @@
 """If the disk of a running node fails or fills up, this node stops serving and says why. The others continue."""
 
 import asyncio
+import contextlib
 import resource
 
 from raftstore.errors import RaftstoreError
+from raftstore.local import NodeFailed
 from tests.integration.real_waiting import binding, created, outcome_of, until
 
 FILE_BYTES_MAX = 65_536  # If a file would get larger, the write fails, as on a full disk.
@@ -20,13 +22,16 @@ def test_a_node_that_cannot_write_its_log_stops_and_the_others_go_on(cluster):
             resource.prlimit(cluster.pid(victim), resource.RLIMIT_FSIZE, (FILE_BYTES_MAX, FILE_BYTES_MAX))
             acknowledged = 0
             remote = binding("t" * 128)._replace(remote="r" * 128)
-            try:
+
+            async def one_more():
+                if victim not in cluster.running():
+                    raise NodeFailed(f"{victim} has ended")
+                return await nodes[victim].create(f"disk-{acknowledged}", binding=remote)
+
+            with contextlib.suppress(RaftstoreError):  # The disk is full, and the node has stopped.
                 while acknowledged < 10_000:
-                    name = f"disk-{acknowledged}"
-                    await until("one more", lambda n=name: nodes[victim].create(n, binding=remote), wait_s=2)
+                    await until(one_more, "one more session is created")
                     acknowledged += 1
-            except (RaftstoreError, AssertionError):
-                pass  # The disk is full, and the node has stopped.
             assert await asyncio.to_thread(cluster.wait_exit, victim) == 1
             said = cluster.log(victim)
             assert "STORAGE_FAILED" in said and "Traceback" not in said, said
@@ -65,7 +70,7 @@ def test_a_node_whose_disk_is_nearly_full_refuses_and_does_not_lead(cluster):
                 status = await nodes[short].status()
                 return status["quorum"] and "disk space is short" in str(status["not_ready"])
 
-            await until("the node is short of space", refuses)
+            await until(refuses, "the node is short of space")
             refused, _ = await outcome_of(nodes[short].create("no-room", binding=binding()))
             assert refused == "OVERLOADED"
             await created(nodes["vpn-1"], "room-here")

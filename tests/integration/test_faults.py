@@ -16,7 +16,7 @@ async def no_quorum(client):
     async def noticed():
         return not (await client.status())["quorum"]
 
-    await until("the loss of the quorum is noticed", noticed)
+    await until(noticed, "the loss of the quorum is noticed")
 
 
 def test_the_sessions_of_a_stopped_node_can_be_taken_at_once(cluster):
@@ -64,7 +64,7 @@ def test_a_minority_refuses_at_once_and_owns_nothing_after_its_lease(cluster):
             async def fenced():
                 return not await nodes[alone].owns("islander")
 
-            await until("the lease runs out", fenced)
+            await until(fenced, "the lease runs out")
             assert (await nodes[alone].status())["lease_remaining_ms"] == 0
             by_hand, drain, status = await asyncio.gather(
                 cluster.cli("session", "detach", "islander", "--expected-version", "1", "--node", alone, "-o", "json"),
@@ -108,7 +108,7 @@ def test_the_outcome_of_an_unanswered_operation_can_be_asked_for_later(cluster):
                 fate = await nodes[leader].outcome(op_id)
                 return fate if fate["outcome"] != "unknown" else None
 
-            fate = await until("the fate of the op is decided", decided)
+            fate = await until(decided, "the fate of the op is decided")
 
             async def as_told():
                 seen = await nodes[others[0]].get("limbo")
@@ -116,7 +116,7 @@ def test_the_outcome_of_an_unanswered_operation_can_be_asked_for_later(cluster):
                     return (seen.state_version, seen.state, seen.reason) == (3, SessionState.RECOVERING, "LATE_COMMIT")
                 return (seen.state_version, fate["reason"]) == (1, "REQUEST_EXPIRED")
 
-            await until(f"the session is as it was told: {fate}", as_told)
+            await until(as_told, f"the session is as it was told: {fate}")
 
     asyncio.run(main())
 
@@ -195,7 +195,7 @@ def test_a_node_restarted_while_cut_off_refuses_until_it_is_healed(cluster):
                 name, _ = await outcome_of(nodes["vpn-3"].create("from-the-island", binding=binding()))
                 return name == "NO_QUORUM"
 
-            await until("vpn-3 is up and refuses", refuses)
+            await until(refuses, "vpn-3 is up and refuses")
             async with http.get("/livez") as live, http.get("/readyz?verbose") as ready:
                 assert (live.status, ready.status) == (200, 503), (await live.text(), await ready.text())
                 assert "[-]quorum" in await ready.text()

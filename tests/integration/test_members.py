@@ -42,7 +42,7 @@ async def has_votes(cluster, *node_ids):
             found = await client.cluster_map()
             return found is not None and found.seats.keys() == set(node_ids)
 
-        await until(f"{node_ids} have the votes", voting)
+        await until(voting, f"{node_ids} have the votes")
     shown = json.loads(await typed(cluster, "member", "list", "-o", "json"))
     assert {m["node_id"] for m in shown["members"] if int(m["store_id"], 16)} == set(node_ids)
 
@@ -115,7 +115,7 @@ def test_a_disk_is_replaced_without_a_command(own):
         async def votes():
             return (await nodes["vpn-3"].status())["role"] != "learner"
 
-        await until("vpn-3 votes again", votes)
+        await until(votes, "vpn-3 votes again")
         own.kill("vpn-2")
         await created(nodes["vpn-3"], "without-vpn-2")
         own.start("vpn-2")

@@ -63,7 +63,7 @@ async def all_vote(cluster: LocalProcesses) -> None:
         now = await cluster.clients["vpn-1"].cluster_map()
         return now is not None and len(now.seats) == 3
 
-    await until("all nodes have a vote", all_seated)
+    await until(all_seated, "all nodes have a vote")
 
 
 def test_one_survivor_goes_on_and_the_others_come_back(cluster):
@@ -138,8 +138,8 @@ def test_a_backup_restored_on_every_node_begins_no_second_cluster(cluster):
                 )
 
             cluster.start(*cluster.node_ids)
-            await until("all nodes refuse each other", all_refuse)
-            await until("all nodes wait for each other", all_wait)
+            await until(all_refuse, "all nodes refuse each other")
+            await until(all_wait, "all nodes wait for each other")
             assert not any(said(node_id, "is the leader") for node_id in cluster.node_ids)
             lose(cluster, "vpn-1", "vpn-3")
             cluster.start("vpn-1", "vpn-3")

@@ -6,8 +6,8 @@ import json
 from raftstore import Binding, Node
 from raftstore.config import ClusterConfig
 from raftstore.local import free_ports
+from raftstore.testing.waiting import until
 from tests.support.fake_cluster import cli
-from tests.support.waiting import until
 
 
 def test_commands_find_the_owner_and_say_when_it_is_gone(tmp_path):

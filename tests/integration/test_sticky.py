@@ -41,7 +41,7 @@ async def reattached_as_soon_as_possible(client: Client, session: Session) -> Se
             assert refusal.reason in (Reason.OWNER_STILL_LIVE, Reason.VERSION_MISMATCH), refusal
             return None
 
-    again: Session = await until(f"{session.session_id} is reattached", once)
+    again: Session = await until(once, f"{session.session_id} is reattached")
     return again
 
 
@@ -151,7 +151,7 @@ def test_a_drained_node_is_empty_when_its_sessions_have_ended(cluster: RealClust
             async def is_empty() -> bool:
                 return (await node.status())["drain"]["remaining"] == 0
 
-            await until("vpn-3 is empty", is_empty)
+            await until(is_empty, "vpn-3 is empty")
             assert (await node.get(session.session_id)).reason == "DRAIN"
 
     asyncio.run(ended())

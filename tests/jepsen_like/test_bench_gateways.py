@@ -12,7 +12,7 @@ from rich.console import Console
 from jepsen_like.bench.command import bench_command
 from jepsen_like.bench.trials import gateway_findings, gateway_site, gateways
 from jepsen_like.tunnel.user import why_no_laboratory
-from tests.support.waiting import BUSY_TIMING
+from tests.support.effort import BUSY_TIMING
 
 
 def run(trial, directory):

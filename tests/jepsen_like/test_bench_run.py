@@ -9,7 +9,6 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -22,6 +21,7 @@ from jepsen_like.bench.peers import PEERS
 from jepsen_like.bench.plan import Case, Plan
 from jepsen_like.cli import main
 from raftstore.local import python_environment
+from raftstore.testing.waiting import wait_until
 
 SECONDS = 0.05
 INTERRUPT_WAIT_S = 30
@@ -169,13 +169,12 @@ def test_a_trial_that_is_ended_leaves_no_stopped_node(short_directory: Path, tmp
 
 def wait_stopped(directory: Path) -> int:
     """Wait until processes of a directory are stopped, and return how many."""
-    end = time.monotonic() + INTERRUPT_WAIT_S
-    while time.monotonic() < end:
+
+    def count_if_several() -> int:
         states = [Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] for pid in pids_of(directory)]
-        if states.count("T") > 1:
-            return states.count("T")
-        time.sleep(POLL_S)
-    return 0
+        return states.count("T") if states.count("T") > 1 else 0
+
+    return wait_until(count_if_several, "several processes are stopped", within_s=INTERRUPT_WAIT_S, poll_s=POLL_S)
 
 
 def test_an_unknown_peer_is_a_bad_argument() -> None:

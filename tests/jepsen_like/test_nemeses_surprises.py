@@ -53,8 +53,8 @@ class Cluster:
     def with_quorum(self) -> dict[str, bool]:
         return dict.fromkeys(self.nodes, True)
 
-    async def status(self, node: str) -> dict[str, Any]:
-        return {"ready": True, "role": "follower"}
+    async def serves(self, node: str) -> bool:
+        return True
 
     def log_end(self, node: str) -> str:
         return "the end of the log"

@@ -7,22 +7,20 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Callable
 from pathlib import Path
 
 from jepsen_like.commands import UNKNOWN
 from raftstore.local import python_environment
+from raftstore.testing.waiting import wait_until
 
 WAIT_S = 60.0
 POLL_S = 0.05
 
 
 def wait_for(condition: Callable[[], bool], running: subprocess.Popen[str]) -> None:
-    deadline = time.monotonic() + WAIT_S
-    while not condition():
-        assert running.poll() is None and time.monotonic() < deadline
-        time.sleep(POLL_S)
+    wait_until(lambda: running.poll() is not None or condition(), within_s=WAIT_S, poll_s=POLL_S)
+    assert running.poll() is None
 
 
 def holders(directory: str) -> list[int]:

@@ -9,7 +9,7 @@ from jepsen_like.tunnel.site import ROUTED, Setup
 from jepsen_like.tunnel.trials import Laboratory
 from jepsen_like.tunnel.user import why_no_laboratory
 from jepsen_like.tunnel.waiting import until
-from tests.support.waiting import BUSY_TIMING
+from tests.support.effort import BUSY_TIMING
 
 
 @pytest.fixture(autouse=True)
@@ -37,7 +37,7 @@ async def assert_second_carrier_is_found(laboratory):
         site.hosts[other].run("wg", "set", "wg0", "peer", user.key, "allowed-ips", f"{user.addresses[0]}/32")
         return bool(carriers.overlaps)
 
-    await until("the second carrier is found", is_found)
+    await until(is_found, "the second carrier is found")
     client, *both = carriers.overlaps[0]
     assert (client, other in both) == (CLIENT, True)
 

@@ -8,7 +8,7 @@ import pytest
 
 from raftstore import ClusterConfig, Unavailable, local_cluster, manage
 from raftstore.local import free_ports
-from tests.support.waiting import until
+from raftstore.testing.waiting import until
 
 FIRST, SECOND = "vpn-1.example.com:443", "[2001:db8::2]:443"
 

@@ -16,8 +16,8 @@ from raftstore.members import REVOKED, map_as_dict, map_from_dict
 from raftstore.members.revoked_names import REVOKED_NAMES_MAX
 from raftstore.store.admin import server
 from raftstore.store.transport.certs import read_revoked
+from raftstore.testing.waiting import until
 from tests.support.site import Site
-from tests.support.waiting import until
 
 
 def test_all_nodes_refuse_a_revoked_holder_also_after_a_stop(run):

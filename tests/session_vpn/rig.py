@@ -11,7 +11,8 @@ from examples.session_vpn.protocol import decode
 from examples.session_vpn.server import TTL_MS, Server
 from raftstore import local_cluster
 from raftstore.local import default_ids, free_ports
-from tests.support.waiting import BUSY_TIMING, until
+from raftstore.testing.waiting import until
+from tests.support.effort import BUSY_TIMING
 
 ALICE = User("alice", os.urandom(32), IPv4Address("10.9.0.2"))
 KEYS = NodeKeys(os.urandom(32), {"alice": ALICE})

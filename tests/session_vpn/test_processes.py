@@ -12,8 +12,8 @@ from examples.session_vpn.keys import write_keys
 from examples.session_vpn.protocol import Refused
 from raftstore import SessionState
 from raftstore.local import loopback_nodes, python_environment, write_cluster
+from raftstore.testing.waiting import until
 from tests.session_vpn.rig import WatchedClient
-from tests.support.waiting import until
 
 STEPS = (
     "alice logs in",

@@ -7,8 +7,8 @@ import pytest
 
 from examples.session_vpn.protocol import Bound, Data, Login, Reattach, Refused, sign
 from raftstore import SessionState
+from raftstore.testing.waiting import until
 from tests.session_vpn.rig import ALICE, WatchedClient, three_servers
-from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 STEADY = {"lease_ttl_ms": 60_000}  # No lease lapses, so only the test changes a binding.

@@ -11,7 +11,8 @@ import pytest
 from examples.session_vpn.keys import GATEWAY, write_keys
 from jepsen_like.cluster.namespaces import Network, why_no_namespaces
 from raftstore.local import ChildProcess, LocalProcesses, default_ids, python_environment
-from tests.support.waiting import BUSY_TIMING, PATIENCE_S
+from raftstore.testing.waiting import until
+from tests.support.effort import BUSY_TIMING
 
 NODES = default_ids(3)
 EXAMPLE = [sys.executable, "-m", "examples.session_vpn"]
@@ -58,9 +59,11 @@ def network():
 async def wait_for_ping(host):
     """The packet fills the device's MTU."""
     command = [*host.enter, "ping", "-c", "1", "-W", "0.3", "-M", "do", "-s", "1322", str(GATEWAY.ip)]
-    async with asyncio.timeout(PATIENCE_S):
-        while (await asyncio.to_thread(subprocess.run, command, capture_output=True)).returncode:  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
+
+    async def is_answered():
+        return (await asyncio.to_thread(subprocess.run, command, capture_output=True)).returncode == 0
+
+    await until(is_answered, "a ping is answered", poll_s=0.05)
 
 
 def test_a_ping_passes_through_the_tunnel_before_and_after_a_kill(network):

@@ -1,4 +1,4 @@
-"""Keeps the tests short. This file says how many random seeds they try, and how large their log files are."""
+"""Fits the tests to the machine: how many seeds they try, how large their log files are, and the gateways' timing."""
 
 import os
 
@@ -9,6 +9,15 @@ IS_THOROUGH = bool(os.environ.get("RAFTSTORE_THOROUGH"))
 # Each start of a node reads its log file to the end, so these files are as small as the other limits allow.
 SMALL_LOG = Limits(segment_bytes=2 << 20)
 SMALL_STORAGE = {"disk_free_min_bytes": 0, "wal_segment_bytes": SMALL_LOG.segment_bytes}  # [storage] in cluster.conf
+
+# For gateways in tests. Their nodes share one disk with all other tests, which may stall it for longer than the timing
+# of `raftstore init` allows.
+BUSY_TIMING = {
+    "lease_ttl_ms": 1_500,
+    "election_timeout_min_ms": 300,
+    "election_timeout_max_ms": 600,
+    "heartbeat_interval_ms": 75,
+}
 
 
 def some_of(seeds: range) -> range:

@@ -20,7 +20,7 @@ from raftstore.store.transport.interfaces import Endpoint, LinkLimits
 from raftstore.store.transport.links import PeerLinks
 from raftstore.store.transport.tls import TlsFiles
 from raftstore.system.clock import SystemClock
-from tests.support.waiting import until
+from raftstore.testing.waiting import until
 
 CLUSTER = "test"
 CLUSTER_ID = "ab" * 16

@@ -13,7 +13,8 @@ from raftstore.config import ClusterConfig
 from raftstore.local import free_ports, write_cluster
 from raftstore.store.node.environment import Environment
 from raftstore.store.transport.certs import Issued, issue_client
-from tests.support.waiting import BUSY_TIMING, until
+from raftstore.testing.waiting import until
+from tests.support.effort import BUSY_TIMING
 
 HOLDERS = {"operator": ("operator",), "alice": ("operator",), "radius": ("gateway", "vpn-1")}
 

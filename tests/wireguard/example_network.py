@@ -16,11 +16,12 @@ import struct
 import termios
 from pathlib import Path
 
-from jepsen_like.tunnel.user import ARRIVES_S, SERVER, wait_until
+from jepsen_like.tunnel.user import ARRIVES_S, SERVER
 from raftstore.gateway.api import parts_of
 from raftstore.testing.devices import make_device
 from raftstore.testing.namespace import Namespace
 from raftstore.testing.network import PORT
+from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients import entry as clients
 from tests.wireguard.rig import Gateway, sh
 

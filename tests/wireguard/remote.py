@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from jepsen_like.tunnel.user import SERVER, received, udp, wait_until
+from jepsen_like.tunnel.user import SERVER, received, udp
 from raftstore.testing.devices import make_device
 from raftstore.testing.namespace import Namespace
 from raftstore.testing.network import INNER_NETWORKS, INSIDE, PORT, SERVER_KEY, SHARED
+from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients import entry as clients
 from raftstore.wireguard.clients.preshared_keys import Seal
 from tests.wireguard.rig import Gateway, sh

@@ -4,13 +4,14 @@ import time
 
 import pytest
 
-from jepsen_like.tunnel.user import SERVER, received, udp, wait_until
+from jepsen_like.tunnel.user import SERVER, received, udp
 from raftstore.config import Address
 from raftstore.gate import BpfDeniedError
 from raftstore.gateway.api import parts_of
 from raftstore.gateway.installed import DialledEndpoint
 from raftstore.system import bpf
 from raftstore.testing.network import INSIDE, PORT, SERVER_KEY, SHARED
+from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients.entry import ClientEntry, new_key
 from raftstore.wireguard.clients.preshared_keys import Seal
 from raftstore.wireguard.kernel.device import Device, Peer

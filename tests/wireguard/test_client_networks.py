@@ -6,11 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from jepsen_like.tunnel.user import SERVER, received, udp, wait_until
+from jepsen_like.tunnel.user import SERVER, received, udp
 from raftstore.config import Address
 from raftstore.gate import Gate
 from raftstore.system.programs import CommandError
 from raftstore.testing.network import INSIDE, PORT
+from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients.entry import ClientEntry
 from tests.wireguard.remote import ADDRESSES, Remote, some_key, talk
 from tests.wireguard.rig import sh

@@ -16,15 +16,10 @@ from typing import Any
 
 import pytest
 
-from jepsen_like.tunnel.user import (
-    behind_nat,
-    plug,
-    received,
-    udp,
-    wait_until,
-)
+from jepsen_like.tunnel.user import behind_nat, plug, received, udp
 from raftstore.system.programs import CommandError, run, which
 from raftstore.testing.network import INSIDE, PORT, SERVER_KEY, SHARED, Namespace
+from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients import entry as clients
 from raftstore.wireguard.gateway import PINGS
 from raftstore.wireguard.kernel.device import AT_ONCE, Device, Peer

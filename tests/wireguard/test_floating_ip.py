@@ -8,13 +8,12 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from jepsen_like.tunnel.user import wait_until
 from raftstore.cli.main import main
 from raftstore.system.programs import CommandError
 from raftstore.testing.network import SHARED
+from raftstore.testing.waiting import until, wait_until
 from raftstore.wireguard.kernel.virtual_ip import FloatingIp
 from raftstore.wireguard.modes.announce import run_announce_program
-from tests.support.waiting import until
 from tests.wireguard.conftest import made_site
 from tests.wireguard.rig import sh
 

@@ -16,8 +16,9 @@ from raftstore import RaftstoreError
 from raftstore.client import Client
 from raftstore.manage.wireguard.clients import change_table
 from raftstore.testing.network import PORT, SHARED, Site
+from raftstore.testing.waiting import until
 from raftstore.wireguard.clients import entry as clients
-from tests.support.waiting import BUSY_TIMING
+from tests.support.effort import BUSY_TIMING
 
 PATIENCE_S = 60.0
 # With this drift, more than a second lies between the end of a gateway and the next one.
@@ -25,15 +26,14 @@ TIMING = BUSY_TIMING | {"max_clock_drift_ppm": 200_000}
 LOST_IN_A_ROW = 10  # A small part of what even a busy machine sends in that time.
 
 
-async def until(api: Client, condition: Callable[[Any], object], *, session: str = "") -> Any:
+async def until_told(api: Client, condition: Callable[[Any], object], *, session: str = "") -> Any:
     """Wait until the condition holds for the session, or without one for the status of the node."""
-    async with asyncio.timeout(PATIENCE_S):
-        while True:
-            with contextlib.suppress(RaftstoreError):
-                found = await (api.get(session) if session else api.status())
-                if condition(found):
-                    return found
-            await asyncio.sleep(0.02)
+
+    async def fitting_answer() -> Any:
+        found = await (api.get(session) if session else api.status())
+        return found if condition(found) else None
+
+    return await until(fitting_answer, poll_s=0.02, forgiven=(RaftstoreError,))
 
 
 def test_a_client_survives_the_death_of_its_gateway(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -49,19 +49,21 @@ def test_a_client_survives_the_death_of_its_gateway(monkeypatch: pytest.MonkeyPa
                 await change_table(site.clients["vpn-1"], lambda _: {**entry})
                 await asyncio.to_thread(user.connect, f"{SHARED[0]}:{PORT}")
                 is_known = lambda session: session.binding and session.binding.remote != "none"  # noqa: E731
-                lost = (await until(site.clients["vpn-1"], is_known, session="alice")).owner
+                lost = (await until_told(site.clients["vpn-1"], is_known, session="alice")).owner
                 user.mute()  # The next gateway must call the client.
                 with contextlib.closing(Traffic(site.net, user)) as traffic:
                     site.processes[lost].kill()
                     rest = next(api for node_id, api in site.clients.items() if node_id != lost)
-                    await until(rest, lambda session: session.owner != lost, session="alice")
+                    await until_told(rest, lambda session: session.owner != lost, session="alice")
                     sent = traffic.sent
                     await asyncio.to_thread(user.talk)
                     present_api = site.clients[(await rest.get("alice")).owner]
-                    told = await until(present_api, lambda status: status["clients"]["alice"].get("last_handshake"))
+                    told = await until_told(
+                        present_api, lambda status: status["clients"]["alice"].get("last_handshake")
+                    )
                     assert told["clients"]["alice"]["arrived_at"] <= told["clients"]["alice"]["last_handshake"] + 1
                     site.start(lost)  # It comes back, and stays empty.
-                    assert not (await until(site.clients[lost], lambda status: status["ready"]))["clients"]
+                    assert not (await until_told(site.clients[lost], lambda status: status["ready"]))["clients"]
                     await asyncio.to_thread(user.talk)
                 former, present = (
                     list(some) for _, some in itertools.groupby(traffic.arrived, lambda packet: packet[1])

@@ -4,10 +4,11 @@ from dataclasses import replace
 
 import pytest
 
-from jepsen_like.tunnel.user import SERVER, received, udp, wait_until
+from jepsen_like.tunnel.user import SERVER, received, udp
 from raftstore.system.programs import CommandError
 from raftstore.testing.devices import make_device
 from raftstore.testing.network import INNER_NETWORKS, INSIDE, PORT, SHARED
+from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients.entry import configuration, new_key, public_key
 from raftstore.wireguard.kernel import masquerade
 from raftstore.wireguard.kernel.masquerade import check_masquerade, restore_masquerade

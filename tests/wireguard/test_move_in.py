@@ -10,10 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from jepsen_like.tunnel.user import ARRIVES_S, received, udp, wait_until, why_no_laboratory
+from jepsen_like.tunnel.user import ARRIVES_S, received, udp, why_no_laboratory
 from raftstore.manage import Cluster
 from raftstore.manage.views import answers
 from raftstore.system.programs import which
+from raftstore.testing.waiting import WaitFailed, wait_until
 from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry, new_key, new_preshared_key, public_key
 from tests.wireguard.office import NODES, PRINTER, PUBLIC, ROUTER, WEB, Office
 
@@ -104,7 +105,7 @@ def questions_get_answers(office, server, clients=("phone",)):
                     senders[path] = answer.decode()
             return len(senders) == len(paths)
 
-        with contextlib.suppress(TimeoutError):
+        with contextlib.suppress(WaitFailed):
             wait_until(all_are_answered)
     assert set(paths) - senders.keys() == set()
     seen_as = {path[:2]: sender for path, sender in senders.items()}

@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from jepsen_like.tunnel.user import received, udp, wait_until, why_no_laboratory
+from jepsen_like.tunnel.user import received, udp, why_no_laboratory
 from raftstore.local import ChildProcess
 from raftstore.system.programs import which
+from raftstore.testing.waiting import wait_until
 from tests.wireguard.example_network import CLIENT, SITE_HOST, VIRTUAL_IP, ExampleNetwork
 from tests.wireguard.rig import sh
 

@@ -5,10 +5,11 @@ import socket
 
 import pytest
 
-from jepsen_like.tunnel.user import received, udp, wait_until
+from jepsen_like.tunnel.user import received, udp
 from raftstore.system.programs import CommandError, NotReadyYet, run
 from raftstore.testing.devices import make_device
 from raftstore.testing.network import INSIDE, PORT, SERVER_KEY, SHARED
+from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients import entry as clients
 from raftstore.wireguard.kernel import inspection
 from tests.wireguard.rig import sh

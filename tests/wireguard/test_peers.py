@@ -6,10 +6,11 @@ import socket
 import subprocess
 import threading
 
-from jepsen_like.tunnel.user import SERVER, received, udp, wait_until
+from jepsen_like.tunnel.user import SERVER, received, udp
 from raftstore.store.admin.metrics import ApiMetrics
 from raftstore.system.programs import CommandError
 from raftstore.testing.network import SERVER_KEY
+from raftstore.testing.waiting import wait_until
 from raftstore.types import Table
 from raftstore.wireguard.clients import entry as clients
 from raftstore.wireguard.clients.entry import ClientEntry

@@ -5,9 +5,10 @@ import os
 
 import pytest
 
-from jepsen_like.tunnel.user import SERVER, received, udp, wait_until
+from jepsen_like.tunnel.user import SERVER, received, udp
 from raftstore.testing.devices import make_device
 from raftstore.testing.network import PORT, SERVER_KEY
+from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients import entry as clients
 from tests.wireguard.messages import INITIATION, RESPONSE, forged_data, next_message
 from tests.wireguard.rig import sh

@@ -5,9 +5,10 @@ import logging
 
 import pytest
 
-from jepsen_like.tunnel.user import behind_nat, udp, wait_until
+from jepsen_like.tunnel.user import behind_nat, udp
 from raftstore.system.programs import which
 from raftstore.testing.network import INSIDE, PORT, SHARED
+from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients import entry as clients
 from raftstore.wireguard.gateway import PINGS
 from raftstore.wireguard.kernel.answers import UNANSWERED_LOOKS

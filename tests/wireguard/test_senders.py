@@ -7,11 +7,12 @@ import time
 
 import pytest
 
-from jepsen_like.tunnel.user import udp, wait_until
+from jepsen_like.tunnel.user import udp
 from raftstore.config import Address
 from raftstore.gate import Gate
 from raftstore.system.clock import SystemClock
 from raftstore.testing.network import PORT
+from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.kernel import senders
 from raftstore.wireguard.kernel.senders import SenderWatch
 from tests.wireguard.messages import next_message

@@ -18,6 +18,7 @@ from typing import Any, Protocol
 from jepsen_like.bench.caller_process import ANSWER_TIMEOUT_S, BenchFailed, CallerProcess
 from jepsen_like.bench.plan import Case
 from raftstore.local import ChildProcess, dies_with_parent, kill_all, python_environment
+from raftstore.testing.waiting import until
 
 NODES = ("n1", "n2", "n3")
 POLL_S = 0.05
@@ -98,15 +99,17 @@ class BenchCluster:
 
     async def leader(self) -> str:
         """Wait until a node leads, and return its name."""
-        loop = asyncio.get_running_loop()
-        end = loop.time() + LEADER_WAIT_S
-        while loop.time() < end:
+
+        async def named_leader() -> str | None:
             for node in self.hosts:
                 found = (await self.ask(node, "leader"))["leader"]
                 if found is not None:
                     return str(found)
-            await asyncio.sleep(POLL_S)
-        raise BenchFailed("no leader")
+            return None
+
+        return await until(
+            named_leader, within_s=LEADER_WAIT_S, poll_s=POLL_S, error=lambda _: BenchFailed("no leader")
+        )
 
     async def syncs(self) -> int | None:
         """Return how often all nodes have synced a file since their start, or None if nobody can know that."""

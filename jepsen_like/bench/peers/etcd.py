@@ -20,6 +20,7 @@ from jepsen_like.bench.caller_process import BenchFailed
 from jepsen_like.bench.peers.base import NODES, POLL_S, BenchCluster, Presence, starting
 from jepsen_like.bench.plan import Case
 from raftstore.local import free_ports
+from raftstore.testing.waiting import until
 
 HOW_TO_GET = "apt-get install etcd-server"
 CLIENT_HOW_TO_GET = "pip install aetcd"
@@ -89,14 +90,17 @@ class EtcdCluster(BenchCluster):
 
     async def ready(self, node: str) -> None:
         """Wait until the node serves."""
-        loop = asyncio.get_running_loop()
-        end = loop.time() + READY_WAIT_S
-        while loop.time() < end and self.servers[node].is_running:
-            if '"true"' in (await self._ask_http(node, "health") or ""):
-                return
-            await asyncio.sleep(POLL_S)
-        said = (self.directory / f"{node}.log").read_text(errors="replace")[-1_500:]
-        raise BenchFailed(f"etcd {node} did not start. Its log ends with:\n{said}")
+
+        def failure(_: str = "") -> BenchFailed:
+            said = (self.directory / f"{node}.log").read_text(errors="replace")[-1_500:]
+            return BenchFailed(f"etcd {node} did not start. Its log ends with:\n{said}")
+
+        async def is_healthy() -> bool:
+            if not self.servers[node].is_running:
+                raise failure()
+            return '"true"' in (await self._ask_http(node, "health") or "")
+
+        await until(is_healthy, within_s=READY_WAIT_S, poll_s=POLL_S, error=failure)
 
     async def _ask_http(self, node: str, what: str) -> str | None:
         try:

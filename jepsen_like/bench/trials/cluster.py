@@ -12,12 +12,15 @@ import os
 import signal
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from jepsen_like.bench.caller_process import BenchFailed
 from jepsen_like.bench.peers.base import NODES, POLL_S, BenchCluster
 from jepsen_like.bench.peers.raftstore import RaftstoreEmbedded
 from raftstore.system.clock import SystemClock
+from raftstore.testing.waiting import until
+
+T = TypeVar("T")
 
 AGREE_WAIT_S = 60.0
 
@@ -90,27 +93,18 @@ class TrialCluster:
         A node that comes back is ready as soon as its leader reaches it. If a trial killed that leader before the
         others have reached the node, there would be two faults at once.
         """
-        found: list[str] = []
 
-        async def agreed() -> bool:
+        async def agreed_leader() -> str | None:
             views = await self.ask_all("view")
             named = {view["leader"] for view in views}
-            found[:] = [str(name) for name in named]
-            whole = all(view["ready"] and view["connected"] == len(views) - 1 for view in views)
-            return whole and len(named) == 1 and found[0] in self.present
+            is_whole = all(view["ready"] and view["connected"] == len(views) - 1 for view in views)
+            return str(views[0]["leader"]) if is_whole and len(named) == 1 and named <= set(self.present) else None
 
-        await self.until(agreed, "all nodes are ready, linked, and agree on a leader")
-        return found[0]
+        return await self.until(agreed_leader, "all nodes are ready, linked, and agree on a leader")
 
-    async def until(self, holds: Callable[[], Awaitable[bool]], what: str) -> None:
-        """Wait until `holds` is true. Raises BenchFailed, which names `what` was waited for, if that takes too long."""
-        loop = asyncio.get_running_loop()
-        end = loop.time() + AGREE_WAIT_S
-        while loop.time() < end:
-            if await holds():
-                return
-            await asyncio.sleep(POLL_S)
-        raise BenchFailed(f"This did not happen within {AGREE_WAIT_S:g} s: {what}")
+    async def until(self, ask: Callable[[], Awaitable[T | None]], what: str) -> T:
+        """Return the first true answer. Raises BenchFailed, which names `what`, if that takes too long."""
+        return await until(ask, what, within_s=AGREE_WAIT_S, poll_s=POLL_S, error=BenchFailed)
 
 
 async def nap(seconds: float) -> None:

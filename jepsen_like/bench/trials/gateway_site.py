@@ -53,12 +53,9 @@ def client_address(number: int) -> str:
     return str(ip_network(CLIENTS[0])[number + 1])
 
 
-async def until(what: str, ask: Callable[[], Awaitable[T | None]]) -> T:
-    """Ask until the answer is not false, and return it. Raises BenchFailed if that takes too long."""
-    try:
-        return await waiting.until(what, ask)
-    except waiting.TrialError as problem:
-        raise BenchFailed(str(problem)) from None
+async def until(ask: Callable[[], Awaitable[T | None]], what: str) -> T:
+    """Wait as the trials of the tunnel do, but raise BenchFailed if that takes too long."""
+    return await waiting.until(ask, what, BenchFailed)
 
 
 class GatewaySite(LabSite):
@@ -76,7 +73,7 @@ class GatewaySite(LabSite):
 
     async def wait_healthy(self) -> None:
         """Wait until all gateways take clients."""
-        await until("all gateways are healthy", self.are_well)
+        await until(self.are_well, "all gateways are healthy")
 
     async def command(self, *words: str) -> float:
         """Type `raftstore wireguard` with these words on the first gateway, and return how many seconds it took."""
@@ -113,7 +110,7 @@ class GatewaySite(LabSite):
 
         async def work() -> None:
             for number in numbers:
-                await until(f"{client_name(number)} gets an endpoint", partial(give, number))
+                await until(partial(give, number), f"{client_name(number)} gets an endpoint")
 
         await asyncio.gather(*(work() for _ in range(ENDPOINTS_AT_ONCE)))
 

@@ -40,12 +40,12 @@ async def _connect_client(site: GatewaySite) -> None:
     addresses = (client_address(0),)
     entry = clients.ClientEntry(clients.public_key(private_key), addresses, clients.public_key(SERVER_KEY))
     await site.wait_healthy()
-    await until("the client is added", lambda: site.change_clients({client_name(0): entry}))
+    await until(lambda: site.change_clients({client_name(0): entry}), "the client is added")
 
     async def is_served() -> bool:
         return any(site.peers(node_id) for node_id in site.node_ids)
 
-    await until("a gateway serves the client", is_served)
+    await until(is_served, "a gateway serves the client")
     configuration = clients.configuration(
         private_key, addresses, server_key=entry.server_key, endpoint=site.setup.endpoint, networks=INNER_NETWORKS[:1]
     )

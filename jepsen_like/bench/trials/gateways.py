@@ -128,7 +128,7 @@ class Gateways:
         times_s = []
         for _ in range(self.repeats):
             times_s.append(await site.command("add", "one-more"))
-            await until("a client is removed", lambda: site.change_clients({"one-more": None}))
+            await until(lambda: site.change_clients({"one-more": None}), "a client is removed")
         return {"add_s": statistics.median(times_s)}
 
 
@@ -153,7 +153,7 @@ async def _change(site: GatewaySite) -> dict[str, Any]:
             times_s.append(time.monotonic() - begun_s)
         return times_s
 
-    return {"change_ms": 1_000 * statistics.median(await until("the table is changed", in_a_row))}
+    return {"change_ms": 1_000 * statistics.median(await until(in_a_row, "the table is changed"))}
 
 
 async def _takeover(site: GatewaySite) -> dict[str, Any]:
@@ -162,7 +162,7 @@ async def _takeover(site: GatewaySite) -> dict[str, Any]:
     served = {node_id: len(site.peers(node_id)) for node_id in site.node_ids}
     victim = max(served, key=served.__getitem__)
     survivors = served.keys() - {victim}
-    await until("another gateway leads", lambda: site.is_led_by(survivors))
+    await until(lambda: site.is_led_by(survivors), "another gateway leads")
     leader = await site.leader(survivors)
     killed_s = time.monotonic()
     site.kill(victim)

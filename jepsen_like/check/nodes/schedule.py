@@ -20,6 +20,7 @@ from jepsen_like.check.nodes.run import LOOK_S, NodeCheck
 from jepsen_like.check.patience import CHECK_WAIT_MAX_S, PATIENCE_S
 from jepsen_like.check.schedule import FIRST_CLIENTS, LONG_LEASES, SHORT_LEASES
 from jepsen_like.check.user_code import CouldNotCheck
+from raftstore.testing.waiting import WaitFailed, until
 
 KINDS = (CRASH, PAUSE, CUT_OFF, DRAIN, OUTAGE)
 
@@ -97,7 +98,10 @@ async def _inflict(check: NodeCheck, kind: str, node: str) -> None:
 
 async def _wait_for_takeover(client: Client, node: str) -> None:
     """On a busy machine a takeover takes longer, and the fault would end before it has shown anything."""
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(PATIENCE_S):
-            while (session := client.story.session) and session.owner == node:  # noqa: ASYNC110 - It is polled.
-                await asyncio.sleep(LOOK_S)
+
+    def has_left() -> bool:
+        session = client.story.session
+        return session is None or session.owner != node
+
+    with contextlib.suppress(WaitFailed):
+        await until(has_left, within_s=PATIENCE_S, poll_s=LOOK_S)

@@ -23,6 +23,7 @@ from raftstore.client import NoAnswer, Unreachable
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
 from raftstore.local import POLL_S, LocalProcesses
 from raftstore.system.programs import run
+from raftstore.testing.waiting import until
 from raftstore.types import Binding, Reason, Session, SessionState
 
 LEASE_TTL_MS = 2_000  # shorter than the default, so that the demo does not wait long for a failover
@@ -32,6 +33,7 @@ RACES = 20
 GUESTS = 5  # how many sessions the drained node has, and how many each sticky node makes
 NOTICE_SLACK_MS = 250  # how long after the end of a lease the demo may notice it, because it asks now and then
 TTL_MS = 700  # of the session that expires
+PASSING_ERRORS = (Unreachable, NoAnswer, Unavailable)  # A scene that waits asks again after these.
 
 Scene = Callable[[], Awaitable[None]]
 Voice = Callable[[str], None]  # prints one line
@@ -132,14 +134,17 @@ class Stage(ABC):
         self._ports += 1
         return Binding(f"t{self._ports}", "udp", f"198.51.100.7:{self._ports}")
 
-    async def until(self, what: str, ask: Callable[[], Awaitable[T]], holds: Callable[[T], object] = bool) -> T:
+    async def until(self, ask: Callable[[], Awaitable[T]], what: str, holds: Callable[[T], object] = bool) -> T:
         """Ask until this holds for the answer, and return the answer. Raises DemoFailed after WAIT_S."""
-        for _ in range(int(WAIT_S / POLL_S)):
-            with contextlib.suppress(Unreachable, NoAnswer, Unavailable):
-                if holds(answer := await ask()):
-                    return answer
-            await asyncio.sleep(POLL_S)
-        raise DemoFailed(f"This did not happen within {WAIT_S:g} s: {what}.")
+
+        async def fitting_answers() -> list[T]:
+            answer = await ask()
+            return [answer] if holds(answer) else []
+
+        [answer] = await until(
+            fitting_answers, f"{what}.", within_s=WAIT_S, poll_s=POLL_S, forgiven=PASSING_ERRORS, error=DemoFailed
+        )
+        return answer
 
     async def operate(self, *arguments: str) -> str:
         """Run a `raftstore` command, as an operator does. Show and return what it prints."""
@@ -152,7 +157,7 @@ class Stage(ABC):
     async def attached(self, node_id: str, session_id: str, **settings: Any) -> Session:
         """Create a session at a node, and let the watcher watch it. `settings` are arguments of `create`."""
         create = partial(self.clients[node_id].create, session_id, binding=self.binding(), **settings)
-        session = await self.until(f"{node_id} creates the session {session_id}", create)
+        session = await self.until(create, f"{node_id} creates the session {session_id}")
         self.watcher.sessions.append(session_id)
         return session
 
@@ -229,7 +234,7 @@ class SharedDemo(Stage):
         moved = await old.migrate("traveller", expected_version=first, to="vpn-2")
         is_fenced = not await old.owns("traveller")
         look = partial(new.get, "traveller")
-        waits = await self.until("vpn-2 resumes the session", look, lambda seen: seen.state is SessionState.RECOVERING)
+        waits = await self.until(look, "vpn-2 resumes the session", lambda seen: seen.state is SessionState.RECOVERING)
         bound = await self.reattach("vpn-2", waits)
         steps = [first, first + 1, moved.state_version, waits.state_version, bound.state_version]
         self.say(f"1 freeze     version {first} -> {steps[1]}   vpn-1 has stopped acting for the session")
@@ -252,12 +257,12 @@ class SharedDemo(Stage):
         cut_s = time.perf_counter()
         lease_ms = int((await cut_off.status())["lease_remaining_ms"])
         self.say("Its connections to the others are cut. Its client tries to reattach there.")
-        await self.until("vpn-3 notices that it has no majority", cut_off.status, lambda status: not status["quorum"])
+        await self.until(cut_off.status, "vpn-3 notices that it has no majority", lambda status: not status["quorum"])
         first_ms, reason = await self._refused(session)
         self.say(f"vpn-3 refuses with {reason} after {first_ms:.1f} ms.")
         owns = partial(cut_off.owns, "islander")
         self.say(f"owns() is still {await owns()} there, because the lease of vpn-3 has not ended yet.")
-        await self.until("owns() becomes false on vpn-3", owns, lambda answer: not answer)
+        await self.until(owns, "owns() becomes false on vpn-3", lambda answer: not answer)
         fenced_ms = (time.perf_counter() - cut_s) * 1000
         self.say(f"owns() is false {fenced_ms:.0f} ms after the cut. At the cut, the lease had {lease_ms} ms left.")
         late_ms, late_reason = await self._refused(session)
@@ -307,7 +312,7 @@ class SharedDemo(Stage):
             answers.append(await self.answer_to(failover))
             return answers[-1] == "accepted"
 
-        await self.until("a failover is accepted", take_over)
+        await self.until(take_over, "a failover is accepted")
         took_ms = (time.perf_counter() - killed_s) * 1000
         taken = await heir.get("orphan")
         refused = answers.count(Reason.OWNER_STILL_LIVE)
@@ -327,7 +332,7 @@ class SharedDemo(Stage):
         self.title("A session expires")
         session = await self.attached("vpn-1", "mayfly", ttl_ms=TTL_MS)
         owns = partial(self.clients["vpn-1"].owns, "mayfly")
-        await self.until("owns() becomes false when the time to live is over", owns, lambda answer: not answer)
+        await self.until(owns, "owns() becomes false when the time to live is over", lambda answer: not answer)
         reason = await self.answer_to(self.reattach("vpn-1", session))
         tombstone = await self._ended("mayfly")
         again = await self.answer_to(self.clients["vpn-3"].create("mayfly", binding=self.binding()))
@@ -342,7 +347,7 @@ class SharedDemo(Stage):
     async def _ended(self, session_id: str) -> Session:
         """Wait until vpn-1 sees that the session has ended, and return it."""
         look = partial(self.clients["vpn-1"].get, session_id)
-        return await self.until(f"{session_id} ends", look, lambda seen: seen.state is SessionState.TERMINATED)
+        return await self.until(look, f"{session_id} ends", lambda seen: seen.state is SessionState.TERMINATED)
 
     async def drain(self) -> None:
         """Drain a node, as an operator does before maintenance."""

@@ -111,7 +111,7 @@ class WireguardDemo(Stage):
         begun_s = time.monotonic()
         self.cluster.kill(lost)
         self.say(f"{lost} is killed with kill -9. Its kernel serves {CLIENT} until the lease has expired.")
-        owner = await self.until("another gateway serves the client", self._gateway, lambda found: found != lost)
+        owner = await self.until(self._gateway, "another gateway serves the client", lambda found: found != lost)
         self.say(f"{owner} takes over {time.monotonic() - begun_s:.1f} s after the kill, and initiates a handshake.")
         await self._flow()
         is_connected = not self._download.task.done()
@@ -148,7 +148,7 @@ class WireguardDemo(Stage):
         async def has_more() -> bool:
             return download.size >= size + FLOWING_BYTES and download.heard[-1] > begun_s
 
-        await self.until("the download goes on", has_more)
+        await self.until(has_more, "the download goes on")
         return (download.size - size) / 1e6 / (time.monotonic() - begun_s)
 
     def _judge(self, promise: str, kept: bool, since_s: float) -> None:

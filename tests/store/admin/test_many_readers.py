@@ -13,10 +13,10 @@ from raftstore.config import Address, ApiEndpoint
 from raftstore.errors import Unavailable
 from raftstore.store.admin.sessions import LISTINGS_PER_CLIENT_MAX, WRITTEN_AT_ONCE
 from raftstore.store.transport.tls import client_context
+from raftstore.testing.waiting import until
 from raftstore.types import Reason
 from tests.support.fake_node import FakeNode
 from tests.support.serving import LOOPS, Api, Pki, run_on, serving
-from tests.support.waiting import until
 
 
 def test_each_client_has_its_own_bound_on_listings(tmp_path: Path) -> None:

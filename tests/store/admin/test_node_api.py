@@ -11,10 +11,10 @@ import pytest
 
 from raftstore.errors import Unavailable
 from raftstore.store.admin import audit_stream
+from raftstore.testing.waiting import until
 from raftstore.types import OpId, Reason
 from tests.support.fake_node import FakeNode
 from tests.support.serving import Served, serving
-from tests.support.waiting import until
 
 
 def test_status_names_the_leader(tmp_path: Path) -> None:

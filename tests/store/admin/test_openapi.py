@@ -22,10 +22,10 @@ from raftstore.store.admin.server import REQUEST_HEAD_BYTES_MAX
 from raftstore.store.audit.layouts import LEVEL_2
 from raftstore.store.node.node import Node
 from raftstore.store.transport.certs import ROLES
+from raftstore.testing.waiting import until
 from raftstore.types import OpId, Reason
 from tests.store.node.one_node import config_in
 from tests.support.serving import WAIT_S, Served, serving
-from tests.support.waiting import until
 
 ROOT = Path(__file__).parents[3]
 ROUTES = [route for _, routes in openapi.GROUPS.values() for route in routes]

@@ -19,10 +19,10 @@ from raftstore.session_ops import SESSION_OPS
 from raftstore.store.admin import audit_stream, server
 from raftstore.store.transport.certs import issue_node
 from raftstore.store.transport.tls import client_context
+from raftstore.testing.waiting import until
 from raftstore.types import Binding
 from tests.support.fake_node import FakeNode
 from tests.support.serving import LOOPS, WAIT_S, Api, Pki, run_on, serving
-from tests.support.waiting import until
 
 PHONE = Binding("tunnel-1", "udp", "198.51.100.7:51820")
 V = {"expected_version": 1}

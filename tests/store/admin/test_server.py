@@ -21,9 +21,9 @@ from raftstore.errors import TransportError
 from raftstore.store.admin import callers, server
 from raftstore.store.transport import counters
 from raftstore.store.transport.tls import client_context
+from raftstore.testing.waiting import until
 from tests.support.fake_node import FakeNode
 from tests.support.serving import LOOPS, WAIT_S, Api, Pki, Served, run_on, serving
-from tests.support.waiting import until
 
 
 @pytest.mark.parametrize("loop", LOOPS)

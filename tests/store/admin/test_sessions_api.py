@@ -11,10 +11,10 @@ import pytest
 
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
 from raftstore.store.admin import schema
+from raftstore.testing.waiting import until
 from raftstore.types import Binding, OpId, Reason
 from tests.support.fake_node import FakeNode
 from tests.support.serving import Served, serving
-from tests.support.waiting import until
 
 BINDING = {"transport_id": "t1", "proto": "udp", "remote": "198.51.100.7:51820"}
 

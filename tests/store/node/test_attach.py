@@ -14,9 +14,9 @@ from raftstore.service.resumer import Resumer
 from raftstore.store.core import core
 from raftstore.store.core.peer_exchange import HandOverRequest
 from raftstore.store.node.hand_over import hand_over
+from raftstore.testing.waiting import until
 from tests.hook import test_hook
 from tests.support import data_path
-from tests.support.waiting import until
 
 HOME, AWAY = Binding("t1", "udp", "198.51.100.7:51820"), Binding("t2", "udp", "203.0.113.9:4500")
 PATIENCE_MS = 20_000
@@ -119,8 +119,7 @@ def test_what_speaks_against_a_move_is_found_before_the_release() -> None:
             runtime = nodes["vpn-1"]._runtime
             asked = await nodes["vpn-1"]._bridge.run(hand_over(runtime, "vpn-2", HandOverRequest("s", 5)))
             assert asked.reason == Reason.REPLAY_DETECTED  # The node that asks may not know the newest nonce yet.
-            while [row["live"] for row in nodes["vpn-2"].status()["nodes"]] != [True] * 3:  # noqa: ASYNC110 - no event
-                await asyncio.sleep(0.005)
+            await until(lambda: [row["live"] for row in nodes["vpn-2"].status()["nodes"]] == [True] * 3)
             await nodes["vpn-2"].drain()
             assert (await refusal(nodes["vpn-2"], nonce=6)).reason is Reason.NODE_NOT_LIVE
             assert not heard and await nodes["vpn-1"].get("s") == session and nodes["vpn-1"].owns("s")

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from raftstore import Binding, InvalidArgument, Reason, Rejected, SessionState, local_cluster
-from tests.support.waiting import until
+from raftstore.testing.waiting import until
 
 HOME, AWAY = Binding("t1", "udp", "198.51.100.7:51820"), Binding("t2", "udp", "203.0.113.9:4500")
 PATIENCE_MS = 20_000

@@ -8,7 +8,7 @@ from raftstore import Binding, OutcomeUnknown, Reason, Rejected, Session, local_
 from raftstore.client.reading import raise_outcome
 from raftstore.store.core.peer_exchange import HandOverRequest
 from raftstore.store.node.hand_over import hand_over
-from tests.support.waiting import until
+from raftstore.testing.waiting import until
 
 PATIENCE_MS = 20_000
 ROUNDS = 10

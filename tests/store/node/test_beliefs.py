@@ -11,8 +11,8 @@ import pytest
 
 from raftstore import Node, OpId, RaftstoreError, Session, SessionState, local_cluster
 from raftstore.store.core import core
+from raftstore.testing.waiting import until
 from tests.support.virtual_cluster import BINDING
-from tests.support.waiting import until
 
 SESSIONS = ("a", "b")
 ROUNDS = 8

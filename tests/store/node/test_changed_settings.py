@@ -12,8 +12,8 @@ from raftstore.local import LocalNode, free_ports
 from raftstore.members import ClusterMap
 from raftstore.store.node.node import Node
 from raftstore.store.node.runtime import Runtime
+from raftstore.testing.waiting import until
 from tests.support.virtual_cluster import BINDING, World, make_config, requests_of
-from tests.support.waiting import until
 
 SLOW = {
     "election_timeout_min_ms": 3_000,

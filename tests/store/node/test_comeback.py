@@ -8,7 +8,7 @@ import pytest
 from raftstore import Binding, RaftstoreError, SessionState, local_cluster
 from raftstore.manage.health.remarks import remarks
 from raftstore.manage.health.verdict import Condition, verdict
-from tests.support.waiting import until
+from raftstore.testing.waiting import until
 
 HOME = Binding("t1", "udp", "198.51.100.7:51820")
 SHORT_LEASE = {"lease_ttl_ms": 1_500}

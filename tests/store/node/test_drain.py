@@ -11,6 +11,7 @@ from raftstore.store.node import drain
 from raftstore.store.node.drain import Drain, StickyDrain
 from raftstore.store.node.migration import migrate
 from raftstore.store.node.session_lists import SESSIONS_AT_ONCE
+from raftstore.testing.waiting import until
 from raftstore.types import Reason
 from tests.store.node.stepped_node import SteppedNode
 from tests.support.node_parts import ME, REQUESTS
@@ -144,9 +145,7 @@ def test_sessions_that_cannot_move_are_ended_at_a_time_that_is_given() -> None:
         emptying = StickyDrain(node)
         assert (await emptying.run(node.requests, 60_000))["empty_in_ms"] == 60_000
         assert (await emptying.run(node.requests, 0))["remaining"] == len(names)
-        async with asyncio.timeout(30):
-            while emptying.progress()["remaining"]:  # noqa: ASYNC110 - there is no event to wait for
-                await asyncio.sleep(0)
+        await until(lambda: not emptying.progress()["remaining"], within_s=30)
         emptying.cancel()
 
     asyncio.run(work())

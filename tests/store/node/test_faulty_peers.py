@@ -26,11 +26,11 @@ from raftstore.store.storage.store import Store
 from raftstore.store.storage.values import HardState, Limits, SnapshotInfo
 from raftstore.store.storage.worker import StorageWorker
 from raftstore.system.disk import OsDisk, OsFile
+from raftstore.testing.waiting import until
 from tests.store.node.one_node import config_in
 from tests.support.effort import SMALL_LOG
 from tests.support.machines import encode_batch, encode_map, pack
 from tests.support.virtual_cluster import BINDING, ready_world, requests_of
-from tests.support.waiting import until
 
 U64_MAX = 2**64 - 1
 PATIENCE_S = 20

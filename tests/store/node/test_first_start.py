@@ -13,6 +13,7 @@ from raftstore.local import free_ports, local_cluster
 from raftstore.members import LEVEL_MAX
 from raftstore.store.storage.start_mark import FILE_NAME, read_mark
 from raftstore.system.disk import OsDisk
+from raftstore.testing.waiting import until
 from tests.support.fake_cluster import cli
 
 WAIT_S = 60
@@ -124,8 +125,7 @@ def test_only_an_operator_begins_a_cluster_unless_all_marks_fit(tmp_path, caplog
 
     async def main(configs):
         async with running(*configs) as nodes:
-            while "does not bootstrap the cluster by itself" not in caplog.text:  # noqa: ASYNC110 - a log has no event
-                await asyncio.sleep(0.01)
+            await until(lambda: "does not bootstrap the cluster by itself" in caplog.text)
             assert {node.status()["role"] for node in nodes} == {"new"}
             await nodes[0].bootstrap()
             await serve(nodes)

@@ -18,6 +18,7 @@ import pytest
 
 from raftstore.local import LocalNode, free_ports
 from raftstore.store.core.lease import Owned
+from raftstore.testing.waiting import until
 from tests.store.node.forking_gateway import config_in
 
 GATEWAY = Path(__file__).parent / "forking_gateway.py"
@@ -45,9 +46,7 @@ def test_a_forked_child_owns_nothing_and_holds_nothing(tmp_path: Path, kind: str
                 assert "vpn-1" in links.connected()
                 before = links.counters.copy()
                 gateway.kill()
-                async with asyncio.timeout(PATIENCE_S):
-                    while "vpn-1" in links.connected():  # noqa: ASYNC110 - the links report to nobody else
-                        await asyncio.sleep(0.01)
+                await until(lambda: "vpn-1" not in links.connected(), within_s=PATIENCE_S)
                 await asyncio.to_thread(gateway.wait)  # A dying process closes its links before its other files.
                 assert links.counters["PEER_CLOSED"] == before["PEER_CLOSED"] + 1 and not links.counters["IDLE_PEER"]
                 again = LocalNode(config, "vpn-1", insecure=True)

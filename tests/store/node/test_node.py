@@ -18,10 +18,10 @@ from raftstore.store.core.proposals import Ticket
 from raftstore.store.node.dispatch import Dispatcher
 from raftstore.store.node.environment import Environment
 from raftstore.store.node.node import Node
+from raftstore.testing.waiting import until
 from raftstore.types import OpId, Reason, Session, SessionState
 from tests.store.node.one_node import PATIENCE_S, DiskThatFails, blocking_node, cancelled_create, config_in
 from tests.support.virtual_cluster import BINDING
-from tests.support.waiting import until
 
 
 def test_a_session_s_life_through_the_api(tmp_path: Path) -> None:

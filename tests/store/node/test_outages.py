@@ -50,7 +50,7 @@ def test_a_node_that_has_died_in_an_outage_is_taken_over() -> None:
         run.world.kill(run.world.machines["n3"])
         run.wait(3_000)
         heal()
-        run.until("the session is taken over", lambda: owner(run, "n1") != "n3", ms=8_000)
+        run.until(lambda: owner(run, "n1") != "n3", "the session is taken over", ms=8_000)
 
     play(0, direct)
 
@@ -67,7 +67,7 @@ def test_the_sessions_of_a_dead_leader_wait_for_its_lease_only(seed: int, monkey
         run.do(leader, "create")
         run.wait(100)
         run.world.kill(leader.machine)
-        run.until("the session is taken over", lambda: owner(run, other) != leader.node_id)
+        run.until(lambda: owner(run, other) != leader.node_id, "the session is taken over")
         taken_at.append(run.world.scheduler.now)
 
     play(seed, direct)

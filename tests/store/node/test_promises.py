@@ -7,7 +7,7 @@ import pytest
 from raftstore import Binding, InvalidArgument, RaftstoreError, Reason, Unavailable, local_cluster, ops
 from raftstore.session_ops import PROMISE_MAX_MS
 from raftstore.system.clock import SystemClock
-from tests.support.waiting import PATIENCE_S, POLL_S
+from raftstore.testing.waiting import PATIENCE_S, POLL_S
 
 HERE = Binding("t1", "udp", "192.0.2.1:1000")
 THERE = Binding("t2", "udp", "192.0.2.2:2000")

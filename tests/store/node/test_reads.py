@@ -12,9 +12,9 @@ from raftstore.errors import Unavailable
 from raftstore.local import LocalNode
 from raftstore.store.node.bridge import INBOX_MAX
 from raftstore.store.node.node import Node
+from raftstore.testing.waiting import until
 from raftstore.types import Reason, Session
 from tests.store.node.one_node import PATIENCE_S, config_in
-from tests.support.waiting import until
 
 Waiters = list[Callable[[bool], None]]
 

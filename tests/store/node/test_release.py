@@ -9,9 +9,9 @@ import pytest
 
 from raftstore import Node, Reason, Rejected, Session, SessionState, Unavailable, local_cluster
 from raftstore.store.node import dispatch
+from raftstore.testing.waiting import until
 from tests.store.node.one_node import PATIENCE_S
 from tests.support.virtual_cluster import BINDING
-from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 

@@ -14,9 +14,9 @@ from raftstore.local import LocalNode, local_cluster
 from raftstore.store.core.proposals import Proposals, Request, Ticket
 from raftstore.store.node.dispatch import Dispatcher
 from raftstore.store.ownership import nodes
+from raftstore.testing.waiting import until
 from raftstore.types import Reason, Table
 from tests.store.node.one_node import blocking_node, config_in
-from tests.support.waiting import until
 
 
 def test_all_nodes_know_the_table() -> None:

@@ -20,10 +20,10 @@ from raftstore.store.node.environment import Environment
 from raftstore.store.node.persistence import Persistence
 from raftstore.store.ownership.events import RecentEvents
 from raftstore.store.storage import worker
+from raftstore.testing.waiting import until
 from raftstore.types import Reason, SessionState
 from tests.store.node.one_node import PATIENCE_S, DiskThatFails, config_in
 from tests.support.virtual_cluster import BINDING
-from tests.support.waiting import until
 
 
 @pytest.mark.plain

@@ -11,9 +11,9 @@ from raftstore.errors import InvalidArgument
 from raftstore.store.core.replica import Replica
 from raftstore.store.node.gateway_reports import GATEWAYS
 from raftstore.store.node.takeover import Takeovers
+from raftstore.testing.waiting import until
 from tests.support.data_path import write_reserved
 from tests.support.virtual_cluster import BINDING
-from tests.support.waiting import until
 
 TIMING = {"lease_ttl_ms": 1_200}  # The tests wait until a lost node may not act any more.
 NAMES = [f"s{i}" for i in range(12)]

@@ -8,7 +8,7 @@ import pickle
 import pytest
 
 from raftstore import Binding, InvalidArgument, Reason, Rejected, Session, Unavailable, local_cluster
-from tests.support.waiting import until
+from raftstore.testing.waiting import until
 
 HOME, AWAY = Binding("t1", "udp", "198.51.100.7:51820"), Binding("t2", "udp", "203.0.113.9:4500")
 KEY, NEXT_KEY = b"the-first-secret", b"the-next-secret"

@@ -22,8 +22,8 @@ from raftstore.store.codec import FRAME_BYTES_MAX, FrameType, encode_frame, fram
 from raftstore.store.transport.counters import LinkEvent
 from raftstore.store.transport.interfaces import Endpoint
 from raftstore.store.transport.sockets import LOOKUPS_MAX, Resolver
+from raftstore.testing.waiting import until
 from tests.support.links import QUICK, Pki, Stranger, linked, make, running
-from tests.support.waiting import until
 
 Run = Callable[[Callable[[], Any]], None]
 AB = ("a", "b")

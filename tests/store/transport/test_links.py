@@ -19,8 +19,8 @@ from raftstore.store.transport.counters import LinkEvent
 from raftstore.store.transport.dialer import Dialer
 from raftstore.store.transport.interfaces import Endpoint, LinkLimits
 from raftstore.store.transport.tls import TlsContexts
+from raftstore.testing.waiting import until
 from tests.support.links import ANY_PORT, CLUSTER, CLUSTER_ID, QUICK, Pki, Stranger, introduce, linked, make, running
-from tests.support.waiting import until
 
 Run = Callable[[Callable[[], Any]], None]
 AB = ("a", "b")

@@ -11,8 +11,8 @@ import pytest
 from raftstore.members import KnownMap
 from raftstore.store.codec import FrameType, encode_frame
 from raftstore.store.transport.counters import LinkEvent
+from raftstore.testing.waiting import until
 from tests.support.links import CLUSTER_ID, NOWHERE, QUICK, Pki, Stranger, linked, make, running
-from tests.support.waiting import until
 
 Run = Callable[[Callable[[], Any]], None]
 AB = ("a", "b")

@@ -12,8 +12,8 @@ import pytest
 
 from raftstore.store.transport import counters
 from raftstore.store.transport.counters import LINES_MAX, PERIOD_S, LinkEvent, Notices
+from raftstore.testing.waiting import until
 from tests.support.links import Pki, make, running
-from tests.support.waiting import until
 
 
 class Timers:

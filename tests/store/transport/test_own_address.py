@@ -11,8 +11,8 @@ import pytest
 from raftstore.store.transport.interfaces import Endpoint
 from raftstore.system import programs
 from raftstore.testing.namespace import Namespace
+from raftstore.testing.waiting import until
 from tests.support.links import QUICK, Pki, make, running
-from tests.support.waiting import until
 
 FIRST, SECOND, PORT = "192.0.2.1", "192.0.2.2", 7400
 NAMED = Endpoint("gateway.example", PORT)

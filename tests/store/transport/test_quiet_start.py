@@ -11,8 +11,8 @@ from raftstore.store.transport.counters import LinkEvent
 from raftstore.store.transport.dialer import QUIET_BACKOFFS
 from raftstore.store.transport.interfaces import Endpoint
 from raftstore.system.clock import SystemClock
+from raftstore.testing.waiting import until
 from tests.support.links import NOWHERE, QUICK, make, running
-from tests.support.waiting import until
 
 
 @pytest.mark.parametrize(

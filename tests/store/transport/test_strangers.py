@@ -23,8 +23,8 @@ from raftstore.store.transport.certs import OPERATOR, Issued, issue_client, issu
 from raftstore.store.transport.counters import LinkEvent
 from raftstore.store.transport.hello import NEEDS_UPGRADE, RefusalReason
 from raftstore.store.transport.interfaces import Endpoint
+from raftstore.testing.waiting import until
 from tests.support.links import CLUSTER, CLUSTER_ID, QUICK, Peer, Pki, Stranger, context, linked, make, running
-from tests.support.waiting import until
 
 Run = Callable[[Callable[[], Any]], None]
 AB = ("a", "b")

@@ -24,8 +24,8 @@ from raftstore.errors import TransportError
 from raftstore.store.transport import revocations
 from raftstore.store.transport.certs import OPERATOR, READ, Issued, create_ca, issue_client, issue_node, read_revoked
 from raftstore.store.transport.tls import TlsContexts, TlsFiles, check_files, client_context, renewal_of, server_context
+from raftstore.testing.waiting import PATIENCE_S, POLL_S
 from tests.support.links import CLUSTER, Pki
-from tests.support.waiting import PATIENCE_S, POLL_S
 
 BEGAN = {"notBefore": "Dec 20 10:00:00 2026 GMT"}
 NOBODY = ("somebody", "read", None)
