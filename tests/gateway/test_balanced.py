@@ -120,7 +120,10 @@ def test_a_client_that_shakes_hands_before_it_has_a_session_ends_up_there():
     asyncio.run(main())
 
 
-def test_a_drain_serves_a_client_until_it_is_fetched_and_waits_for_none_that_was_never_heard():
+def test_a_drain_serves_a_client_until_it_is_fetched_and_waits_for_none_that_was_never_heard(monkeypatch):
+    """The drain looks all the time, so it also sees the client in the middle of its move, frozen and unbound."""
+    monkeypatch.setattr("raftstore.store.node.drain.FETCH_LOOK_S", 0)
+
     async def main():
         async with site() as paths:
             first, second, _ = paths

@@ -117,13 +117,20 @@ class Drain:
 
     async def _hand_over(self, progress: DrainProgress, session_id: str) -> bool:
         try:
-            if await self._move_away(session_id):
+            if await self._move_away(session_id) or self._was_fetched(session_id):
                 progress["moved"] += 1
         except RaftstoreError as problem:
             progress["failed"] += 1
             progress["last_problem"] = f"{session_id}: {problem}"
         progress["remaining"] -= 1
         return True
+
+    def _was_fetched(self, session_id: str) -> bool:
+        """Return whether a session that has left by itself was fetched, as those are for which the drain has waited.
+
+        The wait may end in the middle of the last fetch, because a frozen session has no binding that tells of one.
+        """
+        return bool(self._node.steering.patience_s) and owner_of(self._node, session_id) is not None
 
     async def _move_away(self, session_id: str) -> bool:
         """Return True when the session is moved, or False if it has ended or left by itself. Raises if it stays.
