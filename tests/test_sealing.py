@@ -46,6 +46,12 @@ def test_nothing_opens_with_another_key_purpose_or_context(seal, context):
         seal.open(Seal(KEY).seal(SECRET, "alice"), context)
 
 
+def test_purposes_that_differ_only_at_their_end_are_different():
+    purpose = "the keys of the sessions of the gateways at the site number "
+    with pytest.raises(SealError):
+        Seal(KEY, purpose + "2").open(Seal(KEY, purpose + "1").seal(SECRET, "alice"), "alice")
+
+
 def test_changed_or_cut_bytes_do_not_open():
     seal = Seal(KEY)
     sealed = seal.seal(SECRET, "alice")

@@ -71,6 +71,28 @@ def test_a_node_is_installed_once(desk, host):
     assert host.install(desk.bundle()).steps == () and host.everything() == before
 
 
+@pytest.mark.parametrize("was_copied_by_hand", [False, True])
+def test_only_root_may_read_the_key_of_the_gateways(tmp_path, host, was_copied_by_hand):
+    desk = Desk(tmp_path / "gateways", wireguard=GATEWAYS)
+    key = host.etc / "server.key"
+    if was_copied_by_hand:
+        host.etc.mkdir()
+        key.write_bytes((desk.directory / "server.key").read_bytes())
+        key.chmod(0o644)
+    host.install(desk.bundle(), start=False)
+    assert stat.S_IMODE(key.stat().st_mode) == 0o600
+
+
+def test_only_root_may_read_a_certificate_that_shares_its_file_with_the_key(desk, host):
+    both = b"".join((desk.directory / name).read_bytes() for name in ("vpn-2.pem", "vpn-2.key"))
+    (desk.directory / "both.pem").write_bytes(both)
+    files = 'id = "vpn-2"\ncert = "both.pem"\nkey = "both.pem"'
+    desk.path.write_text(desk.path.read_text().replace('id = "vpn-2"', files))
+    host.install(desk.bundle())
+    assert (host.etc / "both.pem").read_bytes() == both
+    assert stat.S_IMODE((host.etc / "both.pem").stat().st_mode) == 0o600
+
+
 def test_a_dry_run_shows_the_same_steps_and_needs_no_root(desk, host):
     before = host.everything()
     host.change(owner=os.geteuid() + 1)

@@ -8,6 +8,7 @@ import pwd
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -17,8 +18,9 @@ from raftstore.errors import Rejected, Unavailable
 from raftstore.ops import Operation
 from raftstore.session_ops import SESSION_OPS
 from raftstore.store.admin import audit_stream, server
+from raftstore.store.admin.callers import ApiConnection, ConnectionSlots
 from raftstore.store.transport.certs import issue_node
-from raftstore.store.transport.tls import client_context
+from raftstore.store.transport.tls import ApiUser, client_context
 from raftstore.testing.waiting import until
 from raftstore.types import Binding
 from tests.support.fake_node import FakeNode
@@ -195,6 +197,25 @@ def test_revoking_a_certificate_hangs_up_on_its_holder(
                 await operator.status()
 
     run_on(loop, main())
+
+
+@pytest.mark.parametrize("slots_max", [1, 0], ids=["with a slot", "as a health check without one"])
+def test_a_caller_who_is_revoked_before_the_answer_gets_none(slots_max: int) -> None:
+    """The status is among the health checks, and names the nodes and their addresses."""
+
+    async def main() -> None:
+        identify = Mock(return_value=ApiUser("reader", "read"))
+        slots = ConnectionSlots(slots_max, 1, identify, serve=asyncio.Protocol, refused=Mock())
+        connection, transport = ApiConnection(slots), Mock()
+        connection.connection_made(transport)
+        connection.data_received(b"GET /v1/status HTTP/1.1\r\n\r\n")
+        slots.identify_again()
+        transport.abort.assert_not_called()
+        identify.return_value = None
+        slots.identify_again()
+        transport.abort.assert_called_once()
+
+    asyncio.run(main())
 
 
 def test_the_api_uses_a_renewed_certificate_at_once(tmp_path: Path) -> None:

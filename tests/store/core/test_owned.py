@@ -236,6 +236,29 @@ def test_a_session_that_is_bound_while_the_watchdog_fences_is_not_lost_silently(
     assert owned.fence() == [("t", 1)]
 
 
+def test_owns_is_false_before_the_watchdog_goes_through_the_list() -> None:
+    """That takes long with millions of sessions, and other threads go on asking."""
+    owned = granted(FakeClock())
+    answers = []
+
+    class Copied(dict[str, int]):
+        def copy(self) -> dict[str, int]:
+            answers.append(owned.owns("s"))
+            return super().copy()
+
+    owned._held = Copied(owned._held)
+    assert owned.fence() == [("s", 1)]
+    assert answers == [False]
+
+
+def test_a_session_that_is_taken_away_during_its_release_is_lost_once_and_for_good() -> None:
+    owned = granted(FakeClock())
+    owned.begin_release("s")
+    assert owned.strike("s")
+    assert owned.fence() == []
+    assert owned.end_giving_up("s") == 0
+
+
 def test_a_session_that_is_being_released_is_lost_with_the_lease() -> None:
     """The program may still be at it, so it must hear of the loss. The session does not come back by itself."""
     owned = granted(FakeClock())

@@ -126,6 +126,18 @@ def test_a_release_waits_for_all_proposals() -> None:
     assert rig.owned.owns("s", 1) and rig.news.assigned_log == ["s"]
 
 
+@pytest.mark.parametrize("left_ms", [-1, 0])
+def test_a_node_expects_a_refusal_only_after_the_deadline_as_the_machine_counts_it(left_ms: int) -> None:
+    """It proposes such an operation without a release. So it must not expect a refusal that does not come."""
+    rig = owner_rig()
+    freeze = REQUESTS.freeze("s", 1, "MIGRATION", "vpn-2", None)
+    freeze.deadline_ms = rig.replica.machine.clock_ms + left_ms
+    expects_refusal = rig.replica.will_refuse(freeze)
+    told = rig.submit(freeze, timeout_ms=left_ms)
+    rig.commit(told)
+    assert expects_refusal == (told.answers[0].reason is Reason.REQUEST_EXPIRED) == (left_ms < 0)
+
+
 def test_a_transferred_session_is_handed_to_its_new_owner_s_embedder() -> None:
     """`on_assigned` comes with the transfer. The node owns the session only after the resume."""
     rig = ReplicaRig()

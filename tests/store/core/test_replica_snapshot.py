@@ -34,6 +34,16 @@ def test_what_the_snapshot_shows_changed_is_struck_off_and_told() -> None:
     assert not rig.owned.owns("s") and rig.news.fenced_log == [("s", 1, "SNAPSHOT_INSTALLED")]
 
 
+def test_who_still_releases_a_session_hears_that_the_snapshot_has_taken_it() -> None:
+    """It is off the list already, but the data path may carry it until the release has ended."""
+    rig = owner_rig()
+    rig.owned.begin_release("s")
+    there = rig.elsewhere()
+    there.entry(rig.group_by("vpn-2", ops.terminate, "s", 1, "POLICY", True))
+    there.install()
+    assert rig.news.fenced_log == [("s", 1, "SNAPSHOT_INSTALLED")]
+
+
 def test_a_session_that_came_back_inside_the_snapshot_is_under_another_epoch() -> None:
     """Another node took the session, and a late operation of this process took it back. So the old epoch is over."""
     rig = owner_rig()

@@ -90,6 +90,24 @@ def test_a_late_commit_is_kept_only_if_the_awaited_answer_is_true(answer, monkey
     asyncio.run(main())
 
 
+@pytest.mark.parametrize("answer", [True, False, None, "yes", OSError()], ids=repr)
+def test_a_late_commit_is_kept_only_if_a_plain_function_returns_true(answer) -> None:
+    """One that only logs the news returns None, and its program does not serve the session."""
+
+    def wants(op_id, session):
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
+    async def main() -> None:
+        dispatcher, decided = new_dispatcher(), asyncio.Queue()
+        dispatcher.on_late_commit = wants
+        dispatcher.committed_late("op", "session", decided.put_nowait)
+        assert await decided.get() is (answer is True)
+
+    asyncio.run(main())
+
+
 @pytest.mark.parametrize("ends", [True, False])
 def test_a_node_says_goodbye_only_after_on_fenced_has_ended(ends, monkeypatch) -> None:
     """Others may serve the client as soon as they hear the goodbye."""

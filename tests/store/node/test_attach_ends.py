@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from raftstore import Binding, InvalidArgument, Reason, Rejected, SessionState, local_cluster
+from raftstore.store.ownership.sweep import DueIndex
 from raftstore.testing.waiting import until
 
 HOME, AWAY = Binding("t1", "udp", "198.51.100.7:51820"), Binding("t2", "udp", "203.0.113.9:4500")
@@ -96,6 +97,25 @@ def test_a_session_that_ends_while_the_call_waits_for_a_lease_stays_ended():
             assert {refused.reason for refused in refusals} == {Reason.SESSION_TERMINATED}
             assert [refused.session.reason for refused in refusals] == ["OWNER_LOST", "TTL_EXPIRED"] * 2
             assert {session.state for session in await leader.list_sessions()} == {SessionState.TERMINATED}
+
+    asyncio.run(main())
+
+
+@pytest.mark.plain
+def test_a_call_that_is_faster_than_the_sweep_does_not_save_a_session_whose_policy_ends_it(monkeypatch):
+    """The machine would accept the failover. Here no sweep comes at all."""
+    monkeypatch.setattr(DueIndex, "due", lambda *arguments: [])
+
+    async def main():
+        async with local_cluster(3) as nodes:
+            gone = next(node for node in nodes.values() if node.status()["role"] == "follower")
+            other = next(node for node in nodes.values() if node is not gone)
+            session = await gone.create("s", binding=HOME, policy="terminate")
+            await gone.stop()
+            await until(lambda: other._runtime.takeovers.is_gone(gone.node_id))
+            refused = await refusal(other.attach("s", binding=AWAY, timeout_ms=500))
+            assert refused.reason is Reason.SESSION_EXPIRED
+            assert await other.get("s") == session
 
     asyncio.run(main())
 

@@ -154,6 +154,26 @@ def test_a_request_to_a_silent_owner_is_void_when_its_nonce_is_used_up():
     asyncio.run(main())
 
 
+def test_a_node_that_has_missed_events_does_not_say_that_a_silent_owner_has_done_nothing():
+    """A snapshot does not tell whether the session was frozen on the way to it."""
+
+    async def main():
+        async with local_cluster(3, timing=CALM) as nodes:
+            owner, other, _ = nodes.values()
+            await owner.create("s", binding=address(1))
+            asked = []
+            owner._runtime.core.exchange.on_hand_over = lambda *request: asked.append(request)
+            loser = asyncio.create_task(attach(other, "s", 7))
+            await until(lambda: asked)
+            await attach(owner, "s", 7)
+            other._runtime.core.raft.snapshots_installed += 1
+            other._call(lambda runtime: runtime.core.exchange.link_down(owner.node_id))
+            with pytest.raises(OutcomeUnknown):
+                await loser
+
+    asyncio.run(main())
+
+
 def test_an_owner_does_not_obey_a_request_for_another_epoch():
     async def main():
         async with local_cluster(3) as nodes:

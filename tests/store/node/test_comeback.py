@@ -2,13 +2,16 @@
 
 import asyncio
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 
 import pytest
 
 from raftstore import Binding, RaftstoreError, SessionState, local_cluster
 from raftstore.manage.health.remarks import remarks
 from raftstore.manage.health.verdict import Condition, verdict
+from raftstore.store.node.comeback import Comeback
 from raftstore.testing.waiting import until
+from tests.support.node_parts import INCARNATION, ME, REQUESTS, ReplicaRig
 
 HOME = Binding("t1", "udp", "198.51.100.7:51820")
 SHORT_LEASE = {"lease_ttl_ms": 1_500}
@@ -141,3 +144,44 @@ def test_without_a_program_that_listens_the_operator_is_told():
             await until(lambda: verdict(views()).condition is Condition.OK)
 
     asyncio.run(main())
+
+
+def comes_back(*, incarnation=INCARNATION, keeps_lease=True):
+    """Let a lease come back on virtual time, and return whether the node acts for its session again and says so."""
+    rig = ReplicaRig()
+    rig.do(REQUESTS.create("s", HOME, None, None, None))
+    named = []
+    lease = SimpleNamespace(is_held=True)
+    raft = SimpleNamespace(has_quorum=True, snapshots_installed=0)
+    parts = {"owned": rig.owned, "replica": rig.replica, "cluster_clock": rig.cluster_clock}
+    node = SimpleNamespace(
+        node_id=ME,
+        incarnation=incarnation,
+        owned=rig.owned,
+        machine=rig.replica.machine,
+        core=SimpleNamespace(lease=lease, raft=raft, is_stopping=False, **parts),
+        dispatcher=SimpleNamespace(on_assigned=True, assigned=lambda session, taken_over: named.append(session)),
+    )
+
+    async def main():
+        comeback = Comeback(node)
+        comeback.tick()
+        rig.owned.fence()
+        comeback.tick()
+        lease.is_held = keeps_lease
+        await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
+
+    asyncio.run(main())
+    assert bool(named) == ("s" in rig.owned)
+    return bool(named)
+
+
+def test_a_session_comes_back_only_to_the_process_that_has_bound_it():
+    """An older process of the same node may act for it until its own lease has ended."""
+    assert comes_back()
+    assert not comes_back(incarnation=INCARNATION + 1)
+
+
+def test_nothing_comes_back_when_the_lease_is_lost_again_before_the_sessions_are_named():
+    """The program would set its data path up for a client whom another node may take over at any moment."""
+    assert not comes_back(keeps_lease=False)

@@ -1,13 +1,16 @@
 """While a promise runs, no other node acts for the session, whichever way the session leaves its owner."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
 from raftstore import Binding, InvalidArgument, RaftstoreError, Reason, Unavailable, local_cluster, ops
 from raftstore.session_ops import PROMISE_MAX_MS
+from raftstore.store.node.promises import Promises
 from raftstore.system.clock import SystemClock
 from raftstore.testing.waiting import PATIENCE_S, POLL_S
+from tests.support.node_parts import REQUESTS, ReplicaRig
 
 HERE = Binding("t1", "udp", "192.0.2.1:1000")
 THERE = Binding("t2", "udp", "192.0.2.2:2000")
@@ -169,5 +172,43 @@ def test_an_old_version_is_refused_as_such_while_a_promise_runs(leave, monkeypat
                 await leave(owner, other, old)
             assert refusal.value.reason is Reason.VERSION_MISMATCH
             assert owner.owns("alice")
+
+    asyncio.run(main())
+
+
+async def promises_on_virtual_time(**for_ms):
+    """Return a replica with a clock that the test moves, and its promises for these sessions, made in this order."""
+    rig = ReplicaRig()
+    core = SimpleNamespace(replica=rig.replica)
+    node = SimpleNamespace(is_open=True, clock=rig.clock, owned=rig.owned, machine=rig.replica.machine, core=core)
+    promises = Promises(node)
+    for session_id, ms in for_ms.items():
+        rig.do(REQUESTS.create(session_id, HERE, None, None, None))
+        assert (await promises.make(session_id, None, ms))["valid_ms"] > 0
+    return rig, promises
+
+
+def test_a_promise_outlasts_later_ones_for_other_sessions():
+    async def main():
+        rig, promises = await promises_on_virtual_time(alice=20, bob=10)
+        ending = REQUESTS.terminate("alice", 1, "LOGOUT", None)
+        rig.clock.pass_ms(19)
+        await promises.make("bob", None, 10)
+        assert promises.would_break(ending)
+        rig.clock.pass_ms(1)
+        assert not promises.would_break(ending)
+
+    asyncio.run(main())
+
+
+def test_a_node_that_leaves_waits_for_the_longest_of_its_promises():
+    async def main():
+        rig, promises = await promises_on_virtual_time(alice=10, bob=20, carol=10)
+        rig.clock.pass_ms(19)
+        waiting = asyncio.create_task(promises.wait_for_all())
+        await asyncio.sleep(0)
+        assert not waiting.done()
+        rig.clock.pass_ms(1)
+        await waiting
 
     asyncio.run(main())

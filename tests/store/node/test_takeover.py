@@ -124,6 +124,43 @@ def test_an_order_needs_no_second_try_because_somebody_has_changed_the_table() -
     asyncio.run(main())
 
 
+def test_an_order_that_tries_again_leaves_the_report_of_a_node_that_is_back() -> None:
+    """Without the report, others would take its clients after its next outage, although it has no gate."""
+
+    async def main() -> None:
+        async with local_cluster(3) as nodes:
+            gone = next(node for node in nodes.values() if node.status()["role"] == "follower")
+            first, second = (node for node in nodes.values() if node is not gone)
+            await write_reserved(first, gone.node_id, b'{"has_gate": false}')
+            await gone.stop()
+            runtime: Any = first._runtime
+            execute = runtime.execute
+            await until(lambda: runtime.takeovers.is_gone(gone.node_id))
+
+            back = Node(gone.config, gone.node_id, insecure=True)
+            loop = asyncio.get_running_loop()
+
+            async def come_back() -> None:
+                await back.start()
+                await second.change_table((await second.read_table()).version, {"somebody": b"faster"})
+
+            async def overtaken(request: Any) -> Any:
+                runtime.execute = execute
+                await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(come_back(), loop))
+                return await execute(request)
+
+            runtime.execute = overtaken
+            try:
+                with pytest.raises(Rejected) as refused:
+                    await first.failover_all(gone.node_id)
+            finally:
+                await back.stop()
+            assert refused.value.reason is Reason.OWNER_STILL_LIVE
+            assert GATEWAYS + gone.node_id in first.table().entries
+
+    asyncio.run(main())
+
+
 def test_what_the_chosen_node_does_not_take_another_one_takes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Here vpn-2 holds its lease and never takes anything."""
     take = Takeovers._take

@@ -7,6 +7,7 @@ import pytest
 from raftstore import ops
 from raftstore.members import Member
 from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport
+from raftstore.store.ownership.records import REATTACH_WINDOW
 from raftstore.store.ownership.recovery import begin_again
 from raftstore.store.ownership.sweep import DueIndex
 from raftstore.store.ownership.ungated import RELEASE_PATIENCE_MS, is_held, ungated_nodes
@@ -132,6 +133,27 @@ def test_at_level_1_a_gateway_that_lives_on_for_long_has_released_the_session(dr
     assert is_held(driver.machine, driver.machine.sessions["s"])
     driver.pass_ms(1, alive="ab")
     assert not is_held(driver.machine, driver.machine.sessions["s"])
+
+
+def test_at_level_1_a_stop_of_the_whole_cluster_is_no_time_to_release(driver):
+    """Cluster time jumps over the stop, but the gateway's node did not run then."""
+    begin(driver, level=1)
+    end_by_operator(driver)
+    driver.batch(jump=2 * RELEASE_PATIENCE_MS)
+    driver.now_ms = driver.machine.clock_ms
+    driver.pass_ms(1, alive="ab")
+    assert driver.machine.jumped_ms and is_held(driver.machine, driver.machine.sessions["s"])
+
+
+@pytest.mark.parametrize(("alive", "stays_held"), [("ab", False), ("b", True)])
+def test_at_level_1_only_a_living_gateway_has_released_a_session_that_nobody_has_bound(driver, alive, stays_held):
+    """A gateway that is lost may never have heard that the binding is gone."""
+    begin(driver, level=1)
+    driver.do("a", ops.detach, "s", 1, "DETACHED")
+    driver.pass_ms(driver.machine.sessions["s"].reattach_by_ms - driver.now_ms, alive=alive)
+    driver.do("b", ops.sweep, [("s", driver.version())])
+    ended = driver.machine.sessions["s"]
+    assert ended.reason == REATTACH_WINDOW and is_held(driver.machine, ended) is stays_held
 
 
 @pytest.mark.parametrize("entry", [b"", b"10.0.0.53", b"[]", b'"text"', b"null", b"\xff", b"[" * 500 + b"]" * 500])

@@ -253,6 +253,28 @@ def test_a_list_that_cannot_be_read_is_named(pki: Pki, caplog: pytest.LogCapture
     broken.rmdir()
 
 
+def test_a_revocation_counts_although_another_file_cannot_be_used(tmp_path: Path) -> None:
+    """After a theft an operator replaces several files, and may be interrupted."""
+    files = Pki(tmp_path).node("vpn-1")
+    contexts = TlsContexts(files, CLUSTER, "vpn-1")
+    Path(files.key).write_text("half a k")
+    Path(files.ca).with_name("revoked").write_text("alice\n")
+    contexts.look_again()
+    assert list(contexts.revocations.before) == ["alice"]
+
+
+def test_a_list_that_is_edited_in_place_and_keeps_its_size_is_read_again(tmp_path: Path) -> None:
+    """That happens when somebody corrects a name or a time."""
+    files = Pki(tmp_path).node("vpn-1")
+    listed = Path(files.ca).with_name("revoked")
+    listed.write_text("alise\n")
+    os.utime(listed, (0, 0))  # Otherwise both writes may fall into one tick of the file system's clock.
+    contexts = TlsContexts(files, CLUSTER, "vpn-1")
+    listed.write_text("alice\n")
+    contexts.look_again()
+    assert list(contexts.revocations.before) == ["alice"]
+
+
 def test_a_long_list_is_read_while_the_node_goes_on(pki: Pki, monkeypatch: pytest.MonkeyPatch) -> None:
     """It may take longer than a lease. The former list counts meanwhile, and a change in that time is not missed."""
     files = pki.node("vpn-1")
