@@ -8,14 +8,15 @@ from typing import Any
 
 from jepsen_like.sim.defects import Mutant, attribute, several
 from raftstore.config.tables import BALANCED, FLOATING
-from raftstore.gateway import announcement, balanced, floating, sessions
+from raftstore.gateway import announcement, sessions
 from raftstore.gateway.announcement import Announcement
-from raftstore.gateway.balanced import Balanced
 from raftstore.gateway.common import CommonParts
 from raftstore.gateway.fetching import FetchingMode
-from raftstore.gateway.floating import Floating
 from raftstore.gateway.installed import Installed
-from raftstore.gateway.mode import Mode
+from raftstore.gateway.modes import balanced, floating
+from raftstore.gateway.modes.balanced import Balanced
+from raftstore.gateway.modes.floating import Floating
+from raftstore.gateway.modes.mode import Mode
 from raftstore.gateway.reconciler import Reconciler
 from raftstore.gateway_names import ADDRESS
 from raftstore.store.node import takeover

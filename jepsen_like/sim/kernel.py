@@ -11,16 +11,16 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from inspect import getmembers, ismodule
 from random import Random
 from typing import Any
 
 from jepsen_like.sim.defects import patched
 from jepsen_like.sim.virtual_time import SimClock
 from raftstore import gate, gateway
-from raftstore.gateway.mode import Mode, ModeMaker
+from raftstore.gateway.modes.mode import Mode, ModeMaker
 from raftstore.store.node.node import Node
 from raftstore.types import Session
 
@@ -192,8 +192,8 @@ class LoopClock:
 @contextmanager
 def virtual_clock() -> Iterator[None]:
     """Give the gateway's code the clocks of the simulated machines for a while."""
-    parts = [module for _, module in getmembers(gateway, ismodule) if hasattr(module, "SystemClock")]
+    parts = [module for name, module in sys.modules.items() if name.startswith("raftstore.gateway.")]
     with ExitStack() as stack:
-        for module in (gate, *parts):
+        for module in (gate, *(part for part in parts if hasattr(part, "SystemClock"))):
             stack.enter_context(patched(module, "SystemClock", LoopClock))
         yield

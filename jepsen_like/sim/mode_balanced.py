@@ -20,7 +20,7 @@ from jepsen_like.sim.tunnels import Habit
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
 from raftstore.errors import RaftstoreError
-from raftstore.gateway.balanced import Balanced, Heard
+from raftstore.gateway.modes.balanced import Balanced, Heard
 from raftstore.store.node.status import ready
 from raftstore.types import Session
 

@@ -19,7 +19,7 @@ from jepsen_like.sim.cloud import Cloud
 from jepsen_like.sim.modes import FetchingGateway, ModeWatch
 from jepsen_like.sim.process import Process
 from jepsen_like.sim.world import World
-from raftstore.gateway.floating import Floating
+from raftstore.gateway.modes.floating import Floating
 from raftstore.gateway_names import ADDRESS
 from raftstore.types import Session
 

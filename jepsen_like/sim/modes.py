@@ -23,7 +23,7 @@ from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
 from raftstore.errors import Rejected, Unavailable
 from raftstore.gateway.api import parts_of
-from raftstore.gateway.mode import ModeMaker
+from raftstore.gateway.modes.mode import ModeMaker
 from raftstore.gateway_names import NOWHERE
 from raftstore.types import Binding, Session
 

@@ -8,8 +8,8 @@ from typing import ClassVar, Self
 
 from raftstore.gate import Gate
 from raftstore.gateway.deadline import GateChoice
-from raftstore.gateway.mode import Mode, ModeMaker
-from raftstore.gateway.parts import GatewayParts
+from raftstore.gateway.engine import GatewayParts
+from raftstore.gateway.modes.mode import Mode, ModeMaker
 from raftstore.store.node.node import Node
 from raftstore.types import Session
 

@@ -11,9 +11,9 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 
-from raftstore.gateway.mode import Mode
+from raftstore.gateway.modes.mode import Mode
 from raftstore.members import why_level_too_low
-from raftstore.store.node.steering import Steering
+from raftstore.store.node.attached_gateway import Steering
 
 MODES_LEVEL = 2  # A gateway that speaks only protocol level 1 would end the sessions of a mode, and insist on clients.
 NETWORK_LEAVES_S = 30.0  # how long a drain waits for clients to be fetched

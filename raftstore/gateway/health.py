@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from raftstore.gateway.common import CommonParts
 from raftstore.gateway.installed import DataPath, InstalledClient
-from raftstore.gateway.mode import Mode
+from raftstore.gateway.modes.mode import Mode
 from raftstore.system.clock import SystemClock
 
 SILENT_CLIENTS = 10  # So many clients that do not answer mean that the gateway is cut off from them ...

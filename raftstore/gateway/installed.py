@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from raftstore.gateway.common import CommonParts
-from raftstore.gateway.mode import Mode
+from raftstore.gateway.modes.mode import Mode
 from raftstore.gateway_names import ASLEEP, DIALLED, NOWHERE
 from raftstore.status import ClientStatus
 from raftstore.system.clock import SystemClock

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, KeysView
 
 from raftstore.routing import Placement
+from raftstore.store.node.attached_gateway import Steering
 from raftstore.store.node.leases import Leases, read_leases
 from raftstore.store.node.node import Node
-from raftstore.store.node.steering import Steering
 from raftstore.store.node.successors import owner_of
 
 WELL_FOR_MS = 10_000  # A gateway gets the clients of another one only after it has been healthy for so long.

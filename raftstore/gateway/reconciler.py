@@ -37,7 +37,7 @@ from raftstore.gateway.decision import Action, Facts, Step, is_at_rest, may_stay
 from raftstore.gateway.health import DATA_PATH, Health
 from raftstore.gateway.installed import DataPath, Installed
 from raftstore.gateway.loops import COMPARE_S, GUARD_S, log
-from raftstore.gateway.mode import Mode
+from raftstore.gateway.modes.mode import Mode
 from raftstore.gateway.repairs import Repairs
 from raftstore.gateway.sessions import take_up
 from raftstore.store.core.peer_exchange import HAND_OVERS_MAX

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftstore.gateway import parts
+from raftstore.gateway import engine as parts
 
 
 @pytest.fixture(autouse=True)

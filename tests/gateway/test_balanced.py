@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
-from raftstore.gateway import NOWHERE, balanced
-from raftstore.gateway.balanced import Balanced, Heard
+from raftstore.gateway import NOWHERE
+from raftstore.gateway.modes import balanced
+from raftstore.gateway.modes.balanced import Balanced, Heard
 from raftstore.testing.waiting import until
 from tests.support.data_path import carrier, change, drain, gateways, names_for, serve
 

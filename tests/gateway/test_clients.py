@@ -10,7 +10,8 @@ from unittest.mock import DEFAULT, AsyncMock
 import pytest
 
 from raftstore import Binding, Reason, SessionState, Unavailable, local_cluster
-from raftstore.gateway import ASLEEP, NOWHERE, health, installed, node_view, parts, reconciler
+from raftstore.gateway import ASLEEP, NOWHERE, health, installed, node_view, reconciler
+from raftstore.gateway import engine as parts
 from raftstore.store.node import dispatch
 from raftstore.testing.waiting import until
 from tests.support.data_path import (

@@ -8,8 +8,9 @@ import contextlib
 import pytest
 
 from raftstore import Unavailable, local_cluster
-from raftstore.gateway import announcement, floating
-from raftstore.gateway.floating import Floating
+from raftstore.gateway import announcement
+from raftstore.gateway.modes import floating
+from raftstore.gateway.modes.floating import Floating
 from raftstore.gateway_names import ADDRESS
 from raftstore.manage.health.remarks import remarks
 from raftstore.manage.health.verdict import Condition, verdict

@@ -18,7 +18,7 @@ from raftstore import Node, Rejected, Session, SessionState, Unavailable, local_
 from raftstore.gate import Gate
 from raftstore.gateway import NOWHERE, Gateway, decision
 from raftstore.gateway.api import parts_of
-from raftstore.gateway.mode import Mode, ModeMaker
+from raftstore.gateway.modes.mode import Mode, ModeMaker
 from raftstore.routing import Placement
 from raftstore.status import DrainProgress
 from raftstore.store.node.gateway_reports import GATEWAYS, GatewayReport

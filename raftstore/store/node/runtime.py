@@ -34,6 +34,7 @@ from raftstore.store.core.proposals import Requests, Ticket
 from raftstore.store.core.replica import GIVEN_UP, LATE_COMMIT
 from raftstore.store.node import cluster_changes, waiting
 from raftstore.store.node.admission import Admission
+from raftstore.store.node.attached_gateway import Steering
 from raftstore.store.node.comeback import Comeback
 from raftstore.store.node.dispatch import Dispatcher, Releases
 from raftstore.store.node.drain import Drain, StickyDrain
@@ -47,7 +48,6 @@ from raftstore.store.node.persistence import LOOKS_PER_S, Persistence
 from raftstore.store.node.promises import PROMISED, Promises
 from raftstore.store.node.session_lists import living
 from raftstore.store.node.session_turns import SessionTurns
-from raftstore.store.node.steering import Steering
 from raftstore.store.node.takeover import Takeovers
 from raftstore.store.node.upkeep import why_not_taken
 from raftstore.store.ownership import ATTACHED, Machine, SessionRecord, to_session

@@ -1,4 +1,4 @@
-"""Runs the program that `raftstore run --announce` names. `raftstore/gateway/floating.py` decides when."""
+"""Runs the program that `raftstore run --announce` names. `raftstore/gateway/modes/floating.py` decides when."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from raftstore.config import WireguardTable
 from raftstore.gate import Gate, GateError
-from raftstore.gateway.balanced import Heard
+from raftstore.gateway.modes.balanced import Heard
 from raftstore.system.programs import CommandError, NotReadyYet
 from raftstore.wireguard.kernel.data_path import DataPath, OuterAddress
 from raftstore.wireguard.kernel.device import Peer, usable_endpoint

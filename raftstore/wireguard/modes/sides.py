@@ -1,6 +1,6 @@
 """WireGuard's side of each mode: who answers for the virtual IP, and what the mode's rules need of the machine.
 
-The rules themselves know no VPN. They stand in `raftstore/gateway/mode.py` and the files that it names.
+The rules themselves know no VPN. They stand in `raftstore/gateway/modes/mode.py` and the files that it names.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from typing import ClassVar
 from raftstore.config import WireguardTable
 from raftstore.config.tables import BALANCED, FLOATING
 from raftstore.errors import InvalidArgument
-from raftstore.gateway.balanced import Balanced, Heard
-from raftstore.gateway.floating import Floating
-from raftstore.gateway.mode import Mode
-from raftstore.gateway.parts import GatewayParts
+from raftstore.gateway.engine import GatewayParts
+from raftstore.gateway.modes.balanced import Balanced, Heard
+from raftstore.gateway.modes.floating import Floating
+from raftstore.gateway.modes.mode import Mode
 from raftstore.wireguard.kernel.batches import Batches
 from raftstore.wireguard.kernel.data_path import DataPath, OuterAddress
 from raftstore.wireguard.kernel.virtual_ip import FloatingIp, SharedIp, VirtualIp

@@ -15,7 +15,7 @@ import time
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 
-from raftstore.gateway.balanced import PROOF_NS
+from raftstore.gateway.modes.balanced import PROOF_NS
 from raftstore.wireguard.kernel.device import AGAIN_AFTER_S, AT_ONCE, Device, Peer
 
 ROUND_S = 7.0  # Then a round of initiations ends. WireGuard would repeat the last one after 5 s, and for 90 s.

@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 from raftstore.store.core.proposals import Answer, Request, error_of
-from raftstore.store.node.steering import Steering
+from raftstore.store.node.attached_gateway import Steering
 from raftstore.store.ownership import Machine
 from raftstore.types import OpId
 from tests.support.node_parts import INCARNATION, ME, REQUESTS, ReplicaRig

@@ -23,7 +23,7 @@ from raftstore.status import GatewayStatus
 from raftstore.types import Binding, Session
 
 if TYPE_CHECKING:
-    from raftstore.gateway.parts import GatewayParts
+    from raftstore.gateway.engine import GatewayParts
 
 ModeMaker = Callable[["GatewayParts"], "Mode"]
 

@@ -25,12 +25,12 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 from raftstore.config.tables import BALANCED
 from raftstore.gateway.fetching import NETWORK_LEAVES_S, FetchingMode
 from raftstore.gateway_names import NOWHERE
-from raftstore.store.node.steering import Steering
+from raftstore.store.node.attached_gateway import Steering
 from raftstore.system.clock import SystemClock
 from raftstore.types import Binding, Session
 
 if TYPE_CHECKING:
-    from raftstore.gateway.parts import GatewayParts
+    from raftstore.gateway.engine import GatewayParts
 
 LISTEN_S = 0.05
 PROOF_NS = (

@@ -27,12 +27,12 @@ from raftstore.gateway.loops import GUARD_S
 from raftstore.gateway_names import ADDRESS, NOWHERE
 from raftstore.routing import Placement
 from raftstore.status import GatewayStatus
-from raftstore.store.node.steering import Steering
+from raftstore.store.node.attached_gateway import Steering
 from raftstore.system.clock import SystemClock
 from raftstore.types import Binding, Session
 
 if TYPE_CHECKING:
-    from raftstore.gateway.parts import GatewayParts
+    from raftstore.gateway.engine import GatewayParts
 
 ANNOUNCE_TRIES = 2  # After so many failures the address goes to another gateway.
 NEW_ROUND_NS = 60 * 10**9  # for how long the last gateway tries, before the others are asked again

@@ -10,7 +10,7 @@ from raftstore.gateway.guard import GATE, Guard
 from raftstore.gateway.health import DATA_PATH, Health
 from raftstore.gateway.installed import DataPath, Installed
 from raftstore.gateway.loops import COMPARE_S, GUARD_S
-from raftstore.gateway.mode import ModeMaker
+from raftstore.gateway.modes.mode import ModeMaker
 from raftstore.gateway.reconciler import Reconciler
 from raftstore.status import ClientStatus, GatewayStatus
 from raftstore.store.node.node import Node
