@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable
 from jepsen_like.check.journal import JournalWriter, now_ns
 from jepsen_like.check.user_code import explain
 from raftstore import Gateway, Session
-from raftstore.gateway.api import parts_of
+from raftstore.gateway.api import engine_of
 
 EXTRA_TRIES = 5  # A call that fails so often in a row has not failed by chance.
 TRY_PAUSE_S = 0.02
@@ -75,11 +75,11 @@ class ExtraCalls:
 
     def _is_idle(self, client: str) -> bool:
         """Return whether the client is not in the data path, and its lock can be had without a wait."""
-        parts = parts_of(self._gateway)
-        return client not in parts.installed.clients and not parts.common.sessions.is_lock_in_use(client)
+        engine = engine_of(self._gateway)
+        return client not in engine.installed.clients and not engine.sessions.is_lock_in_use(client)
 
     async def _release(self, client: str, release: Callable[[str], Awaitable[None]]) -> None:
-        async with parts_of(self._gateway).common.sessions.lock(client):
+        async with engine_of(self._gateway).sessions.lock(client):
             await self._insist("release", client, lambda: release(client))
 
     async def _insist(self, method: str, client: str, call: Call) -> Exception | None:

@@ -23,7 +23,7 @@ from jepsen_like.check.user_code import CouldNotCheck, explain, load
 from raftstore import ClusterConfig, Gateway, Node, Session, calm_collector
 from raftstore.gate import Gate
 from raftstore.gateway import UserSpaceGate
-from raftstore.gateway.api import parts_of
+from raftstore.gateway.api import engine_of
 from raftstore.gateway.hook_program import HookProgram
 from raftstore.hook import GatedPlace, Hook
 from raftstore.service import configure_logging
@@ -181,11 +181,11 @@ async def _make_gateway(node: Node, maker: Callable[..., Any], journal: JournalW
     if not isinstance(gateway, Gateway):
         raise CouldNotCheck(f"the function has returned {gateway!r}, which is no raftstore.Gateway")
     try:
-        parts = parts_of(gateway)
+        engine = engine_of(gateway)
     except KeyError:
         raise CouldNotCheck(f"{type(gateway).__name__}.__init__ must call super().__init__(node)") from None
-    parts.data_path = WatchedDataPath(gateway, journal)
-    deadline = parts.common.deadline
+    engine.data_path = engine.installed.data_path = WatchedDataPath(gateway, journal)
+    deadline = engine.deadline
     asked_for = deadline.open_gate
     if isinstance(asked_for, UserSpaceGate):
         note_deadlines(asked_for, journal)
@@ -241,7 +241,7 @@ async def _serve(order: Mapping[str, Any], journal: JournalWriter) -> None:
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
     tasks: list[asyncio.Task[Any]] = [asyncio.create_task(_tick(serving, journal))]
-    if isinstance(serving, Gateway) and isinstance(data_path := parts_of(serving).data_path, WatchedDataPath):
+    if isinstance(serving, Gateway) and isinstance(data_path := engine_of(serving).data_path, WatchedDataPath):
         tasks.append(asyncio.create_task(data_path.sample()))
         tasks.append(asyncio.create_task(data_path.release_absent(is_first_process=journal.is_first)))
         watch_loop(journal)

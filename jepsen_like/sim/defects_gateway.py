@@ -9,7 +9,7 @@ from unittest.mock import ANY
 from jepsen_like.sim.defects import Mutant, attribute
 from raftstore.gate import Gate
 from raftstore.gateway.client_table import ClientTable
-from raftstore.gateway.guard import Guard
+from raftstore.gateway.engine import Engine
 from raftstore.gateway.lifecycle import Lifecycle
 from raftstore.gateway.sessions import Sessions
 from raftstore.store.node.takeover import Takeovers
@@ -18,20 +18,20 @@ from raftstore.store.node.takeover import Takeovers
 def _opens_always(original: Any) -> Any:
     """The gate opens, although another gateway may serve clients that are still in the data path."""
 
-    async def guard(self: Any) -> None:
+    async def look(self: Any) -> None:
         await original(self)
-        gate = self._deadline.gate
-        if not self._lifecycle.is_stopping:
-            gate.open_until(max(self._node.lease_until_ns, gate.deadline_ns))
+        gate = self.deadline.gate
+        if not self.lifecycle.is_stopping:
+            gate.open_until(max(self.node.lease_until_ns, gate.deadline_ns))
 
-    return guard
+    return look
 
 
 def _forgets_its_former_process(original: Any) -> Any:
     """A gateway waits for the leases of the others only. A former process of the same node may still serve clients."""
 
     def end_of_all(self: Any, leases: Any) -> Any:
-        others = {node_id: lease for node_id, lease in leases.by_node.items() if node_id != self._node.node_id}
+        others = {node_id: lease for node_id, lease in leases.by_node.items() if node_id != self._store.node.node_id}
         return original(self, leases._replace(by_node=others))
 
     return end_of_all
@@ -40,7 +40,8 @@ def _forgets_its_former_process(original: Any) -> Any:
 async def _leaves_the_gate_open(self: Any) -> None:
     """The node says goodbye, so others take over at once. But the gate is open until the end of the last lease."""
     self._loops.cancel()
-    self.is_stopping = self._node.may_say_goodbye = True
+    self.is_stopping = True
+    self._store.allow_goodbye()
     await self._node.stop()
 
 
@@ -57,7 +58,7 @@ async def _keeps(self: Any, session: Any) -> bool:
 GATEWAY_MUTANTS: dict[str, Mutant] = {
     "clients-of-a-former-table-stay": attribute(Gate, "version", lambda _: ANY),
     "former-gateway-forgotten": attribute(ClientTable, "_end_of_all", _forgets_its_former_process),
-    "gate-opened-without-proof": attribute(Guard, "look", _opens_always),
+    "gate-opened-without-proof": attribute(Engine, "look", _opens_always),
     "goodbye-with-an-open-gate": attribute(Lifecycle, "_shut_down", lambda _: _leaves_the_gate_open),
     "living-gateway-trusted": attribute(ClientTable, "all_have_released", lambda _: _trusts_the_living),
     "nobody-takes-over": attribute(Takeovers, "tick", lambda _: lambda self: None),

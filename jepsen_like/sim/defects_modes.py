@@ -8,17 +8,16 @@ from typing import Any
 
 from jepsen_like.sim.defects import Mutant, attribute, several
 from raftstore.config.tables import BALANCED, FLOATING
-from raftstore.gateway import announcement, sessions
-from raftstore.gateway.announcement import Announcement
-from raftstore.gateway.common import CommonParts
-from raftstore.gateway.fetching import FetchingMode
+from raftstore.gateway.engine import Engine
+from raftstore.gateway.health import Health
 from raftstore.gateway.installed import Installed
 from raftstore.gateway.modes import balanced, floating
 from raftstore.gateway.modes.balanced import Balanced
-from raftstore.gateway.modes.floating import Floating
-from raftstore.gateway.modes.mode import Mode
+from raftstore.gateway.modes.floating import Announcement, Floating
+from raftstore.gateway.modes.mode import FetchingMode
 from raftstore.gateway.reconciler import Reconciler
 from raftstore.gateway_names import ADDRESS
+from raftstore.store import gateway_api
 from raftstore.store.node import takeover
 from raftstore.store.node.drain import Drain
 from raftstore.store.node.takeover import Takeovers
@@ -43,18 +42,22 @@ async def _waits_for_nobody(self: Any, progress: Any, mine: list[str]) -> list[s
 
 def _overlooks_the_drain(original: Any) -> Any:
     """A drained gateway says that it is ready."""
-    return lambda self, health: None if self.view.why_drained() else original(self, health)
+    return lambda self: None if self._store.why_drained() else original(self)
 
 
 def _lets_go_when_leaving(original: Any) -> Any:
     """A drained gateway releases its clients at once, and not when they are fetched."""
 
-    def see(self: Any, session: Any) -> None:
-        original(self, session)
-        if self._is_leaving() and (client := self._parts.installed.clients.get(session.session_id)) is not None:
-            self._parts.installed._void(client)
+    async def start(engine: Any) -> None:
+        def see(session: Any) -> None:
+            client = engine.installed.clients.get(session.session_id)
+            if engine.mode._context.is_leaving() and client is not None:
+                engine.installed._void(client)
 
-    return see
+        engine.mode.see = see
+        await original(engine)
+
+    return start
 
 
 # --- floating ------------------------------------------------------------------------------------------------
@@ -88,8 +91,7 @@ def _passes_on_after_any_failure(original: Any) -> Any:
         await original(self)
         present = self._present_announcement()
         if present is not None and present.has_succeeded and present.failures:
-            held = self._parts.common.sessions
-            await held.pass_on(await held.get(ADDRESS))
+            await self._context.pass_on(await self._context.get(ADDRESS))
 
     return look
 
@@ -109,19 +111,15 @@ async def _takes_hint_for_proof(self: Any, session_id: str, remote: str) -> None
     self._note_proofs({session_id: remote})
 
 
-async def _keeps_the_proof(self: Any, session: Any, entry: bytes) -> None:
-    await Mode.carry(self, session, entry)
-
-
 async def _follows_no_hint(self: Any, senders: Any) -> None:
     """The client has to begin a handshake itself, which one that only listens never does."""
 
 
 _OF_FLOATING: dict[str, Mutant] = {
-    "owner-insists-on-a-client": attribute(sessions, "Attachment", _is_never_certain),
+    "owner-insists-on-a-client": attribute(gateway_api, "Attachment", _is_never_certain),
     "fetched-client-installed-twice": attribute(Installed, "note_takeover", _comes_anew),
     "silence-is-unhealthy": attribute(FetchingMode, "reaches_all", lambda _: True),
-    "drain-releases-at-once": attribute(Floating, "see", _lets_go_when_leaving),
+    "drain-releases-at-once": attribute(Engine, "start", _lets_go_when_leaving),
     "clients-leave-with-the-address": attribute(Drain, "_let_follow_anchor", _pushes_all),
     "address-not-taken-over": attribute(Takeovers, "_take_one", _leaves_the_address),
     "former-holder-announces": several(
@@ -136,20 +134,22 @@ _OF_FLOATING: dict[str, Mutant] = {
     "takeover-spreads-clients": attribute(
         takeover, "successor_rule", lambda _: lambda node, placement: placement.preferred_node
     ),
-    "announced-only-once": attribute(announcement, "AGAIN_PAUSES_S", lambda _: (10**6,)),
+    "announced-only-once": attribute(floating, "AGAIN_PAUSES_S", lambda _: (10**6,)),
     "unannounced-address-stays": attribute(floating, "ANNOUNCE_TRIES", lambda _: FOR_EVER),
     "failed-repetition-moves": attribute(Floating, "_look_after_address", _passes_on_after_any_failure),
 }
 _OF_BALANCED: dict[str, Mutant] = {
     "drain-pushes-at-once": attribute(Drain, "_await_fetches", lambda _: _waits_for_nobody),
-    "drained-gateway-stays-ready": attribute(CommonParts, "why_not_serving", _overlooks_the_drain),
+    "drained-gateway-stays-ready": attribute(Health, "why_not_serving", _overlooks_the_drain),
     "handshake-lets-packets-pass": attribute(Reconciler, "_fetch", _carries_at_once),
     "hint-is-a-proof": attribute(Balanced, "_call", lambda _: _takes_hint_for_proof),
-    "proof-used-again": attribute(Balanced, "carry", lambda _: _keeps_the_proof),
+    "proof-used-again": attribute(Balanced, "install_with", lambda _: lambda self, session_id: None),
     "proof-never-expires": attribute(balanced, "PROOF_NS", lambda _: FOR_EVER),
     "hints-ignored": attribute(Balanced, "_follow_hints", lambda _: _follows_no_hint),
     "calls-without-a-pause": attribute(balanced, "CALL_PAUSE_NS", lambda _: 0),
-    "unhealthy-gateway-fetches": attribute(Balanced, "_takes_clients", lambda _: lambda self: not self._is_leaving()),
+    "unhealthy-gateway-fetches": attribute(
+        Balanced, "_takes_clients", lambda _: lambda self: not self._context.is_leaving()
+    ),
     "takeover-left-to-fetches": attribute(Takeovers, "tick", lambda _: lambda self: None),
 }
 MODE_MUTANTS = _OF_FLOATING | _OF_BALANCED

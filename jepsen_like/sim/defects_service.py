@@ -7,10 +7,9 @@ from typing import Any
 
 from jepsen_like.sim.defects import Mutant, attribute, patched, several
 from raftstore.gateway.deadline import GateDeadline
-from raftstore.gateway.node_view import NodeView
-from raftstore.gateway.sessions import Sessions
 from raftstore.hook import Hook
 from raftstore.store.core import membership
+from raftstore.store.gateway_api import GatewayApi
 from raftstore.store.node import fetch, node
 from raftstore.store.node.attach import Attachment
 from raftstore.store.node.dispatch import Releases
@@ -79,8 +78,8 @@ SERVICE_MUTANTS: dict[str, Mutant] = {
     "removals-shut-the-gate": attribute(GateDeadline, "cleared", _waits_for_every_client),
     "releases-shut-the-gate": attribute(GateDeadline, "cleared", _waits_for_every_client),
     "short-disk-keeps-clients": several(
-        attribute(Sessions, "upkeep", lambda _: property(lambda self: self._node)),
-        attribute(NodeView, "disk_problem", lambda _: lambda self: None),
+        attribute(GatewayApi, "upkeep", lambda _: property(lambda self: self.node)),
+        attribute(GatewayApi, "disk_problem", lambda _: lambda self: None),
     ),
     "taken-without-an-order": attribute(ungated, "is_held", lambda _: lambda machine, record: False),
     "revived-without-a-release": attribute(ungated, "is_held", _forgets_ended),

@@ -41,7 +41,7 @@ class BalancedGateway(FetchingGateway):
     """A gateway whose device shakes hands with all clients."""
 
     def __init__(self, watch: BalancedWatch, process: Process) -> None:
-        super().__init__(watch, process, lambda parts: Balanced(parts, self))
+        super().__init__(watch, process, lambda context: Balanced(context, self))
         self._proofs: dict[str, Told] = {}
         self._unused: dict[str, None] = {}  # clients that have given a proof, and have not been served here since
         self._calls: dict[str, Told] = {}

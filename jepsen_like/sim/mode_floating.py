@@ -30,7 +30,7 @@ class FloatingGateway(FetchingGateway):
     """A gateway whose announcements are requests to the cloud."""
 
     def __init__(self, watch: FloatingWatch, process: Process) -> None:
-        super().__init__(watch, process, lambda parts: Floating(parts, self._announce))
+        super().__init__(watch, process, lambda context: Floating(context, self._announce))
         self._cloud = watch.cloud
         self._failures = watch.failures
         self._announced_epoch = 0

@@ -22,7 +22,7 @@ from jepsen_like.sim.tunnels import Route, Tunnels
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
 from raftstore.errors import Rejected, Unavailable
-from raftstore.gateway.api import parts_of
+from raftstore.gateway.api import engine_of
 from raftstore.gateway.modes.mode import ModeMaker
 from raftstore.gateway_names import NOWHERE
 from raftstore.types import Binding, Session
@@ -37,14 +37,14 @@ class FetchingGateway(SimGateway, ABC):
     def __init__(self, watch: ModeWatch, process: Process, mode: ModeMaker) -> None:
         super().__init__(process.node, process.machine.kernel, mode)
         self.process = process
-        self.parts = parts_of(self)
+        self.engine = engine_of(self)
         self._watch = watch
         self._world = watch.world
         self._tunnels = watch.tunnels
         self._device = watch.tunnels.device_of(self._kernel)
         self._fetched_astray: dict[str, Hashable] = {}  # how the network was when a client came that it sends elsewhere
-        sessions: Any = self.parts.common.sessions
-        self._fetch, sessions.fetch = sessions.fetch, self._watched_fetch
+        store: Any = self.engine.store
+        self._fetch, store.fetch = store.fetch, self._watched_fetch
 
     @property
     def is_drained(self) -> bool:
@@ -53,7 +53,7 @@ class FetchingGateway(SimGateway, ABC):
 
     @property
     def takes_clients(self) -> bool:
-        return not self.is_drained and self.parts.health.why_unhealthy() is None
+        return not self.is_drained and self.engine.health.why_unhealthy() is None
 
     def violation(self, check: str, what: str) -> None:
         self._world.violation(check, f"{self.process.name} {what}, at {self._world.scheduler.now}")
@@ -140,7 +140,7 @@ class ModeWatch(ABC):
             world.later(LOOK_NS, self._look)
 
     def _judge_health(self, gateway: FetchingGateway) -> None:
-        problem = gateway.parts.health.problem
+        problem = gateway.engine.health.problem
         if problem is not None and gateway.process.node_id not in self._troubled | self.world.kernels.troubled:
             gateway.violation("unhealthy", f'says "{problem}", although neither its kernel nor its disk has failed')
 

@@ -29,8 +29,8 @@ OF_MODE = {  # what happens in front of the gateways. These are scenes of calm r
 MODE_FAULT_EVERY_MS = (3_000, 6_000, 15_000)  # on average, in three kinds of runs with all faults
 AS_IF_MANY = 0.5  # the share of seeds in which `Gateway` treats its few clients as it would treat thousands
 BOUNDS = {
-    "raftstore.gateway.agenda.SWEEP_CLIENTS_MIN": (1,),
-    "raftstore.gateway.repairs.REPAIRS_PER_TURN": (1, 3),
+    "raftstore.gateway.reconciler.SWEEP_CLIENTS_MIN": (1,),
+    "raftstore.gateway.reconciler.REPAIRS_PER_TURN": (1, 3),
     "raftstore.store.ownership.table_journal.JOURNAL_CHANGES_MAX": (1, 1_024),
 }
 SCENES_AT_MS = (7_000, 15_000, 23_000)

@@ -24,7 +24,7 @@ from jepsen_like.sim.schedules_restore import RESTORE_SCHEDULES
 from jepsen_like.sim.script import Operators, Schedule, ScriptedRun, Usual, quiet_plan
 from jepsen_like.sim.virtual_time import MS
 from raftstore.errors import RaftstoreError
-from raftstore.gateway.api import Gateway, parts_of
+from raftstore.gateway.api import Gateway, engine_of
 from raftstore.routing import Placement
 
 MOVES_MAX = 5  # how often an operator tries to move a client
@@ -195,7 +195,7 @@ def address_of_a_former_process(run: ScriptedRun) -> None:
     gateway = run.process(machine.node_id).served
     assert isinstance(gateway, SimGateway)
     run.until("the new process knows the clients", lambda: gateway.clients.get(_session_id()) == ADDRESSES[1])
-    table = parts_of(gateway).table
+    table = engine_of(gateway).table
     run.until("the leases have ended", lambda: table.settled_ns[_session_id()] < machine.clock.now_ns())
     _move(run, home.node_id, machine.node_id)
     run.until("the client arrives", lambda: bool(machine.kernel.peers))
@@ -210,7 +210,7 @@ def client_that_leaves_while_it_arrives(run: ScriptedRun) -> None:
     _move(run, first.node_id, second.node_id)
     run.until("the session arrives", lambda: gateway.node.owns(_session_id()))
     second.hangs = 1.0
-    run.until("the second kernel works for the client", lambda: _session_id() in parts_of(gateway).installed.clients)
+    run.until("the second kernel works for the client", lambda: _session_id() in engine_of(gateway).installed.clients)
     second.hangs = 0.0
     _move(run, second.node_id, first.node_id)
     run.wait(5_000)

@@ -11,7 +11,7 @@ import orjson
 
 from jepsen_like.tunnel.waiting import until
 from raftstore.config import Address, tables
-from raftstore.store.node.gateway_reports import GATEWAYS
+from raftstore.store.ownership.gateway_reports import GATEWAYS
 from raftstore.testing.network import PORT, SHARED, Network, Site
 from raftstore.types import Session, SessionState
 from raftstore.wireguard.clients import entry as clients

@@ -21,7 +21,7 @@ from jepsen_like.tunnel.user import Crowd, SlowPath, User
 from jepsen_like.tunnel.waiting import until
 from jepsen_like.tunnel.watch import Watch, moves
 from raftstore.gateway import NOWHERE
-from raftstore.gateway.node_view import WELL_FOR_MS
+from raftstore.store.gateway_api import WELL_FOR_MS
 from raftstore.store.node.outages import WAIT_MAX_MS
 from raftstore.types import Session, SessionState
 

@@ -8,9 +8,9 @@ from typing import ClassVar, Self
 
 from raftstore.gate import Gate
 from raftstore.gateway.deadline import GateChoice
-from raftstore.gateway.engine import GatewayParts
+from raftstore.gateway.engine import Engine
 from raftstore.gateway.modes.mode import Mode, ModeMaker
-from raftstore.store.node.node import Node
+from raftstore.store.gateway_api import Node
 from raftstore.types import Session
 
 
@@ -35,8 +35,7 @@ class Gateway(ABC):
 
     def __init__(self, node: Node, *, gate: GateChoice = Gate.open, _mode: ModeMaker = Mode) -> None:
         self.node = node  #: The node whose clients this gateway serves.
-        self.__parts = GatewayParts(node, self, gate, _mode)  # Only the library's own data paths have a mode.
-        node.why_not_serving = self.why_not_serving
+        self.__engine = Engine(node, self, gate, _mode, self.why_not_serving)  # Only our own data paths have a mode.
 
     # --- what a subclass fills in -------------------------------------------------------------------------------------
     @abstractmethod
@@ -80,20 +79,20 @@ class Gateway(ABC):
     @property
     def clients(self) -> Mapping[str, bytes]:
         """The entry of each client in the shared table, by the id of its session."""
-        return self.__parts.table.entries
+        return self.__engine.table.entries
 
     @clients.setter
     def clients(self, entries: Mapping[str, bytes]) -> None:
-        self.__parts.table.entries = entries
+        self.__engine.table.entries = entries
 
     @property
     def gate(self) -> Gate | None:
         """The gate, which `prepare` attaches to the devices. It is None before `start`, and without a gate."""
-        return self.__parts.common.deadline.gate
+        return self.__engine.deadline.gate
 
     @gate.setter
     def gate(self, gate: Gate | None) -> None:
-        self.__parts.common.deadline.gate = gate
+        self.__engine.deadline.gate = gate
 
     @property
     def old_gate(self) -> Gate | None:
@@ -101,11 +100,11 @@ class Gateway(ABC):
 
         It opens for good when all nodes know that they cannot rely on it any more.
         """
-        return self.__parts.common.deadline.old_gate
+        return self.__engine.deadline.old_gate
 
     @old_gate.setter
     def old_gate(self, gate: Gate | None) -> None:
-        self.__parts.common.deadline.old_gate = gate
+        self.__engine.deadline.old_gate = gate
 
     # --- what a program calls -----------------------------------------------------------------------------------------
     async def __aenter__(self) -> Self:
@@ -117,15 +116,15 @@ class Gateway(ABC):
 
     async def start(self) -> None:
         """Begin to serve clients. The node must run."""
-        await self.__parts.start()
+        await self.__engine.start()
 
     async def stop(self, *, drain: bool = False) -> None:
         """Stop the gateway and its node. With `drain` the clients move to other gateways first."""
-        await self.__parts.common.lifecycle.stop(drain=drain)
+        await self.__engine.lifecycle.stop(drain=drain)
 
     async def wait_failed(self) -> str:
         """Return when the gateway or its node has stopped serving for good, and say why."""
-        return await self.__parts.common.lifecycle.wait_failed()
+        return await self.__engine.lifecycle.wait_failed()
 
     @property
     def has_given_up(self) -> bool:
@@ -133,17 +132,17 @@ class Gateway(ABC):
 
         The node's data is whole then, so a new process may succeed. Ask when `wait_failed` has returned.
         """
-        return bool(self.__parts.common.lifecycle.failure)
+        return bool(self.__engine.lifecycle.failure)
 
     def why_not_serving(self) -> str | None:
         """Return why clients cannot be served here now, or None. `/readyz` and `status()` tell it."""
-        return self.__parts.common.why_not_serving(self.__parts.health)
+        return self.__engine.health.why_not_serving()
 
 
-def parts_of(gateway: Gateway) -> GatewayParts:
-    """Return what stands behind a gateway. This is for the library's own data paths and tests, and may change.
+def engine_of(gateway: Gateway) -> Engine:
+    """Return what runs behind a gateway. This is for the library's own data paths and tests, and may change.
 
     It is no method, so that it takes no name away from subclasses.
     """
-    parts: GatewayParts = vars(gateway)["_Gateway__parts"]
-    return parts
+    engine: Engine = vars(gateway)["_Gateway__engine"]
+    return engine

@@ -16,23 +16,16 @@ from collections.abc import Iterable, Mapping
 from hashlib import blake2b
 from itertools import chain
 
-from raftstore.gateway.node_view import NodeView
-from raftstore.store.frozen_map import with_changes
-from raftstore.store.node.leases import Leases
-from raftstore.store.node.node import Node
-from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport, entries_without_gate
+from raftstore.store.gateway_api import GATEWAYS, GatewayApi, GatewayReport, Leases, entries_without_gate, with_changes
 from raftstore.system.clock import SystemClock
 from raftstore.types import Table
-
-DRIFT = "timing.max_clock_drift_ppm"
 
 
 class ClientTable:
     """The newest table that this gateway has read. `own_entries` are those of its mode, which count as clients."""
 
-    def __init__(self, node: Node, view: NodeView, own_entries: Mapping[str, bytes]) -> None:
-        self._node = node
-        self._view = view
+    def __init__(self, store: GatewayApi, own_entries: Mapping[str, bytes]) -> None:
+        self._store = store
         self._own_entries = own_entries
         self.version = -1
         self.entries: Mapping[str, bytes] = {}  # by the id of each client's session
@@ -47,10 +40,10 @@ class ClientTable:
         """Take a table if it is newer. Returns the clients that were added, changed or removed."""
         if table.version <= self.version:
             return []
-        leases = self._view.leases()
+        leases = self._store.leases()
         settled_ns = self._end_of_all(leases)
         is_first = self.version < 0
-        names = None if is_first else self._view.names_changed(self.version, table.version)
+        names = None if is_first else self._store.names_changed(self.version, table.version)
         self.version = table.version
         if names is None or self._has_ungated_entries or any(name.startswith(GATEWAYS) for name in names):
             self._has_ungated_entries = bool(entries_without_gate(table))
@@ -96,8 +89,7 @@ class ClientTable:
         drift in opposite directions.
         """
         longest_ms = max((lease.may_act_ms for lease in leases.by_node.values()), default=0)
-        cluster_map = self._node.cluster_map()
-        drift_ppm = int(dict(cluster_map.settings)[DRIFT]) if cluster_map is not None else 0  # There is no lease yet.
+        drift_ppm = self._store.clock_drift_ppm()
         return SystemClock.now_ns() + longest_ms * (1_000_000 + 2 * drift_ppm)
 
     def is_settled(self, session_id: str) -> bool:
@@ -123,7 +115,7 @@ class ClientTable:
     def _unsure_gateways(self) -> list[str]:
         """Return the gateways without a gate that are lost, or have yet to release clients that changed or left."""
         found = self.unstoppable_gateways()
-        return [n for n, checksum in found.items() if checksum != self.checksum and n != self._node.node_id]
+        return [n for n, checksum in found.items() if checksum != self.checksum and n != self._store.node.node_id]
 
     def unstoppable_gateways(self) -> dict[str, str | None]:
         """Return the gateways without a gate that have not shut down gracefully, even if they are no members any more.
@@ -132,7 +124,7 @@ class ClientTable:
         """
         if not self._without_gate:
             return {}
-        leases = self._view.leases().by_node
+        leases = self._store.leases().by_node
         live = {node_id for node_id, lease in leases.items() if lease.is_live}
         left = {node_id for node_id, lease in leases.items() if lease.has_left}
         return {n: report.clients if n in live else None for n, report in self._without_gate.items() if n not in left}

@@ -11,7 +11,14 @@ process is dead or hangs. Only `GateDeadline.advance` moves the deadline on. Ten
 **Why the deadline may move to the end of that lease.** Whatever took a client away stands before the lease in the log,
 or behind it. If it stands before, step 2 has found the client, and it has left. If it stands behind, either this
 gateway has released the client first, or the others wait for the end of this very lease, when the gate shuts. This
-needs step 1 to come before step 2. `departures.py` explains why a client that is found later need not be waited for.
+needs step 1 to come before step 2.
+
+**Why a client that is found later need not be waited for.** The node had applied all that stands before the renewal in
+the log when the gateway read the lease. So whatever takes that client away stands behind the renewal, and the other
+gateways wait for the end of this very lease before they serve it. The client holds back the later leases only.
+
+So the gate stays open while clients leave without a pause, as long as each one leaves before the lease ends that the
+gate has. That leaves each of them about two thirds of `timing.lease_ttl_ms`.
 
 **Without a gate** the same steps tell what this gateway has released, and its report tells that to the others.
 """
@@ -20,19 +27,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
-from typing import NamedTuple
+from typing import Generic, NamedTuple, TypeVar
 
 from raftstore.errors import InvalidArgument
 from raftstore.gate import FOR_GOOD, Gate, GateError
-from raftstore.gateway.departures import Departures
-from raftstore.gateway.node_view import NodeView
-from raftstore.gateway.report import OwnReport
 from raftstore.gateway.user_space import UserSpaceGate
-from raftstore.store.node.node import Node
+from raftstore.store.gateway_api import GatewayApi
 from raftstore.system.clock import SystemClock
 
 GateOpener = Callable[[str], Gate]
 GateChoice = GateOpener | UserSpaceGate | None
+Seen = TypeVar("Seen")
 
 
 class Look(NamedTuple):
@@ -43,15 +48,44 @@ class Look(NamedTuple):
     clients_sum: str = ""
 
 
+class Departures(Generic[Seen]):
+    """The clients that must leave a data path. `Seen` is what a look has read first, such as the end of the lease."""
+
+    def __init__(self) -> None:
+        self._looks = 0
+        self._last_seen: Seen | None = None
+        # For each client the number of the last look that did not find it, and what that look has read.
+        self._before: dict[str, tuple[int, Seen | None]] = {}
+        self.overdue: list[str] = []  # the clients that hold the gate back, because they were found first
+        self.looks_without_progress = 0  # how many looks in a row have found that none of these has left
+
+    def look(self, seen: Seen, must_leave: Iterable[str]) -> Seen | None:
+        """Take note of a look. Returns what the newest look has read whose clients have all left, or None."""
+        previous_look = self._looks, self._last_seen
+        self._before = {client: self._before.get(client, previous_look) for client in must_leave}
+        self._looks += 1
+        self._last_seen = seen
+        oldest, cleared = min(self._before.values(), key=lambda look: look[0], default=(self._looks, seen))
+        overdue = sorted(client for client, (number, _) in self._before.items() if number == oldest)
+        is_stuck = bool(overdue) and overdue == self.overdue
+        self.looks_without_progress = self.looks_without_progress + 1 if is_stuck else 0
+        self.overdue = overdue
+        return cleared
+
+    def forgive_delay(self) -> None:
+        """Begin anew to count the looks without progress."""
+        self.looks_without_progress = 0
+
+
 class GateDeadline:
     """The gate of one gateway, if it has one, and how far that may open."""
 
-    def __init__(self, node: Node, view: NodeView, report: OwnReport, open_gate: GateChoice) -> None:
+    def __init__(self, store: GatewayApi, open_gate: GateChoice) -> None:
+        node = store.node
         if isinstance(open_gate, UserSpaceGate) and open_gate.node is not node:
             raise InvalidArgument("gate", f"was made for another node; give {node.node_id} a UserSpaceGate of its own")
         self._node = node
-        self._view = view
-        self._report = report
+        self._store = store
         self.open_gate = open_gate
         self.gate: Gate | None = None
         # What an earlier run has left in the kernel, if this one has no gate. Only `raftstore run` looks for it. A test
@@ -75,7 +109,7 @@ class GateDeadline:
         node_id = self._node.node_id
         self._node.table()  # raises Unavailable if the node does not run
         if self.open_gate is None:
-            self._report.reporter.lacks_gate()
+            self._store.declare_no_gate()
             return
         if isinstance(self.open_gate, UserSpaceGate):
             self.gate = self.open_gate
@@ -111,13 +145,13 @@ class GateDeadline:
             self.gate.open_until(max(until_ns, self.gate.deadline_ns), cleared.table_version)
             self.guarded_ns = until_ns or self.guarded_ns
             return
-        self._report.note_clean(until_ns, cleared.clients_sum)
-        if self.old_gate is not None and self._report.is_known(has_gate=False) and until_ns:
+        self._store.report.note_clean(until_ns, cleared.clients_sum)
+        if self.old_gate is not None and self._store.report.is_known(has_gate=False) and until_ns:
             self.old_gate.open_until(FOR_GOOD)
             self.old_gate = None
 
     def why_shut(self) -> str | None:
         """Return a sentence if the gate lets no packet pass, or None."""
-        if self.gate is None or self._view.now_ns() < self.gate.deadline_ns:
+        if self.gate is None or self._store.now_ns() < self.gate.deadline_ns:
             return None
         return "its gate is shut, and opens when the node has a lease and all clients that it has lost are released"

@@ -1,54 +1,102 @@
-"""Puts together the parts behind a `Gateway`, and starts their loops."""
+"""What runs behind a `Gateway`: it puts the parts together, starts their loops, and keeps the gate open.
+
+Before the deadline of the gate may move, the engine finds the clients that must leave the data path. `deadline.py` has
+the steps, and says why their order makes this safe.
+"""
 
 from __future__ import annotations
 
-from raftstore.gateway.client_table import ClientTable
-from raftstore.gateway.cluster_view import ClusterView
-from raftstore.gateway.common import CommonParts
-from raftstore.gateway.deadline import GateChoice
-from raftstore.gateway.guard import GATE, Guard
-from raftstore.gateway.health import DATA_PATH, Health
-from raftstore.gateway.installed import DataPath, Installed
-from raftstore.gateway.loops import COMPARE_S, GUARD_S
-from raftstore.gateway.modes.mode import ModeMaker
-from raftstore.gateway.reconciler import Reconciler
-from raftstore.status import ClientStatus, GatewayStatus
-from raftstore.store.node.node import Node
+from collections.abc import Callable, Mapping
 
+from raftstore.gateway.client_table import ClientTable
+from raftstore.gateway.deadline import GateChoice, GateDeadline, Look
+from raftstore.gateway.health import DATA_PATH, DataPathHealth
+from raftstore.gateway.installed import DataPath, Installed
+from raftstore.gateway.lifecycle import Lifecycle
+from raftstore.gateway.loops import COMPARE_S, GUARD_S, Loops
+from raftstore.gateway.modes.mode import ModeContext, ModeMaker
+from raftstore.gateway.reconciler import Reconciler
+from raftstore.gateway.sessions import Sessions
+from raftstore.status import ClientStatus, GatewayStatus
+from raftstore.store.gateway_api import GatewayApi, Node
+from raftstore.system.clock import SystemClock
+
+GATE = "the gate"  # what looking is called in the log
 SHOWN_MAX = 1_000  # how many clients the status names
 
 
-class GatewayParts:
-    """All state of one `Gateway`."""
+class Engine:
+    """All state of one `Gateway`. Each part gets the parts that it needs, and none gets the engine."""
 
-    def __init__(self, node: Node, data_path: DataPath, open_gate: GateChoice, make_mode: ModeMaker) -> None:
+    def __init__(
+        self,
+        node: Node,
+        data_path: DataPath,
+        open_gate: GateChoice,
+        make_mode: ModeMaker,
+        why_not_serving: Callable[[], str | None],
+    ) -> None:
+        self.node = node
         self.data_path = data_path
-        self.mode = mode = make_mode(self)
-        self.common = CommonParts(node, open_gate, empty=self._release_all, close=self._close)
-        self.table = ClientTable(node, self.common.view, mode.own_entries)
-        self.cluster = ClusterView(node, self.common.view)
-        self.installed = Installed(self.common, mode)
-        self.health = Health(self.common, data_path, mode)
+        self.store = store = GatewayApi(node)
+        self.loops = loops = Loops(node.node_id)
+        self.sessions = sessions = Sessions(store)
+        self.deadline = deadline = GateDeadline(store, open_gate)
+        self.lifecycle = lifecycle = Lifecycle(store, loops, deadline, empty=self._release_all, close=self._close)
+        self.mode = mode = make_mode(self._mode_context())
+        self.table = ClientTable(store, mode.own_entries)
+        self.installed = Installed(node, data_path, mode, sessions, lifecycle)
+        self.health = DataPathHealth(store, data_path, mode, loops, deadline, lifecycle)
         self.reconciler = Reconciler(
-            self.common, data_path, mode, self.table, self.installed, self.cluster, self.health
+            store, data_path, mode, loops, sessions, deadline, lifecycle, self.table, self.installed, self.health
         )
-        self.guard = Guard(self.common, self.table, self.installed, self.cluster, self.health, self.reconciler)
+        self.data_path_status = GatewayStatus()  # A data path replaces this whole, because any thread may read it.
+        self._matched_entries: Mapping[str, bytes] | None = None  # with which all clients agreed at the last look
+        self._matched_revision = 0
+        store.attach(status=self._status, why_not_serving=why_not_serving)
         node.on_release(self.reconciler.let_go)
-        node.more_status = self._status
 
+    def _mode_context(self) -> ModeContext:
+        """Return all that the mode gets. Its functions look the parts up, because some are made after the mode."""
+        node = self.node
+        return ModeContext(
+            node_id=node.node_id,
+            owned_epoch=lambda session_id: node.owned_epoch(session_id),
+            owner_of=lambda session_id: self.store.owner_of(session_id),
+            get=lambda session_id: self.sessions.get(session_id),
+            cluster_map=lambda: node.cluster_map(),
+            lease_ns=lambda: self.reconciler.lease_ns,
+            clients=lambda: self.table.entries,
+            knows_data_path=lambda: self.installed.is_known,
+            is_installed=lambda session_id: session_id in self.installed.clients,
+            is_heard=lambda session_id: self.installed.is_heard(session_id),
+            is_healthy=lambda: self.health.why_unhealthy() is None,
+            is_leaving=lambda: self.lifecycle.is_stopping or self.store.why_drained() is not None,
+            look_at=lambda session_id: self.reconciler.enqueue(session_id),
+            look_at_all=lambda: self.reconciler.enqueue_all(),
+            pass_on=lambda session: self.sessions.pass_on(session),
+            forget_refusals=lambda session: self.sessions.forget_refusals(session),
+            lock=lambda session_id: self.sessions.lock(session_id),
+            is_lock_in_use=lambda session_id: self.sessions.is_lock_in_use(session_id),
+            repeat=lambda name, work, pause_s: self.loops.repeat(name, work, pause_s),
+            attempt=lambda name, work: self.loops.attempt(name, work),
+            last_error=lambda name: self.loops.last_errors.get(name),
+        )
+
+    # --- life ---------------------------------------------------------------------------------------------------------
     async def start(self) -> None:
         """Begin to serve clients. The node must run."""
-        await self.common.deadline.take_gate()
-        self.common.deadline.inherit()
+        await self.deadline.take_gate()
+        self.deadline.inherit()
         await self.data_path.prepare()
+        self.store.steer(self.mode.steering())
         self.mode.start()
         self.reconciler.subscribe()
-        loops = self.common.loops
-        loops.repeat(GATE, self.guard.look, GUARD_S)
-        self.common.view.on_lease(self.guard.note_lease)
-        loops.repeat(DATA_PATH, self.reconciler.reconcile_all, COMPARE_S)
-        loops.repeat("its health", self.reconciler.follow_health, GUARD_S)
-        loops.repeat("its warnings", self.health.note_warnings, COMPARE_S)
+        self.loops.repeat(GATE, self.look, GUARD_S)
+        self.store.on_lease(self._note_lease)
+        self.loops.repeat(DATA_PATH, self.reconciler.reconcile_all, COMPARE_S)
+        self.loops.repeat("its health", self.reconciler.follow_health, GUARD_S)
+        self.loops.repeat("its warnings", self.health.note_warnings, COMPARE_S)
 
     async def _release_all(self) -> None:
         await self.reconciler.release_all()
@@ -59,13 +107,93 @@ class GatewayParts:
 
     def _status(self) -> GatewayStatus:
         installed = self.installed.clients.copy()  # Another thread may ask.
-        errors = list(self.common.loops.last_errors.copy().items())[-SHOWN_MAX:]
+        errors = list(self.loops.last_errors.copy().items())[-SHOWN_MAX:]
         served = {session_id: client.notes.copy() for session_id, client in list(installed.items())[-SHOWN_MAX:]}
-        refused = {s: ClientStatus(problem=why) for s, why in errors if s not in installed and self.common.node.owns(s)}
+        refused = {s: ClientStatus(problem=why) for s, why in errors if s not in installed and self.node.owns(s)}
         clients = {s: told for s, told in (served | refused).items() if s not in self.mode.own_entries}
         return {
             "clients": clients,
             "waits_for": self.table.waits_for,
             "warnings": self.health.warnings,
             **self.mode.status(),
+            **self.data_path_status,
         }
+
+    # --- the gate -----------------------------------------------------------------------------------------------------
+    def _note_lease(self) -> None:
+        """Look at once, or the gate would shut long before a lease ends that a process has renewed as its last act.
+
+        While clients are overdue the looks keep their pace, because `_is_stuck` counts them.
+        """
+        if not self.deadline.departures.overdue:
+            self.loops.hurry(GATE)
+
+    async def look(self) -> None:
+        """Move the deadline of the gate to the end of the newest lease for which no foreign client is left.
+
+        Give up if a client that must leave does not.
+        """
+        deadline = self.deadline
+        until_ns = self.node.lease_until_ns  # before all that follows
+        now_ns = SystemClock.now_ns()
+        has_lease = until_ns > now_ns
+        self.reconciler.read_table(self.node.table())
+        if has_lease and until_ns == deadline.guarded_ns:
+            return  # The deadline is right. If a client is lost meanwhile, the node says so.
+        foreign = await self._find_foreign()
+        for session_id in foreign:
+            self.reconciler.enqueue(session_id)
+        if has_lease:
+            self.reconciler.refresh_lease()
+            self.health.ready_by(now_ns + self.reconciler.lease_ns)
+        if not self.installed.is_known or self.lifecycle.is_stopping:
+            return
+        clients_sum = "" if deadline.has_gate else self.table.checksum
+        cleared = deadline.cleared(Look(until_ns, self.table.version, clients_sum), foreign)
+        if not has_lease:
+            deadline.departures.forgive_delay()  # Without a lease, this gateway keeps nobody from taking over.
+        if self._is_stuck():
+            # All clients of this node are cut off by now. So others had better take them over.
+            stuck = deadline.departures.overdue[0]
+            self.lifecycle.give_up(f"{stuck} is not served here any more, but cannot be removed from the data path")
+        elif cleared is not None:
+            deadline.advance(cleared)
+
+    async def _find_foreign(self) -> list[str]:
+        """Return the clients that must leave. This never waits, so no client is installed meanwhile."""
+        foreign = []
+        for session_id in self._suspects():
+            session = None if self.node.owns(session_id) else await self.sessions.get(session_id)
+            if self.reconciler.must_leave(session_id, session):
+                foreign.append(session_id)
+        return foreign
+
+    def _suspects(self) -> list[str]:
+        """Return the installed clients for which `may_stay` can be false. This is asked often, and must be quick.
+
+        Behind a gate that was open, a client may stay if it has come by its present entry and its session is attached
+        to this node. The latter holds for each session on the node's list: the node takes a session off the list before
+        it counts a lease that stands later in the log (`Replica.apply`), and `look` has read the lease first.
+        """
+        installed = self.installed.clients
+        if not self.deadline.guarded_ns:
+            return list(installed)
+        return list(dict.fromkeys((*self._with_other_entry(), *self.store.not_held(installed.keys()))))
+
+    def _with_other_entry(self) -> list[str]:
+        """Return the installed clients that have not come by their present entries.
+
+        If there were none, there can be one only after a change of the table or of `Installed.revision`.
+        """
+        entries = self.table.entries
+        if entries is self._matched_entries and self.installed.revision == self._matched_revision:
+            return []
+        installed = self.installed.clients
+        found = [s for s, client in installed.items() if client.entry is None or client.entry != entries.get(s)]
+        self._matched_entries = None if found else entries
+        self._matched_revision = self.installed.revision
+        return found
+
+    def _is_stuck(self) -> bool:
+        """Return whether none of the clients that hold the gate back has left for as long as a lease lasts."""
+        return self.deadline.departures.looks_without_progress * GUARD_S * 10**9 > self.reconciler.lease_ns

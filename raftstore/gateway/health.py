@@ -1,33 +1,83 @@
-"""Whether a `Gateway` can serve clients. An unhealthy one hands its clients over, and the others give it none."""
+"""Whether a gateway can serve clients. An unhealthy one hands its clients over, and the others give it none."""
 
 from __future__ import annotations
 
 import logging
+from abc import ABC, abstractmethod
 from collections.abc import Iterable
 
-from raftstore.gateway.common import CommonParts
+from raftstore.gateway.deadline import GateDeadline
 from raftstore.gateway.installed import DataPath, InstalledClient
+from raftstore.gateway.lifecycle import Lifecycle
+from raftstore.gateway.loops import Loops
 from raftstore.gateway.modes.mode import Mode
+from raftstore.store.gateway_api import GatewayApi
 from raftstore.system.clock import SystemClock
 
 SILENT_CLIENTS = 10  # So many clients that do not answer mean that the gateway is cut off from them ...
 SILENT_NS = 5 * 10**9  # ... after this time.
 UNREACHABLE_HOLD_NS = 600 * 10**9  # for how long it takes itself for cut off then, unless a client answers
-STALLED_POLLS_MAX = (
-    100  # A data path that is silent for so many checks, or 10 s, is given up if another one is healthy.
-)
+# A data path that is silent for so many checks, or 10 s, is given up if another one is healthy.
+STALLED_POLLS_MAX = 100
 NEVER_NS = 1 << 63
 DATA_PATH = "the data path"  # what the reconciling of all clients is called in the log
 
 log = logging.getLogger("raftstore.gateway")
 
 
-class Health:
-    """The health of one gateway, judged by its data path, its disk and the answers of its clients."""
+class Health(ABC):
+    """What both kinds of gateway tell the other nodes and their operators. Each kind has its own checks."""
 
-    def __init__(self, common: CommonParts, data_path: DataPath, mode: Mode) -> None:
-        self._common = common
-        self._node_id = common.node.node_id
+    def __init__(self, store: GatewayApi, loops: Loops, deadline: GateDeadline, lifecycle: Lifecycle) -> None:
+        self._store = store
+        self._loops = loops
+        self._deadline = deadline
+        self._lifecycle = lifecycle
+
+    @abstractmethod
+    def why_data_path_fails(self) -> str | None:
+        """Return why the data path cannot be set up or asked, or None."""
+
+    @abstractmethod
+    def why_unhealthy(self) -> str | None:
+        """Return why the other gateways should give this one no clients, or None."""
+
+    def is_reported(self) -> bool:
+        """Return whether the others know if this gateway has a gate. They must before a client passes without one."""
+        return self._store.report.is_known(has_gate=self._deadline.has_gate)
+
+    async def publish_report(self) -> None:
+        """Tell the other nodes whether this gateway has a gate, and whether it is healthy, unless they know."""
+        await self._store.report.publish(has_gate=self._deadline.has_gate, is_healthy=self.why_unhealthy() is None)
+
+    def why_not_serving(self) -> str | None:
+        """Return why clients cannot be served here now, or None. Raises Unavailable if the node does not run."""
+        report = self._store.report
+        is_known_as_healthy = report.is_known(has_gate=self._deadline.has_gate, is_healthy=True)
+        if self._lifecycle.failure:
+            return f"the gateway has given up: {self._lifecycle.failure}"
+        for check in (self.why_data_path_fails, self._store.why_drained, self.why_unhealthy, self._deadline.why_shut):
+            if why := check():
+                return why
+        if not is_known_as_healthy:
+            return f"the others do not know yet that it is healthy{report.why_unpublished}"
+        return None
+
+
+class DataPathHealth(Health):
+    """The health of a `Gateway`, judged by its data path, its disk and the answers of its clients."""
+
+    def __init__(
+        self,
+        store: GatewayApi,
+        data_path: DataPath,
+        mode: Mode,
+        loops: Loops,
+        deadline: GateDeadline,
+        lifecycle: Lifecycle,
+    ) -> None:
+        super().__init__(store, loops, deadline, lifecycle)
+        self._node_id = store.node.node_id
         self._data_path = data_path
         self._mode = mode
         self.problem: str | None = None  # what the last check has found
@@ -45,7 +95,7 @@ class Health:
 
     def why_data_path_fails(self) -> str | None:
         """Return why the data path cannot be set up or asked, or None."""
-        if error := self._common.loops.last_errors.get(DATA_PATH):
+        if error := self._loops.last_errors.get(DATA_PATH):
             return f"its data path fails: {error}"
         if self._stalled_polls > STALLED_POLLS_MAX:
             return "its data path does not answer"
@@ -76,11 +126,10 @@ class Health:
 
     def check(self) -> bool:
         """Look for a problem, and return whether `problem` has changed. Give up if the data path hangs."""
-        view = self._common.view
         self._stalled_polls += 1  # This counts checks and not time, because the whole process may have been stopped.
-        if self._stalled_polls > STALLED_POLLS_MAX and view.healthy_others().weights:
-            self._common.lifecycle.give_up("the data path does not answer, and other gateways are well")
-        problem = self._data_path.problem() or self._mode.problem() or view.disk_problem()
+        if self._stalled_polls > STALLED_POLLS_MAX and self._store.healthy_others().weights:
+            self._lifecycle.give_up("the data path does not answer, and other gateways are well")
+        problem = self._data_path.problem() or self._mode.problem() or self._store.disk_problem()
         if problem is None and SystemClock.now_ns() < self._unreachable_until_ns:
             problem = "no client answers"
         if problem == self.problem:

@@ -39,13 +39,14 @@ from typing import Any, NamedTuple
 
 from raftstore.errors import RaftstoreError
 from raftstore.gate import Gate
-from raftstore.gateway.common import CommonParts
-from raftstore.gateway.deadline import Look
+from raftstore.gateway.deadline import GateDeadline, Look
+from raftstore.gateway.health import Health
 from raftstore.gateway.hook_program import HookError, HookProgram
-from raftstore.gateway.loops import COMPARE_S, GUARD_S
-from raftstore.gateway.sessions import take_up
-from raftstore.store.core.lease import LEASE_LAPSED
-from raftstore.store.node.node import Node
+from raftstore.gateway.lifecycle import Lifecycle
+from raftstore.gateway.loops import COMPARE_S, GUARD_S, Loops
+from raftstore.gateway.sessions import Sessions
+from raftstore.status import GatewayStatus
+from raftstore.store.gateway_api import LEASE_LAPSED, GatewayApi, Node, take_up
 from raftstore.types import Session, SessionState
 
 PROGRAMS_AT_ONCE = 32  # of `acquire`, and as many of `release`. The other calls wait for their turn.
@@ -68,20 +69,17 @@ class GatedPlace(NamedTuple):
     protocol: str = "udp"
 
 
-class HookHealth:
+class HookHealth(Health):
     """The health of a hook. It cannot ask its VPN, so it judges by its devices and its disk."""
-
-    def __init__(self, common: CommonParts) -> None:
-        self._common = common
 
     def why_data_path_fails(self) -> str | None:
         """Return why the gate cannot be attached, or None."""
-        error = self._common.loops.last_errors.get(DEVICES)
+        error = self._loops.last_errors.get(DEVICES)
         return error and f"its devices cannot be gated: {error}"
 
     def why_unhealthy(self) -> str | None:
         """Return why the other gateways should give this one no clients, or None."""
-        return self._common.view.disk_problem()
+        return self._store.disk_problem()
 
 
 class Hook:
@@ -91,12 +89,12 @@ class Hook:
         self, node: Node, program: str, places: Sequence[GatedPlace], open_gate: Callable[[str], Gate] = Gate.open
     ) -> None:
         self.node = node
-        self._runtime = node._runtime
-        self._common = CommonParts(node, open_gate if places else None, empty=self._reset, close=self.close)
-        self._sessions = self._common.sessions
-        self._deadline = self._common.deadline
-        self._lifecycle = self._common.lifecycle
-        self._health = HookHealth(self._common)
+        self._store = store = GatewayApi(node)
+        self._loops = Loops(node.node_id)
+        self._sessions = Sessions(store)
+        self._deadline = GateDeadline(store, open_gate if places else None)
+        self._lifecycle = Lifecycle(store, self._loops, self._deadline, empty=self._reset, close=self.close)
+        self._health = HookHealth(store, self._loops, self._deadline, self._lifecycle)
         self._program = HookProgram(program)
         self._places = places
         self._is_reset = asyncio.Event()  # false before the first `reset` has ended, and during one for lost sessions
@@ -113,9 +111,8 @@ class Hook:
         self._retry_turns = asyncio.Semaphore(PROGRAMS_AT_ONCE)  # The VPN may have failed under so many calls.
         self._tasks: set[asyncio.Task[None]] = set()
         self._refused: dict[str, str] = {}  # sessions that no gateway could serve, and why
-        self._runtime.releases.limit(PROGRAMS_AT_ONCE)  # Otherwise a release would spend its time waiting for a turn.
-        node.more_status = lambda: {"clients": {s: {"problem": why} for s, why in self._refused.copy().items()}}
-        node.why_not_serving = self.why_not_serving
+        store.attach(status=self._status, why_not_serving=self.why_not_serving)
+        store.limit_releases(PROGRAMS_AT_ONCE)  # Otherwise a release would spend its time waiting for a turn.
         node.on_release(self._let_go)
         node.on_assigned(lambda session: self._spawn(self._acquire(session)))
         node.on_fenced(self._note_fenced)
@@ -142,7 +139,10 @@ class Hook:
 
     def why_not_serving(self) -> str | None:
         """Return why clients cannot be served here now, or None. `/readyz` and `status()` tell it."""
-        return self._common.why_not_serving(self._health)
+        return self._health.why_not_serving()
+
+    def _status(self) -> GatewayStatus:
+        return {"clients": {session_id: {"problem": why} for session_id, why in self._refused.copy().items()}}
 
     async def start(self) -> None:
         """Remove the clients of an earlier process, and begin. The node must run."""
@@ -152,7 +152,7 @@ class Hook:
             await asyncio.to_thread(self._attach_gate, self.gate)
         await self._reset()
         self._is_reset.set()
-        loops = self._common.loops
+        loops = self._loops
         loops.repeat("the gate", self._guard, GUARD_S)
         loops.repeat(DEVICES, self._care, COMPARE_S)
         loops.repeat("renewals", self._renew, GUARD_S)
@@ -220,7 +220,7 @@ class Hook:
         await self._is_reset.wait()
         try:
             if session.state is SessionState.FROZEN:
-                session = await take_up(self._sessions.upkeep, session, session.last_binding)
+                session = await take_up(self._store.upkeep, session, session.last_binding)
             self._unacquired.add(session_id)
             await self._wait_until_reported(session)
             try:
@@ -237,7 +237,7 @@ class Hook:
 
     async def _wait_until_reported(self, session: Session) -> None:
         """Without a gate, return when the others know that there is none, or when the session is lost."""
-        while self.gate is None and not self._common.is_reported():
+        while self.gate is None and not self._health.is_reported():
             if not self.node.owns(session.session_id, session.epoch):
                 return
             await asyncio.sleep(GUARD_S)
@@ -249,7 +249,7 @@ class Hook:
         if renewed is not None and renewed.binding == session.binding:
             session = renewed
         if not await self._sessions.pass_on(session):
-            await self._sessions.upkeep.detach(session_id, expected_version=session.state_version, reason=NOT_ACQUIRED)
+            await self._store.upkeep.detach(session_id, expected_version=session.state_version, reason=NOT_ACQUIRED)
             self._refused[session_id] = why
 
     async def _attached_here(self, session_id: str, epoch: int | None = None) -> Session | None:
@@ -306,7 +306,7 @@ class Hook:
         """Release many lost sessions with one `reset`, if that disconnects nobody else."""
         # An `acquire` that is under way could let its client in after the reset. Its session has a lock.
         waiting = [s for s in self._lost if s not in self._leaving and not self._sessions.is_lock_in_use(s)]
-        if len(waiting) <= PROGRAMS_AT_ONCE or self._kept or len(self._runtime.owned):
+        if len(waiting) <= PROGRAMS_AT_ONCE or self._kept or self._store.holds_any():
             return
         for session_id in waiting:
             del self._lost[session_id]  # before the call, because the session may be lost again meanwhile
@@ -361,7 +361,7 @@ class Hook:
         self._unacquired = {s for s in self._unacquired if await self._attached_here(s)}
         if self.gate is not None and not await asyncio.to_thread(self.gate.is_attached):
             await asyncio.to_thread(self._attach_gate, self.gate)
-        await self._common.publish_report(self._health)
+        await self._health.publish_report()
 
     async def _bind_kept(self) -> None:
         """Act again for the sessions that are still this node's after an outage. Their clients notice nothing."""
@@ -375,33 +375,30 @@ class Hook:
             if session is None or session.binding is None or self.node.owns(session_id):
                 return
             version = session.state_version
-            session = await self._sessions.upkeep.reattach(
-                session_id, expected_version=version, binding=session.binding
-            )
+            session = await self._store.upkeep.reattach(session_id, expected_version=version, binding=session.binding)
         if session_id in self._unacquired:
             self._spawn(self._acquire(session))
 
     async def _renew(self) -> None:
         """Let no session end while its client is here. One may be bound just before its end, so this looks often."""
-        due = self._runtime.owned.expiring(self._sessions.renew_margin_ms)
+        due = self._store.expiring(self._sessions.renew_margin_ms)
         await _for_all(due, self._renew_one, PAGE)
 
     async def _renew_one(self, session_id: str) -> None:
         session = await self._sessions.get(session_id)
         if session is not None and self.node.owns(session_id):
-            await self._sessions.upkeep.renew(session_id, expected_version=session.state_version)
+            await self._store.upkeep.renew(session_id, expected_version=session.state_version)
 
     async def _evacuate(self) -> None:
         """Move the clients to gateways that are healthy, while this one is not."""
-        if self._health.why_unhealthy() is not None and self._common.view.healthy_others().weights:
-            held = [session_id for session_id, _ in self._runtime.owned.held()]
-            await _for_all(held, self._move_away, PROGRAMS_AT_ONCE)
+        if self._health.why_unhealthy() is not None and self._store.healthy_others().weights:
+            await _for_all(self._store.held(), self._move_away, PROGRAMS_AT_ONCE)
 
     async def _move_away(self, session_id: str) -> None:
         session = await self._attached_here(session_id)
-        refuge = self._common.view.healthy_others().preferred_node(session_id)
+        refuge = self._store.healthy_others().preferred_node(session_id)
         if session is not None and refuge is not None and self._health.why_unhealthy() is not None:
-            await self._sessions.upkeep.migrate(session_id, expected_version=session.state_version, to=refuge)
+            await self._store.upkeep.migrate(session_id, expected_version=session.state_version, to=refuge)
 
 
 async def _for_all(session_ids: list[str], work: Callable[[str], Awaitable[None]], at_once: int) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 import orjson
 
 from raftstore.errors import RaftstoreError
-from raftstore.store.node.dispatch import RELEASE_MAX_S
+from raftstore.store.gateway_api import RELEASE_MAX_S
 from raftstore.system.programs import wait_or_kill
 
 

@@ -12,10 +12,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from raftstore.gateway.common import CommonParts
+from raftstore.gateway.lifecycle import Lifecycle
 from raftstore.gateway.modes.mode import Mode
+from raftstore.gateway.sessions import Sessions
 from raftstore.gateway_names import ASLEEP, DIALLED, NOWHERE
 from raftstore.status import ClientStatus
+from raftstore.store.gateway_api import Node
 from raftstore.system.clock import SystemClock
 from raftstore.types import Binding, Session
 
@@ -75,12 +77,13 @@ class InstalledClient:
 
 
 class Installed:
-    """The clients in one data path. All calls go there through the mode."""
+    """The clients in one data path. The sessions that the mode has of its own count as clients, and go to the mode."""
 
-    def __init__(self, common: CommonParts, mode: Mode) -> None:
-        self._node = common.node
-        self._sessions = common.sessions
-        self._lifecycle = common.lifecycle
+    def __init__(self, node: Node, data_path: DataPath, mode: Mode, sessions: Sessions, lifecycle: Lifecycle) -> None:
+        self.data_path = data_path
+        self._node = node
+        self._sessions = sessions
+        self._lifecycle = lifecycle
         self._mode = mode
         self.clients: dict[str, InstalledClient] = {}  # what `endpoints` has found, and all that has changed since
         self.revision = 0  # It grows whenever a client comes, or its entry stops counting.
@@ -93,6 +96,11 @@ class Installed:
     def is_known(self) -> bool:
         """Whether this process has looked into the data path, in which an earlier one may have left clients."""
         return self._was_polled.is_set()
+
+    def is_heard(self, session_id: str) -> bool:
+        """Return whether the client is installed, and has sent something here."""
+        client = self.clients.get(session_id)
+        return client is not None and client.remote is not None
 
     def left_at(self, session_id: str) -> Binding:
         """Return where a client was when it left. If it begins anew, it is sought there, but need not answer."""
@@ -126,7 +134,7 @@ class Installed:
             self._count_in(session_id, client)
             try:
                 async with asyncio.timeout(CARRY_MAX_S):
-                    await self._mode.carry(session, entry)
+                    await self._carry(session, entry)
             except Exception:
                 self._void(client)  # It may be there half way, and must leave before the next attempt.
                 await self._take_out(session_id)
@@ -137,6 +145,13 @@ class Installed:
             if binding.remote != NOWHERE.remote and binding.transport_id == NOWHERE.transport_id:
                 client.handshake_started_ns = SystemClock.now_ns()
 
+    async def _carry(self, session: Session, entry: bytes) -> None:
+        if session.session_id in self._mode.own_entries:
+            self._mode.carry_own(session.session_id)
+            return
+        binding = self._mode.install_with(session.session_id)
+        await self.data_path.carry(session if binding is None else session._replace(binding=binding), entry)
+
     async def release(self, session_id: str) -> None:
         """Return when the client is not in the data path."""
         await self._was_polled.wait()
@@ -146,7 +161,10 @@ class Installed:
 
     async def _take_out(self, session_id: str) -> None:
         try:
-            await self._mode.release(session_id)
+            if session_id in self._mode.own_entries:
+                self._mode.release_own(session_id)
+            else:
+                await self.data_path.release(session_id)
         finally:
             self._touched.add(session_id)
         client = self.clients.pop(session_id)
@@ -160,7 +178,9 @@ class Installed:
         A client that is new to this process has come by its entry in `entries`. Without such an entry it must leave.
         """
         self._touched.clear()
-        found = await self._mode.endpoints()
+        found = await self.data_path.endpoints()
+        if own := self._mode.carried_own():
+            found = {**found, **dict.fromkeys(own)}
         different = [s for s, client in self.clients.items() if s not in found or not client.is_at(found[s])]
         different += [session_id for session_id in found if session_id not in self.clients]
         for session_id in different:

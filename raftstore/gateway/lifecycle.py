@@ -12,11 +12,10 @@ import asyncio
 import contextlib
 import logging
 
-from raftstore.errors import InvalidArgument, RaftstoreError
+from raftstore.errors import RaftstoreError
 from raftstore.gateway.deadline import GateDeadline
 from raftstore.gateway.loops import Loops, Work
-from raftstore.store.node.dispatch import RELEASE_MAX_S
-from raftstore.store.node.node import Node
+from raftstore.store.gateway_api import RELEASE_MAX_S, GatewayApi
 
 log = logging.getLogger("raftstore.gateway")
 
@@ -27,11 +26,9 @@ class Lifecycle:
     `empty` returns when no packet of anybody passes any more. `close` is called when the node has stopped.
     """
 
-    def __init__(self, node: Node, loops: Loops, deadline: GateDeadline, *, empty: Work, close: Work) -> None:
-        if not node.may_say_goodbye:  # Two would share the gate, and one could open it while the other one stops.
-            raise InvalidArgument("node", "has a gateway already; serve all clients with one")
-        node.may_say_goodbye = False  # Packets may pass already, because an earlier process has left its data path.
-        self._node = node
+    def __init__(self, store: GatewayApi, loops: Loops, deadline: GateDeadline, *, empty: Work, close: Work) -> None:
+        self._store = store
+        self._node = store.node
         self._loops = loops
         self._deadline = deadline
         self._empty = empty
@@ -90,7 +87,7 @@ class Lifecycle:
             if not self._deadline.is_in_kernel:
                 async with asyncio.timeout(RELEASE_MAX_S):
                     await self._empty()
-            self._node.may_say_goodbye = True
+            self._store.allow_goodbye()
         except Exception as problem:  # Whatever it is, packets may go on to pass.
             log.warning("%s stops, but clients may be left in its data path: %r", self._node.node_id, problem)
         await self._node.stop()

@@ -1,7 +1,7 @@
 """Makes a `Gateway` carry the packets of the clients that this node owns, and of no others.
 
 Once a second the reconciler compares what the cluster, the table and the data path say, and repairs the differences one
-client at a time. Callbacks of the node only make it look earlier. `agenda.py` chooses the clients of each round, and
+client at a time. Callbacks of the node only make it look earlier. `Agenda` chooses the clients of each round, and
 `decision.py` each step.
 
 **Why no other gateway carries a client while this one does.** Others may begin in five cases:
@@ -26,27 +26,31 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Callable, Collection, Coroutine, Iterable
 from functools import partial
+from itertools import islice
+from typing import Any
 
 from raftstore.errors import RaftstoreError
-from raftstore.gateway.agenda import Agenda
 from raftstore.gateway.client_table import ClientTable
-from raftstore.gateway.cluster_view import ClusterView
-from raftstore.gateway.common import CommonParts
+from raftstore.gateway.deadline import GateDeadline
 from raftstore.gateway.decision import Action, Facts, Step, is_at_rest, may_stay, next_step
-from raftstore.gateway.health import DATA_PATH, Health
+from raftstore.gateway.health import DATA_PATH, DataPathHealth
 from raftstore.gateway.installed import DataPath, Installed
-from raftstore.gateway.loops import COMPARE_S, GUARD_S, log
+from raftstore.gateway.lifecycle import Lifecycle
+from raftstore.gateway.loops import COMPARE_S, GUARD_S, Loops, log
 from raftstore.gateway.modes.mode import Mode
-from raftstore.gateway.repairs import Repairs
-from raftstore.gateway.sessions import take_up
-from raftstore.store.core.peer_exchange import HAND_OVERS_MAX
-from raftstore.store.node.dispatch import RELEASE_MAX_S
+from raftstore.gateway.sessions import Sessions
+from raftstore.routing import Placement
+from raftstore.store.gateway_api import HAND_OVERS_MAX, RELEASE_MAX_S, GatewayApi, take_up
 from raftstore.system.clock import SystemClock
 from raftstore.types import Binding, Session, SessionState, Table
 
 FETCHES_AT_ONCE = HAND_OVERS_MAX // 2  # The owner has room for those of another gateway, too.
 TURN_CLIENTS = 100  # how many clients are compared before others get their turn on the event loop
+SWEEP_CLIENTS_MIN = 500  # A round sweeps at least so many clients. So with fewer, it looks at all.
+SWEEP_ROUNDS_MAX = 20  # A sweep takes so many rounds at most.
+REPAIRS_PER_TURN = 25  # how many repairs begin in one turn of the event loop. The others begin in the next ones.
 LAST_RELEASE_S = 1.0  # how long a client's release may take when the gate is shut and the node stops
 FAILOVERS = ("FAILOVER", "AUTOMATIC_FAILOVER")  # the reasons of a session that comes from a lost gateway
 GIVEN_UP_S = RELEASE_MAX_S + 1.0  # for how long a session that the node wants to give up is not bound again
@@ -57,28 +61,38 @@ class Reconciler:
 
     def __init__(
         self,
-        common: CommonParts,
+        store: GatewayApi,
         data_path: DataPath,
         mode: Mode,
+        loops: Loops,
+        sessions: Sessions,
+        deadline: GateDeadline,
+        lifecycle: Lifecycle,
         table: ClientTable,
         installed: Installed,
-        cluster: ClusterView,
-        health: Health,
+        health: DataPathHealth,
     ) -> None:
-        self._common = common
-        self._node = common.node
-        self._sessions = common.sessions
+        self._store = store
+        self._node = store.node
+        self._loops = loops
+        self._sessions = sessions
+        self._deadline = deadline  # only to read it
+        self._lifecycle = lifecycle
         self._data_path = data_path
         self._mode = mode
         self._table = table
         self._installed = installed
-        self._cluster = cluster
         self._health = health
         self._agenda = Agenda()
         self.repairs = Repairs(self._attempt_repair)
         self._fetch_turns = asyncio.Semaphore(FETCHES_AT_ONCE)
         self._given_up: dict[str, int] = {}  # the version at which the node began to give a session up
         self._loss_ns = 0  # when the last lost gateway has given its last sign of life
+        # What the node has said about its cluster. It is asked once in a round, and not once for each client.
+        self.lease_ns = 0  # how long the longest lease lasts, as far as `refresh_lease` has seen
+        self._cluster_time_ms = 0
+        self._creators = Placement({})  # the gateways that create the sessions of new clients
+        self._refuges = Placement({})  # the gateways that get the clients of this one while it is unhealthy
 
     # --- what the node reports ----------------------------------------------------------------------------------------
     def subscribe(self) -> None:
@@ -98,7 +112,7 @@ class Reconciler:
         asyncio.get_running_loop().call_later(GIVEN_UP_S, self._given_up.pop, session_id, None)
         # The node waits for a while only. The release goes on after that, so that no new start can overlap with it.
         work = asyncio.get_running_loop().create_task(self._installed.release(session_id))
-        if self._common.lifecycle.stops_behind_gate:  # A data path that hangs does no harm then.
+        if self._lifecycle.stops_behind_gate:  # A data path that hangs does no harm then.
             work.add_done_callback(partial(self._log_last_release, session_id))
             await asyncio.wait((work,), timeout=LAST_RELEASE_S)
         else:
@@ -113,7 +127,7 @@ class Reconciler:
 
     def read_table(self, table: Table) -> None:
         """Repair the clients whose entries have changed."""
-        if not self._common.lifecycle.is_stopping:
+        if not self._lifecycle.is_stopping:
             for session_id in self._table.update(table, self._data_path.prefix):
                 self._mode.forget(session_id)
                 self.enqueue(session_id)
@@ -121,9 +135,9 @@ class Reconciler:
     def _note_loss(self, node_id: str) -> None:
         """Remember when a lost node has given its last sign of life. Its clients may be silent since then."""
         with contextlib.suppress(RaftstoreError):  # This node stops, too.
-            lease = self._common.view.leases().by_node.get(node_id)
+            lease = self._store.leases().by_node.get(node_id)
             has_left = lease is not None and lease.has_left
-            self._loss_ns = SystemClock.now_ns() - (0 if has_left else self._cluster.lease_ns)
+            self._loss_ns = SystemClock.now_ns() - (0 if has_left else self.lease_ns)
 
     def _note_arrival(self, session: Session) -> None:
         if session.state is SessionState.ATTACHED and session.session_id not in self._given_up:
@@ -143,24 +157,35 @@ class Reconciler:
             self._health.excuse_stall()
             return  # The node has not caught up since its start, so it may not know the clients yet.
         self.read_table(self._node.table())
-        gate = self._common.deadline.gate
+        gate = self._deadline.gate
         is_gated = gate is None or await asyncio.to_thread(gate.is_attached)
-        if not is_gated or DATA_PATH in self._common.loops.last_errors:  # The last round has failed.
+        if not is_gated or DATA_PATH in self._loops.last_errors:  # The last round has failed.
             await self._data_path.prepare()
         await self._poll()
-        await self._common.publish_report(self._health)  # before any client is served, because there may be no gate
-        self._cluster.refresh()
+        await self._health.publish_report()  # before any client is served, because there may be no gate
+        self.refresh_cluster()
         self._table.review_changes()
         for i, session_id in enumerate(self._agenda.next_round(self._table.entries, self._sweep_rounds())):
             if i % TURN_CLIENTS == 0:
                 await asyncio.sleep(0)
             if not self._node.lease_until_ns:
-                break  # Without a lease the node can repair nothing. The guard takes care of the data path.
+                break  # Without a lease the node can repair nothing. `Engine.look` takes care of the data path.
             session = await self._sessions.get(session_id)
             if session is not None and session_id in self._table.entries:
                 self._mode.see(session)
             if self._next_step(self.facts(session_id, session), session_id) is not None:
                 self.enqueue(session_id)
+
+    def refresh_cluster(self) -> None:
+        """Ask the node about its cluster. It must have caught up."""
+        self._cluster_time_ms = self._store.leases().cluster_time_ms
+        self.refresh_lease()
+        self._creators = self._node.successors()
+        self._refuges = self._store.healthy_others()
+
+    def refresh_lease(self) -> None:
+        """Ask only how long a lease lasts. It never gets shorter here, because others may still hold a longer one."""
+        self.lease_ns = max(self.lease_ns, self._store.lease_ttl_ms() * 1_000_000)
 
     def _sweep_rounds(self) -> int:
         """Return how many rounds a sweep may take. Several must fit into the time in which a session is renewed."""
@@ -176,7 +201,7 @@ class Reconciler:
     async def follow_health(self) -> None:
         """Check the gateway's health. If that has changed, look at the clients at once, because they may move."""
         if self._health.check():
-            self._cluster.refresh_refuges()
+            self._refuges = self._store.healthy_others()
             self.enqueue_all()
 
     def enqueue_all(self) -> None:
@@ -192,7 +217,7 @@ class Reconciler:
     async def _poll(self) -> None:
         # The process before this one may have left clients. If the table has changed since then, nobody knows by which
         # entries they came, and others may serve them under other names. So they must leave first.
-        gate = self._common.deadline.gate
+        gate = self._deadline.gate
         is_same_table = gate is not None and gate.version == self._table.version
         self._agenda.open(await self._installed.poll(self._table.entries if is_same_table else {}))
         self._health.note_poll(self._installed.clients.values())
@@ -207,7 +232,7 @@ class Reconciler:
             session,
             node_id=self._node.node_id,
             is_owned=self._node.owns(session_id),
-            was_guarded=self._common.deadline.guarded_ns != 0,
+            was_guarded=self._deadline.guarded_ns != 0,
         )
 
     def facts(self, session_id: str, session: Session | None) -> Facts:
@@ -233,13 +258,13 @@ class Reconciler:
             creator=self._creator(session_id, session) if needs_session else None,
             left_at=self._installed.left_at(session_id),
             fetch_with=self._fetch_with(session) if session is not None and is_wanted and not is_owned else None,
-            refuge=self._mode.refuge(self._cluster.refuges, session_id) if needs_refuge else None,
-            renew_before_ms=self._cluster.time_ms + self._sessions.renew_margin_ms,
+            refuge=self._mode.refuge(self._refuges, session_id) if needs_refuge else None,
+            renew_before_ms=self._cluster_time_ms + self._sessions.renew_margin_ms,
             now_ns=SystemClock.now_ns(),
         )
 
     def _may_install(self, session_id: str) -> bool:
-        return self._table.is_settled(session_id) and self._common.is_reported() and self._mode.may_install(session_id)
+        return self._table.is_settled(session_id) and self._health.is_reported() and self._mode.may_install(session_id)
 
     def _fetch_with(self, session: Session) -> Binding | None:
         """Return the binding with which to fetch a client. One that could not be installed here stays where it is."""
@@ -254,26 +279,26 @@ class Reconciler:
         owner = None if ended is None else ended.owner
         if owner != self._node.node_id and not (self._table.is_settled(session_id) and self._table.all_have_released()):
             return None
-        if owner in self._cluster.creators.weights:
+        if owner in self._creators.weights:
             return owner  # It knows where the client was.
         if owner in self._table.unstoppable_gateways():
             return owner  # Nobody else can know whether it still serves the client.
-        return self._mode.creator(self._cluster.creators, session_id)
+        return self._mode.creator(self._creators, session_id)
 
     # --- the repair of one client -------------------------------------------------------------------------------------
     def enqueue(self, session_id: str) -> None:
         """Repair what is wrong with this client. If that is under way, do it once more after that."""
         self._agenda.open((session_id,))
-        if self._installed.is_known and not self._common.lifecycle.is_stopping:
+        if self._installed.is_known and not self._lifecycle.is_stopping:
             self.repairs.ask(session_id)
 
     async def _attempt_repair(self, session_id: str) -> bool:
-        return await self._common.loops.attempt(session_id, partial(self._repair, session_id))
+        return await self._loops.attempt(session_id, partial(self._repair, session_id))
 
     async def _repair(self, session_id: str) -> None:
         # While the gateway stops, `install` returns at once and does nothing. This loop would then call it for ever,
         # and never let anything else run. So the repair ends when the gateway stops.
-        while not self._common.lifecycle.is_stopping:
+        while not self._lifecycle.is_stopping:
             facts = self.facts(session_id, await self._sessions.get(session_id))
             step = self._next_step(facts, session_id)
             if step is None:
@@ -286,7 +311,7 @@ class Reconciler:
             await self._installed.release(session_id)
         elif step.action is Action.CREATE:
             version = None if session is None else session.state_version
-            await self._sessions.upkeep.create(session_id, binding=step.binding, expected_version=version)
+            await self._store.upkeep.create(session_id, binding=step.binding, expected_version=version)
         elif step.action is Action.FETCH:
             await self._fetch(session_id)
         elif step.action is Action.INSTALL:
@@ -301,11 +326,11 @@ class Reconciler:
         async with self._fetch_turns:
             step = next_step(self.facts(session_id, await self._sessions.get(session_id)))
             if step is not None and step.action is Action.FETCH:
-                await self._sessions.fetch(session_id, step.binding)
+                await self._store.fetch(session_id, step.binding)
 
     async def _change(self, session: Session, step: Step) -> None:
         """Take a step that changes a session of this node."""
-        node = self._sessions.upkeep
+        node = self._store.upkeep
         session_id = session.session_id
         version = session.state_version
         match step.action:
@@ -329,13 +354,89 @@ class Reconciler:
         session_id = session.session_id
         await asyncio.sleep(GUARD_S)  # The node may be about to give it up. Then `let_go` is called by now.
         if not self._is_being_given_up(session) and not self._node.owns(session_id):
-            await self._sessions.upkeep.reattach(session_id, expected_version=session.state_version, binding=binding)
+            await self._store.upkeep.reattach(session_id, expected_version=session.state_version, binding=binding)
 
     async def _install(self, session: Session, entry: bytes) -> None:
         """Serve a client. If that fails twice, let another gateway do it that hears the client."""
         try:
             await self._installed.install(session, entry)
         except Exception:
-            has_failed_before = session.session_id in self._common.loops.last_errors
+            has_failed_before = session.session_id in self._loops.last_errors
             if not has_failed_before or not self._mode.reaches_all or not await self._sessions.pass_on(session):
                 raise
+
+
+class Agenda:
+    """Chooses the clients at which a round looks, so that clients at rest cost little.
+
+    A client is *open* from the moment at which something happens to it, until a look has found it at rest. Each round
+    looks at all open ones. It also takes the next part of a sweep over all clients, which finds what no event has told.
+    """
+
+    def __init__(self) -> None:
+        self._open: dict[str, None] = {}
+        self._unswept: list[str] = []
+
+    def open(self, session_ids: Iterable[str]) -> None:
+        """Let each round look at these clients, until they are closed."""
+        self._open.update(dict.fromkeys(session_ids))
+
+    def close(self, session_id: str) -> None:
+        """Leave a client to the sweep."""
+        self._open.pop(session_id, None)
+
+    def next_round(self, clients: Collection[str], sweep_rounds: int) -> list[str]:
+        """Return the clients of a round. They are open from now on, so that none is lost if the round breaks off."""
+        if not self._unswept:
+            self._unswept = list(clients)
+        rounds = max(1, min(sweep_rounds, SWEEP_ROUNDS_MAX))
+        count = max(SWEEP_CLIENTS_MIN, -(-max(len(clients), len(self._unswept)) // rounds))
+        self.open(self._unswept[:count])
+        del self._unswept[:count]
+        return list(self._open)
+
+
+class Repairs:
+    """Runs the repairs of clients: one at a time for each client, and so that the event loop goes on turning.
+
+    A takeover or an import concerns thousands of clients at once. The node may share the loop with the gateway. If all
+    their repairs began in one turn, it would miss its heartbeats and the renewals of its lease meanwhile.
+
+    `repair` gets the id of a client's session, and raises nothing.
+    """
+
+    def __init__(self, repair: Callable[[str], Coroutine[Any, Any, bool]]) -> None:
+        self._repair = repair
+        self.running: dict[str, asyncio.Task[bool]] = {}
+        self._again: set[str] = set()  # clients that need another repair after the one that is under way
+        self._waiting: dict[str, None] = {}
+        self._begun = 0  # in this turn
+
+    def ask(self, session_id: str) -> None:
+        """Repair this client soon. If that is under way, do it once more after that."""
+        if session_id in self.running:
+            self._again.add(session_id)
+        elif self._begun < REPAIRS_PER_TURN:
+            self._begin(session_id)
+        else:
+            self._waiting[session_id] = None
+
+    def _begin(self, session_id: str) -> None:
+        loop = asyncio.get_running_loop()
+        if not self._begun:
+            loop.call_soon(self._next_turn)
+        self._begun += 1
+        self._waiting.pop(session_id, None)
+        task = self.running[session_id] = loop.create_task(self._repair(session_id))
+        task.add_done_callback(lambda _: self._note_end(session_id))
+
+    def _next_turn(self) -> None:
+        self._begun = 0
+        for session_id in list(islice(self._waiting, REPAIRS_PER_TURN)):
+            self._begin(session_id)
+
+    def _note_end(self, session_id: str) -> None:
+        del self.running[session_id]
+        if session_id in self._again:
+            self._again.remove(session_id)
+            self.ask(session_id)

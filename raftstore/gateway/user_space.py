@@ -21,7 +21,7 @@ from __future__ import annotations
 import os
 
 from raftstore.gate import Gate, GateError
-from raftstore.store.node.node import Node
+from raftstore.store.gateway_api import Node
 from raftstore.system.clock import SystemClock
 
 

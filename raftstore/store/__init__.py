@@ -1,6 +1,6 @@
 """The store: a Raft cluster that replicates who owns each session. It knows no VPN, no device and no packet.
 
-Programs use it through `raftstore.Node`. Its parts, from the top down:
+Programs use it through `raftstore.Node`, and gateways through `gateway_api.py`. Its parts, from the top down:
 
 | part | job |
 |---|---|

@@ -7,7 +7,7 @@ from ipaddress import ip_address
 
 from raftstore.config import Address, WireguardTable
 from raftstore.errors import Unavailable
-from raftstore.store.node.node import Node
+from raftstore.store.gateway_api import Node
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.resolver import Names
 

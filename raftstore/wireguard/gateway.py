@@ -18,16 +18,16 @@ from functools import partial
 from typing import Any, TypeVar
 
 from raftstore.config import WireguardTable
+from raftstore.errors import Unavailable
 from raftstore.gate import Gate
 from raftstore.gateway import NOWHERE, Gateway
-from raftstore.gateway.api import parts_of
+from raftstore.gateway.api import engine_of
 from raftstore.gateway.health import DATA_PATH
 from raftstore.gateway.loops import COMPARE_S
-from raftstore.store.node.node import Node
+from raftstore.store.gateway_api import Node
 from raftstore.system.programs import CommandError, run
 from raftstore.types import Session
-from raftstore.wireguard.census import Census
-from raftstore.wireguard.clients.entry import CLIENTS
+from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
 from raftstore.wireguard.cluster_hosts import ClusterHosts
 from raftstore.wireguard.dialler import Dialler
 from raftstore.wireguard.kernel import inspection
@@ -46,6 +46,7 @@ NOTE_CLIENTS_PER_S = 1_000  # With more clients, their times and bytes in the st
 PING_EVERY_S = 1.0
 PINGS_LOST = 3  # So many lost pings in a row, one a second, mean that the inner network cannot be reached.
 PINGS = "pings"  # what they are called in the log
+CLIENT_STATES = ("connected", "idle", "never_seen", "refused", "disabled")
 
 log = logging.getLogger("raftstore.gateway")
 
@@ -70,8 +71,9 @@ class WireguardGateway(Gateway):
     ) -> None:
         side = side_of(settings, node.node_id, announce)
         super().__init__(node, gate=gate, _mode=side.make_rules)
-        self._loops = parts_of(self).common.loops
-        self._installed = parts_of(self).installed
+        self._engine = engine_of(self)
+        self._loops = self._engine.loops
+        self._installed = self._engine.installed
         self._settings = settings
         self._side = side
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="wireguard")
@@ -84,7 +86,6 @@ class WireguardGateway(Gateway):
         # Which peers belong to a session, as they were when they came. There are two while a client changes its key.
         self._peers: dict[str, dict[str, Peer]] = {}
         self._dialler = Dialler(settings.address)
-        self._census = Census(node, self._loops)
         self._hosts = ClusterHosts(node, settings)
         self._refusals: dict[Peer, str] = {}  # from a batch of checks, until `carry` takes them
         self._heard_from: dict[str, str | None] = {}  # by key, as `_watch_endpoints` has seen it last
@@ -228,8 +229,23 @@ class WireguardGateway(Gateway):
                 client.notes["last_handshake"] = peer.last_handshake
                 client.notes["received_bytes"] = peer.received_bytes
                 client.notes["sent_bytes"] = peer.sent_bytes
-        heard_before = {s for s, peer in served.items() if self._peers[s][peer.key].endpoint}
-        self._census.count(clients, served, heard_before)
+        self._engine.data_path_status = {"client_counts": self._count(served)}
+
+    def _count(self, served: Mapping[str, Peer]) -> dict[str, int]:
+        """Count the clients by their states, for the status and the metrics. docs/monitor.md explains each."""
+        counts = dict.fromkeys(CLIENT_STATES, 0)
+        for session_id, peer in served.items():
+            if peer.is_connected:
+                counts["connected"] += 1
+            elif peer.last_handshake or self._peers[session_id][peer.key].endpoint:  # It was heard here or before.
+                counts["idle"] += 1
+            else:
+                counts["never_seen"] += 1
+        failed = [name for name in self._loops.last_errors if name in self.clients and name not in served]
+        with contextlib.suppress(Unavailable):  # A node that does not run has no clients.
+            counts["refused"] = sum(map(self.node.owns, failed))
+            counts["disabled"] = sum(name.startswith(DISABLED) for name in self.node.table().entries)
+        return counts
 
     def _served(self) -> dict[str, Peer]:
         """Return the peers whose clients are served here by their present entries."""

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from raftstore.gateway import engine as parts
+from raftstore.gateway import engine
 
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch, without_tls: None) -> None:
-    monkeypatch.setattr(parts, "COMPARE_S", 0.1)
+    monkeypatch.setattr(engine, "COMPARE_S", 0.1)

@@ -38,9 +38,8 @@ class Listener:
         await until(lambda: self.looks > looks + times)
 
 
-def mode(parts):
-    parts.data_path.listener = Listener()
-    return Balanced(parts, parts.data_path.listener)
+def mode(context):
+    return Balanced(context, Listener())
 
 
 @contextlib.asynccontextmanager
@@ -49,7 +48,8 @@ async def site():
     async with gateways(3, mode=mode, takeover="auto") as paths:
         await serve(paths, "alice")
         for path in paths:
-            await until(lambda path=path: HOME in path.parts.mode._clients_at)
+            path.listener = path.engine.mode._listener
+            await until(lambda path=path: HOME in path.engine.mode._clients_at)
         yield sorted(paths, key=lambda path: path is not carrier(paths))
 
 
@@ -62,7 +62,7 @@ def test_a_proof_moves_a_client_at_once_and_is_used_once():
                 await until(lambda taker=taker: carrier(paths) is taker)
                 await taker.listener.has_looked()
                 assert taker.places.count(AWAY) == 1  # A second start would throw the session of the proof away.
-                assert not taker.parts.common.loops.last_errors
+                assert not taker.engine.loops.last_errors
             assert second.next_step("alice", await second.node.get("alice")) is None
 
     asyncio.run(main())
@@ -91,13 +91,13 @@ def test_an_unhealthy_gateway_neither_calls_nor_fetches_and_forgets_the_proof(mo
     async def main():
         async with site() as (first, second, third):
             second.trouble = "inner has no link"
-            await until(lambda: second.parts.health.problem)
+            await until(lambda: second.engine.health.problem)
             second.listener.senders = {HOME}
             await second.listener.has_looked()
             second.listener.senders = set()
             second.listener.proofs["alice"] = HOME
             await second.listener.has_looked()
-            await until(lambda: second.parts.mode._proven_at("alice") is None)
+            await until(lambda: second.engine.mode._proven_at("alice") is None)
             second.trouble = None
             await until(lambda: second.node.status()["ready"])
             assert second.next_step("alice", await second.node.get("alice")) is None

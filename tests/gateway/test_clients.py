@@ -10,8 +10,8 @@ from unittest.mock import DEFAULT, AsyncMock
 import pytest
 
 from raftstore import Binding, Reason, SessionState, Unavailable, local_cluster
-from raftstore.gateway import ASLEEP, NOWHERE, health, installed, node_view, reconciler
-from raftstore.gateway import engine as parts
+from raftstore.gateway import ASLEEP, NOWHERE, engine, health, installed, reconciler
+from raftstore.store import gateway_api
 from raftstore.store.node import dispatch
 from raftstore.testing.waiting import until
 from tests.support.data_path import (
@@ -74,7 +74,7 @@ def test_a_client_that_arrives_during_an_election_waits_for_no_comparison(monkey
             (name,) = names_for(paths, "vpn-1")
             await serve(paths, name)
             session = await until_session(first, name, lambda session: session.binding != NOWHERE)
-            await until(lambda: second.parts.table.is_settled(name))
+            await until(lambda: second.engine.table.is_settled(name))
             second.may_look.clear()  # So it compares no more.
             refusals = [Unavailable(Reason.NO_QUORUM, "an election is under way")] * 3
             resume = AsyncMock(wraps=second.node.resume, side_effect=chain(refusals, repeat(DEFAULT)))
@@ -171,7 +171,7 @@ def test_a_client_with_another_name_waits_for_its_former_gateway() -> None:
 
 def test_a_gateway_that_its_clients_cannot_reach_hands_them_over(monkeypatch: pytest.MonkeyPatch) -> None:
     """When it is well again, it stays empty."""
-    monkeypatch.setattr(node_view, "WELL_FOR_MS", 0)
+    monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 0)
 
     async def main() -> None:
         async with gateways(3) as paths:
@@ -189,7 +189,7 @@ def test_a_gateway_that_its_clients_cannot_reach_hands_them_over(monkeypatch: py
 
 @pytest.mark.parametrize("others", ["ill", "not well for long"])
 def test_a_gateway_keeps_its_clients_if_no_other_one_is_well(others: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node_view, "WELL_FOR_MS", 0 if others == "ill" else 10**9)
+    monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 0 if others == "ill" else 10**9)
 
     async def main() -> None:
         async with gateways(3) as paths:
@@ -199,7 +199,7 @@ def test_a_gateway_keeps_its_clients_if_no_other_one_is_well(others: str, monkey
             for path in sorted(paths, key=lambda path: path is owner) if others == "ill" else [owner]:
                 path.trouble = "the cable is cut"
                 await until(lambda path=path: not is_well(owner, path))  # type: ignore[misc]
-            await owner.parts.reconciler.reconcile_all()
+            await owner.engine.reconciler.reconcile_all()
             await until_session(owner, "alice", lambda session: owner.next_step("alice", session) is None)
             assert carrier(paths) is owner and set(owner.calls) == {"alice"} and len(owner.calls) == 1
 
@@ -208,7 +208,7 @@ def test_a_gateway_keeps_its_clients_if_no_other_one_is_well(others: str, monkey
 
 def test_a_gateway_that_hears_no_client_hands_them_over(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its links are up, but something on the way to the clients is broken."""
-    monkeypatch.setattr(node_view, "WELL_FOR_MS", 0)
+    monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 0)
     monkeypatch.setattr(health, "SILENT_NS", 10**8)
 
     async def main() -> None:
@@ -251,7 +251,7 @@ def test_the_silence_of_a_sleeping_client_says_nothing_about_a_gateway() -> None
 
 def test_the_status_tells_the_last_move_of_a_few_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     """There may be thousands. Those that have come last are worth most."""
-    monkeypatch.setattr(parts, "SHOWN_MAX", 1)
+    monkeypatch.setattr(engine, "SHOWN_MAX", 1)
 
     async def main() -> None:
         async with gateways(3, takeover="auto") as paths:
@@ -311,7 +311,7 @@ def test_a_client_that_was_set_up_half_way_is_set_up_again() -> None:
 def test_a_client_that_cannot_be_set_up_goes_to_each_other_gateway_once(
     others: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(node_view, "WELL_FOR_MS", 0)
+    monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 0)
 
     async def main() -> None:
         async with gateways(3) as paths:
@@ -385,7 +385,7 @@ def test_a_gateway_that_cannot_start_says_no_goodbye() -> None:
 
 
 def test_a_gateway_whose_data_path_hangs_gives_its_clients_away(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node_view, "WELL_FOR_MS", 0)
+    monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 0)
     monkeypatch.setattr(health, "STALLED_POLLS_MAX", 10)
 
     async def main() -> None:
@@ -418,7 +418,7 @@ def test_a_client_that_comes_back_from_a_lost_gateway_is_called() -> None:
 
 def test_a_client_whose_setup_hangs_goes_to_another_gateway(monkeypatch: pytest.MonkeyPatch) -> None:
     """The rest of the data path works. Nobody could even move the client, because its setup would have to end first."""
-    monkeypatch.setattr(node_view, "WELL_FOR_MS", 0)
+    monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 0)
     monkeypatch.setattr(installed, "CARRY_MAX_S", 0.1)
 
     async def main() -> None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from random import Random
 
-from raftstore.gateway.api import parts_of
-from raftstore.gateway.departures import Departures
+from raftstore.gateway.api import engine_of
+from raftstore.gateway.deadline import Departures
 from raftstore.testing.waiting import until
 from tests.support.data_path import change, gateways, serve
 
@@ -50,7 +50,7 @@ def test_the_gate_moves_on_although_some_client_is_always_leaving() -> None:
 
             path.release = release
             opened = path.wall.opened
-            departures = parts_of(path).common.deadline.departures
+            departures = engine_of(path).deadline.departures
             for name in names:
                 await change(path.node, {f"client/{name}": None})
                 await until(lambda name=name: name in leaving or path.has_given_up)

@@ -8,7 +8,6 @@ import contextlib
 import pytest
 
 from raftstore import Unavailable, local_cluster
-from raftstore.gateway import announcement
 from raftstore.gateway.modes import floating
 from raftstore.gateway.modes.floating import Floating
 from raftstore.gateway_names import ADDRESS
@@ -41,9 +40,9 @@ class Cloud:
         self.hanging = set()
         self.cancelled = []
 
-    def mode(self, parts):
+    def mode(self, context):
         async def announce(epoch):
-            node_id = parts.common.node.node_id
+            node_id = context.node_id
             self.asked.append(node_id)
             try:
                 await until(lambda: node_id not in self.hanging)
@@ -54,13 +53,13 @@ class Cloud:
                 raise OSError("the cloud refuses")
             self.at = node_id
 
-        return Floating(parts, announce)
+        return Floating(context, announce)
 
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch):
-    monkeypatch.setattr("raftstore.gateway.node_view.WELL_FOR_MS", 0)
-    monkeypatch.setattr(announcement, "RETRY_PAUSES_S", (0.05,))
+    monkeypatch.setattr("raftstore.store.gateway_api.WELL_FOR_MS", 0)
+    monkeypatch.setattr(floating, "RETRY_PAUSES_S", (0.05,))
 
 
 @contextlib.asynccontextmanager
@@ -103,7 +102,7 @@ def test_the_clients_follow_the_address_as_soon_as_it_is_announced():
             cloud.hanging.add(second.node.node_id)
             await move_address(first, second)
             await until(lambda: "address" in second.node.status())
-            await second.parts.reconciler.reconcile_all()
+            await second.engine.reconciler.reconcile_all()
             assert second.node.status()["address"]["state"] == "announcing"
             assert second.next_step("c0", await second.node.get("c0")) is None
             assert holder(cloud, paths) is first
@@ -167,7 +166,7 @@ def test_an_address_that_nobody_can_announce_goes_round_and_no_client_leaves_its
 
 
 def test_an_announcement_that_hangs_is_cancelled_and_the_address_is_passed_on(monkeypatch, caplog):
-    monkeypatch.setattr(announcement, "ANNOUNCE_MAX_S", 0.2)
+    monkeypatch.setattr(floating, "ANNOUNCE_MAX_S", 0.2)
 
     async def main():
         async with site() as (cloud, paths):
@@ -182,7 +181,7 @@ def test_an_announcement_that_hangs_is_cancelled_and_the_address_is_passed_on(mo
 
 
 def test_an_address_that_was_stolen_comes_back_and_a_failed_repetition_only_warns(monkeypatch):
-    monkeypatch.setattr(announcement, "AGAIN_PAUSES_S", (0.05,))
+    monkeypatch.setattr(floating, "AGAIN_PAUSES_S", (0.05,))
 
     async def main():
         async with site() as (cloud, paths):
@@ -201,8 +200,8 @@ def test_an_address_that_was_stolen_comes_back_and_a_failed_repetition_only_warn
 
 
 def test_no_attempt_begins_between_the_loss_of_the_address_and_the_cancellation(monkeypatch):
-    monkeypatch.setattr(announcement, "AGAIN_PAUSES_S", (0,))
-    monkeypatch.setattr(announcement, "GUARD_S", 0)
+    monkeypatch.setattr(floating, "AGAIN_PAUSES_S", (0,))
+    monkeypatch.setattr(floating, "GUARD_S", 0)
     attempts, looks = [], []
 
     async def announce(epoch):
@@ -213,7 +212,7 @@ def test_no_attempt_begins_between_the_loss_of_the_address_and_the_cancellation(
         return not attempts
 
     async def main():
-        repeating = announcement.Announcement("vpn-1", 7, announce, is_held, lambda: None)
+        repeating = floating.Announcement("vpn-1", 7, announce, is_held, lambda: None)
         await until(lambda: len(looks) > 5)
         repeating.cancel()
         assert attempts == [7]
@@ -236,7 +235,7 @@ def test_an_unhealthy_holder_gives_the_address_away_and_a_client_that_it_refuses
 
 
 def test_the_mode_waits_for_protocol_level_2(monkeypatch):
-    monkeypatch.setattr("raftstore.gateway.fetching.MODES_LEVEL", 99)
+    monkeypatch.setattr("raftstore.gateway.modes.mode.MODES_LEVEL", 99)
 
     async def main():
         cloud = Cloud()

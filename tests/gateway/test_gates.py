@@ -13,7 +13,7 @@ from raftstore import InvalidArgument, Node, Unavailable, local_cluster
 from raftstore.gate import FOR_GOOD, Gate, GateError
 from raftstore.gateway import NOWHERE, lifecycle
 from raftstore.store.node import dispatch
-from raftstore.store.node.gateway_reports import GatewayReport
+from raftstore.store.ownership.gateway_reports import GatewayReport
 from raftstore.testing.waiting import until
 from tests.support.data_path import (
     TIMING,
@@ -96,13 +96,13 @@ def test_a_repair_that_is_under_way_ends_when_the_gateway_stops() -> None:
             await serve([path], "alice")
             path.may_release.clear()
             path.installed["alice"].entry = None  # She has to leave the data path, and then to begin anew.
-            path.parts.reconciler.enqueue("alice")
-            repair = path.parts.reconciler.repairs.running["alice"]
-            await until(path.parts.common.sessions.lock("alice").locked)
-            path.parts.installed.install = AsyncMock(side_effect=OSError("a gateway that stops must not begin"))
+            path.engine.reconciler.enqueue("alice")
+            repair = path.engine.reconciler.repairs.running["alice"]
+            await until(path.engine.sessions.lock("alice").locked)
+            path.engine.installed.install = AsyncMock(side_effect=OSError("a gateway that stops must not begin"))
             path.wall.on_shut = path.may_release.set
             await path.stop()
-            assert await repair and not path.parts.installed.install.called
+            assert await repair and not path.engine.installed.install.called
 
     asyncio.run(main())
 
@@ -197,8 +197,8 @@ def test_an_old_gate_opens_only_when_nobody_counts_on_it() -> None:
                 until_ns == FOR_GOOD and not path.kernel and not GatewayReport.read(path.node.table(), "vpn-1").has_gate
             )
             await path.start()
-            await until(lambda: "peer x" in path.busy and path.parts.common.is_reported())
-            await path.parts.guard.look()
+            await until(lambda: "peer x" in path.busy and path.engine.health.is_reported())
+            await path.engine.look()
             assert not opened
             path.may_release.set()
             await until(lambda: opened)
@@ -253,7 +253,7 @@ def test_without_a_gate_a_gateway_refuses_to_start() -> None:
     async def main() -> None:
         async with local_cluster(1) as nodes:
             path = DataPath(nodes["vpn-1"], [])
-            path.parts.common.deadline.open_gate = refuse
+            path.engine.deadline.open_gate = refuse
             with pytest.raises(GateError, match=r"may not use BPF.*--no-gate"):
                 await path.start()
             assert not path.wall.attached
@@ -273,7 +273,7 @@ def test_nobody_follows_a_lost_gateway_that_has_no_gate() -> None:
                 await end(paths[0].node, ended)
             await until(lambda: not live(paths[0], "vpn-3"))
             for path in paths[:2]:
-                await path.parts.reconciler.reconcile_all()
+                await path.engine.reconciler.reconcile_all()
                 assert path.next_step(name, await path.node.get(name)) is None
             await until(lambda: paths[1].calls.count(other_name) == 3)
             assert carrier(paths[:2], name) is None
@@ -305,9 +305,9 @@ def test_a_client_that_a_lost_gateway_without_a_gate_may_serve_begins_only_by_or
             if change_of == "members":
                 await remove_member(first.node, "vpn-3")
                 await until(lambda: len(second.node.status()["nodes"]) == 2)
-            await until(lambda: not live(first, "vpn-3") and now() > second.parts.table.settled_ns[new_name])
+            await until(lambda: not live(first, "vpn-3") and now() > second.engine.table.settled_ns[new_name])
             for path in paths[:2]:
-                await path.parts.reconciler.reconcile_all()
+                await path.engine.reconciler.reconcile_all()
                 assert path.next_step(new_name, None) is None
                 assert path.node.status()["waits_for"] == ["vpn-3"]
             lost.kernel.clear()  # The operator stops the VPN there.
@@ -342,9 +342,9 @@ def test_a_served_client_does_not_take_the_place_of_one_that_a_lost_gateway_with
             lost.may_release.clear()
             cut_off(paths, lost)
             await change(first.node, {f"client/{name}": None, f"client/{other_name}": name.encode()})
-            table = second.parts.table
+            table = second.engine.table
             await until(lambda: not live(first, "vpn-3") and not second.kernel and now() > table.settled_ns[other_name])
-            await second.parts.reconciler.reconcile_all()  # The data path notes if the client is served twice.
+            await second.engine.reconciler.reconcile_all()  # The data path notes if the client is served twice.
             assert second.next_step(other_name, await second.node.get(other_name)) is None
             lost.kernel.clear()  # The operator stops the VPN there.
             await order_failover(first.node, "vpn-3")
@@ -366,7 +366,7 @@ def test_a_living_gateway_without_a_gate_has_time_to_release_a_client(monkeypatc
             hanging.may_release.clear()
             await change(first.node, {f"client/{name}": None, f"client/{new_name}": name.encode()})
             await until(lambda: not live(first, "vpn-3"))
-            await second.parts.reconciler.reconcile_all()  # The data path notes if the client is served twice.
+            await second.engine.reconciler.reconcile_all()  # The data path notes if the client is served twice.
             hanging.kernel.clear()  # The operator stops the VPN there.
             await order_failover(first.node, "vpn-3")
             await until(lambda: carrier(paths[:2], new_name))
@@ -392,7 +392,7 @@ def test_a_gateway_without_a_gate_that_comes_back_tells_that_anew_before_it_serv
             version = (await first.node.get(other_name)).state_version
             await first.node.migrate(other_name, expected_version=version, to="vpn-3")
             await until(lambda: lost.node.owns(other_name))
-            await lost.parts.common.loops.attempt("", lambda: lost.parts.reconciler._repair(other_name))
+            await lost.engine.loops.attempt("", lambda: lost.engine.reconciler._repair(other_name))
             lost.may_look.set()
             await until(lambda: carrier(paths, other_name) is lost)
 
@@ -424,12 +424,12 @@ def test_a_gateway_is_ready_when_it_could_serve_every_client() -> None:
 
     async def main() -> None:
         async with gateways(1) as (path,):
-            path.parts.health._ready_ns = 1 << 63  # as if it had just started
+            path.engine.health._ready_ns = 1 << 63  # as if it had just started
             await until(lambda: not path.node.status()["ready"])
             assert (
                 not all(ok for _, ok, _ in path.node.ready()) and "has just started" in path.node.status()["not_ready"]
             )
-            path.parts.health._ready_ns = now()
+            path.engine.health._ready_ns = now()
             await until(lambda: path.node.status()["ready"] and all(ok for _, ok, _ in path.node.ready()))
             path.trouble = "the cable is cut"
             await until(lambda: path.node.status()["not_ready"] == path.trouble)

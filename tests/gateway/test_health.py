@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from raftstore import local_cluster
-from raftstore.gateway import guard, health
+from raftstore.gateway import engine, health
 from raftstore.manage.health.verdict import verdict
 from raftstore.manage.views import rows
 from raftstore.testing.waiting import until
@@ -46,7 +46,7 @@ def why_not_ready(path: DataPath) -> str:
 
 
 def test_a_gateway_whose_gate_is_shut_is_not_ready(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(guard.Guard, "_is_stuck", lambda self: False)
+    monkeypatch.setattr(engine.Engine, "_is_stuck", lambda self: False)
 
     async def main() -> None:
         async with gateways(1) as (path,):
@@ -68,7 +68,7 @@ def test_a_gateway_whose_data_path_keeps_failing_says_why() -> None:
             path.preparations_that_fail = 0
             await until(lambda: path.node.status()["ready"])
             path.may_look.clear()
-            path.parts.health._stalled_polls = health.STALLED_POLLS_MAX
+            path.engine.health._stalled_polls = health.STALLED_POLLS_MAX
             await until(lambda: "does not answer" in why_not_ready(path))
 
     asyncio.run(main())

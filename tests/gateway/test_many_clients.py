@@ -7,9 +7,8 @@ from itertools import pairwise
 
 import pytest
 
-from raftstore.gateway import agenda, guard, repairs
-from raftstore.gateway.agenda import SWEEP_ROUNDS_MAX, Agenda
-from raftstore.gateway.repairs import Repairs
+from raftstore.gateway import engine, reconciler
+from raftstore.gateway.reconciler import SWEEP_ROUNDS_MAX, Agenda, Repairs
 from raftstore.store.ownership import table_journal
 from raftstore.testing.waiting import until
 from tests.support.data_path import change, end, gateways, serve
@@ -52,7 +51,7 @@ def test_many_repairs_leave_the_loop_its_turns_and_none_overlaps_with_its_own():
         while made.running:
             await asyncio.sleep(0)
             counts.append(len(begun))
-        assert max(later - former for former, later in pairwise(counts)) <= repairs.REPAIRS_PER_TURN
+        assert max(later - former for former, later in pairwise(counts)) <= reconciler.REPAIRS_PER_TURN
         assert sorted(begun) == sorted((*CLIENTS[:1_000], "c0"))
 
     asyncio.run(main())
@@ -60,13 +59,13 @@ def test_many_repairs_leave_the_loop_its_turns_and_none_overlaps_with_its_own():
 
 @pytest.mark.parametrize("journal", [0, 1_024])
 def test_what_happens_to_a_client_is_followed_without_a_sweep(monkeypatch, journal):
-    monkeypatch.setattr(agenda.Agenda, "next_round", lambda self, *_: list(self._open))
+    monkeypatch.setattr(reconciler.Agenda, "next_round", lambda self, *_: list(self._open))
     monkeypatch.setattr(table_journal, "JOURNAL_CHANGES_MAX", journal)
 
     async def main():
         async with gateways(1) as (path,):
             await serve([path], "roams", "vanishes", "ends", "changes", "leaves", "stays")
-            await until(lambda: not path.parts.reconciler._agenda._open)
+            await until(lambda: not path.engine.reconciler._agenda._open)
             before = path.clients
             path.kernel["roams"] = "198.51.100.9:9"
             del path.kernel["vanishes"]
@@ -74,7 +73,7 @@ def test_what_happens_to_a_client_is_followed_without_a_sweep(monkeypatch, journ
             await change(path.node, {"client/changes": b"new", "client/leaves": None, "other/name": b""})
             await until(lambda: path.keys["changes"] == b"new" and path.node.owned_epoch("ends") == 2)
             await until(lambda: path.kernel.keys() == {"roams", "vanishes", "ends", "changes", "stays"})
-            await until(lambda: not path.parts.reconciler._agenda._open)
+            await until(lambda: not path.engine.reconciler._agenda._open)
             assert (await path.node.get("roams")).binding.remote == "198.51.100.9:9"
             assert path.clients.keys() == path.kernel.keys() and len(before) == 6
 
@@ -84,9 +83,9 @@ def test_what_happens_to_a_client_is_followed_without_a_sweep(monkeypatch, journ
 def test_the_gate_follows_each_renewal_without_waiting_for_a_look():
     async def main():
         async with gateways(1) as (path,):
-            loops = path.parts.common.loops
+            loops = path.engine.loops
             loops.cancel()
-            loops.repeat(guard.GATE, path.parts.guard.look, 600)
+            loops.repeat(engine.GATE, path.engine.look, 600)
             opened = path.wall.opened
             await until(lambda: path.wall.opened >= opened + 3)
 

@@ -7,7 +7,8 @@ import asyncio
 import pytest
 
 from raftstore import Node, Reason, Unavailable, local_cluster
-from raftstore.gateway import NOWHERE, node_view
+from raftstore.gateway import NOWHERE
+from raftstore.store import gateway_api
 from raftstore.store.core import proposals
 from raftstore.testing.waiting import until
 from tests.support.data_path import carrier, cut_off, gateways, is_well, names_for, order_failover, serve, until_session
@@ -25,7 +26,7 @@ async def fill_queue(node: Node) -> None:
 
 
 def test_clients_leave_a_gateway_that_is_short_of_space_and_no_new_ones_come(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node_view, "WELL_FOR_MS", 0)
+    monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 0)
 
     async def main() -> None:
         async with gateways(3) as paths:
@@ -44,7 +45,7 @@ def test_clients_leave_a_gateway_that_is_short_of_space_and_no_new_ones_come(mon
 
 @pytest.mark.parametrize("fill", [fill_disk, fill_queue])
 def test_an_overloaded_gateway_renews_its_sessions_and_can_be_drained(fill, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node_view, "WELL_FOR_MS", 3_600_000)  # The client does not leave by itself.
+    monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 3_600_000)  # The client does not leave by itself.
 
     async def main() -> None:
         async with gateways(3, sessions={"ttl_default_ms": 4_000}) as paths:

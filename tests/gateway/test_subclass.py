@@ -40,7 +40,7 @@ class Crowded(DataPath):
 def test_a_gateway_has_one_private_name():
     """`test_public_names.py` pins the others."""
     names = {name for name in dir(Bare(MagicMock())) if name.startswith("_") and not name.startswith(("__", "_abc_"))}
-    assert names == {"_Gateway__parts"}
+    assert names == {"_Gateway__engine"}
 
 
 def test_a_subclass_with_any_private_names_serves_its_clients():

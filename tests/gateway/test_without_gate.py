@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftstore import InvalidArgument, Node, Reason, Rejected, local_cluster
-from raftstore.store.node.gateway_reports import GATEWAYS, GatewayReport
+from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport
 from raftstore.testing.waiting import until
 from tests.hook.test_hook import PHONE, Vpn
 from tests.support.data_path import end, gateways, order_failover, serve, write_reserved

@@ -14,10 +14,11 @@ import uvloop
 
 from raftstore import Binding, Node, Reason, Rejected, SessionState, Unavailable, local_cluster
 from raftstore.gate import Gate
-from raftstore.gateway import hook, node_view
+from raftstore.gateway import hook
 from raftstore.hook import GatedPlace, Hook, HookError
+from raftstore.store import gateway_api
 from raftstore.store.node import dispatch
-from raftstore.store.node.gateway_reports import GatewayReport
+from raftstore.store.ownership.gateway_reports import GatewayReport
 from raftstore.testing.waiting import until
 from tests.support.data_path import TIMING, FakeGate, end, now, remove_member, write_reserved
 
@@ -142,7 +143,7 @@ def test_a_session_that_cannot_be_served_goes_to_each_other_gateway_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If no gateway can serve it, it waits for its client."""
-    monkeypatch.setattr(node_view, "WELL_FOR_MS", 0)
+    monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 0)
     monkeypatch.setattr(hook, "COMPARE_S", 0.1)
 
     async def main() -> None:

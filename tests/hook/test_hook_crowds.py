@@ -12,8 +12,9 @@ from typing import IO, Any
 import pytest
 
 from raftstore import Node, SessionState, local_cluster
-from raftstore.gateway import hook, hook_program, node_view
+from raftstore.gateway import hook, hook_program
 from raftstore.hook import PROGRAMS_AT_ONCE, GatedPlace, Hook
+from raftstore.store import gateway_api
 from raftstore.store.node import dispatch
 from raftstore.testing.waiting import until
 from tests.gateway.test_overload import fill_disk
@@ -223,7 +224,7 @@ def test_a_session_that_is_bound_shortly_before_its_end_is_renewed() -> None:
 
 
 def test_clients_leave_a_gateway_that_is_short_of_space(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node_view, "WELL_FOR_MS", 0)
+    monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 0)
 
     async def main() -> None:
         async with gateways(lease_ms=10_000) as (first, second, third):

@@ -17,11 +17,11 @@ from typing import Any, cast
 from raftstore import Node, Rejected, Session, SessionState, Unavailable, local_cluster, ops
 from raftstore.gate import Gate
 from raftstore.gateway import NOWHERE, Gateway, decision
-from raftstore.gateway.api import parts_of
+from raftstore.gateway.api import engine_of
 from raftstore.gateway.modes.mode import Mode, ModeMaker
 from raftstore.routing import Placement
 from raftstore.status import DrainProgress
-from raftstore.store.node.gateway_reports import GATEWAYS, GatewayReport
+from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport
 from raftstore.system.clock import SystemClock
 from tests.support.waiting import until
 
@@ -58,8 +58,8 @@ class DataPath(Gateway):
         self.wall = FakeGate()
         open_gate = cast(Callable[[str], Gate], lambda name: self.wall) if has_gate else None
         super().__init__(node, gate=open_gate, _mode=mode)
-        self.parts = parts_of(self)
-        self.installed = self.parts.installed.clients
+        self.engine = engine_of(self)
+        self.installed = self.engine.installed.clients
         self.kernel: dict[str, str | None] = {}
         self.keys: dict[str, bytes] = {}
         self.others = others
@@ -134,7 +134,7 @@ class DataPath(Gateway):
 
     def next_step(self, session_id: str, session: Session | None) -> decision.Step | None:
         """Return what this gateway would do for the client now."""
-        return decision.next_step(self.parts.reconciler.facts(session_id, session))
+        return decision.next_step(self.engine.reconciler.facts(session_id, session))
 
 
 async def until_session(path: DataPath, session_id: str, condition: Callable[[Session], bool]) -> Session:
@@ -211,11 +211,11 @@ async def gateways(
         paths: list[DataPath] = []
         for node in nodes.values():
             path = DataPath(node, paths, has_gate=node.node_id != without_gate, mode=mode)
-            path.parts.health.ready_by(0)  # Nobody has served any clients before, so there is no lease to wait for.
+            path.engine.health.ready_by(0)  # Nobody has served any clients before, so there is no lease to wait for.
             await path.start()
         await until(lambda: all(is_well(path, other) for path in paths for other in paths))
         for path in paths:
-            path.parts.cluster.refresh()
+            path.engine.reconciler.refresh_cluster()
         try:
             yield paths
         finally:

@@ -17,7 +17,7 @@ import termios
 from pathlib import Path
 
 from jepsen_like.tunnel.user import ARRIVES_S, SERVER
-from raftstore.gateway.api import parts_of
+from raftstore.gateway.api import engine_of
 from raftstore.testing.devices import make_device
 from raftstore.testing.namespace import Namespace
 from raftstore.testing.network import PORT
@@ -90,7 +90,7 @@ class ExampleNetwork:
         """Let the packets for the virtual IP come to this gateway, as it is done in its mode without a program."""
         if gateway.settings.mode == "floating":
             self.holder = gateway
-            parts_of(gateway.path).mode.held_epoch = lambda: 1 if self.holder is gateway else None
+            engine_of(gateway.path).mode.held_epoch = lambda: 1 if self.holder is gateway else None
             gateway.host.inside(gateway.path._path.virtual_ip.tell_all)
         elif gateway.settings.mode == "balanced":
             sh(self.router, f"ip route replace {VIRTUAL_IP} via 10.0.0.{self.number(gateway)}")

@@ -7,7 +7,7 @@ import pytest
 from jepsen_like.tunnel.user import SERVER, received, udp
 from raftstore.config import Address
 from raftstore.gate import BpfDeniedError
-from raftstore.gateway.api import parts_of
+from raftstore.gateway.api import engine_of
 from raftstore.gateway.installed import DialledEndpoint
 from raftstore.system import bpf
 from raftstore.testing.network import INSIDE, PORT, SERVER_KEY, SHARED
@@ -39,7 +39,7 @@ class Station:
 
     def poll(self):
         """Do what the gateway does once a second."""
-        self.gateway.run(parts_of(self.gateway.path).installed.poll(self.gateway.path.clients))
+        self.gateway.run(engine_of(self.gateway.path).installed.poll(self.gateway.path.clients))
 
     def endpoints(self):
         return self.gateway.run(self.gateway.path.endpoints())

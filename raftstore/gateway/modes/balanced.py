@@ -20,22 +20,18 @@ import asyncio
 from collections.abc import Collection, Mapping
 from functools import partial
 from itertools import starmap
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 from raftstore.config.tables import BALANCED
-from raftstore.gateway.fetching import NETWORK_LEAVES_S, FetchingMode
+from raftstore.gateway.modes.mode import NETWORK_LEAVES_S, FetchingMode, ModeContext
 from raftstore.gateway_names import NOWHERE
-from raftstore.store.node.attached_gateway import Steering
+from raftstore.store.gateway_api import Steering
 from raftstore.system.clock import SystemClock
 from raftstore.types import Binding, Session
 
-if TYPE_CHECKING:
-    from raftstore.gateway.engine import GatewayParts
-
 LISTEN_S = 0.05
-PROOF_NS = (
-    10 * 10**9
-)  # The client may be elsewhere by then. A proof lasts at least two leases, to outlast a dead owner.
+# The client may be elsewhere by then. A proof lasts at least two leases, to outlast a dead owner.
+PROOF_NS = 10 * 10**9
 CALL_PAUSE_NS = 15 * 10**9  # A client that gets no answer begins a handshake itself after this time.
 LISTENING = "listening for clients"  # what it is called in the log
 CALLS = "handshake initiations"
@@ -81,8 +77,8 @@ class Balanced(FetchingMode):
 
     name = BALANCED
 
-    def __init__(self, parts: GatewayParts, listener: Listener) -> None:
-        super().__init__(parts)
+    def __init__(self, context: ModeContext, listener: Listener) -> None:
+        super().__init__(context)
         self._listener = listener
         self._proofs: dict[str, Proof] = {}
         self._endpoints: dict[str, str] = {}  # where each client was last, as far as the cluster knows
@@ -95,25 +91,24 @@ class Balanced(FetchingMode):
 
     def start(self) -> None:
         """Begin to listen."""
-        super().start()
-        self._parts.common.loops.repeat(LISTENING, self._listen, LISTEN_S)
+        self._context.repeat(LISTENING, self._listen, LISTEN_S)
 
     def _takes_clients(self) -> bool:
-        return self._parts.health.why_unhealthy() is None and not self._is_leaving()
+        return self._context.is_healthy() and not self._context.is_leaving()
 
     async def _listen(self) -> None:
         heard = await self._listener.listen()
         self._note_proofs(heard.proofs)
         if heard.senders and self._takes_clients():
-            await self._parts.common.loops.attempt(CALLS, partial(self._follow_hints, heard.senders))
+            await self._context.attempt(CALLS, partial(self._follow_hints, heard.senders))
 
     # --- proofs -------------------------------------------------------------------------------------------------------
     def _note_proofs(self, proofs: Mapping[str, str]) -> None:
-        until_ns = SystemClock.now_ns() + max(PROOF_NS, 2 * self._parts.cluster.lease_ns)
+        until_ns = SystemClock.now_ns() + max(PROOF_NS, 2 * self._context.lease_ns())
         for session_id, remote in proofs.items():
-            if session_id in self._parts.table.entries and session_id not in self._parts.installed.clients:
+            if session_id in self._context.clients() and not self._context.is_installed(session_id):
                 self._proofs[session_id] = Proof(remote, until_ns)
-                self._parts.reconciler.enqueue(session_id)
+                self._context.look_at(session_id)
 
     def _proven_at(self, session_id: str) -> str | None:
         proof = self._proofs.get(session_id)
@@ -124,12 +119,11 @@ class Balanced(FetchingMode):
         remote = self._proven_at(session.session_id)
         return NOWHERE._replace(remote=remote) if remote is not None and self._takes_clients() else None
 
-    async def carry(self, session: Session, entry: bytes) -> None:
+    def install_with(self, session_id: str) -> Binding | None:
         """Use the proof up. Its endpoint is newer than what the cluster knows."""
-        if (remote := self._proven_at(session.session_id)) is not None:
-            session = session._replace(binding=NOWHERE._replace(remote=remote))
-        self._proofs.pop(session.session_id, None)
-        await super().carry(session, entry)
+        remote = self._proven_at(session_id)
+        self._proofs.pop(session_id, None)
+        return None if remote is None else NOWHERE._replace(remote=remote)
 
     # --- hints --------------------------------------------------------------------------------------------------------
     def see(self, session: Session) -> None:
@@ -159,19 +153,17 @@ class Balanced(FetchingMode):
             raise error
 
     async def _call(self, session_id: str, remote: str) -> None:
-        sessions = self._parts.common.sessions
-        session = await sessions.get(session_id)
+        session = await self._context.get(session_id)
         if session is not None and self._needs_call(session_id) and self._is_call_due(session):
             self._calls[session_id] = Call(session.epoch, SystemClock.now_ns())
-            async with sessions.lock(session_id):
+            async with self._context.lock(session_id):
                 await self._listener.call(session_id, remote)
 
     def _needs_call(self, session_id: str) -> bool:
         """Return whether nothing else is about to bring the client's packets through this gateway."""
-        installed = self._parts.installed.clients.get(session_id)
-        if installed is not None and installed.remote is not None:
+        if self._context.is_heard(session_id):
             return False
-        return self._proven_at(session_id) is None and not self._parts.common.sessions.is_lock_in_use(session_id)
+        return self._proven_at(session_id) is None and not self._context.is_lock_in_use(session_id)
 
     def _is_call_due(self, session: Session) -> bool:
         last = self._calls.get(session.session_id)
@@ -180,7 +172,7 @@ class Balanced(FetchingMode):
     # --- what operators are told --------------------------------------------------------------------------------------
     def problem(self) -> str | None:
         """A gateway that cannot listen would fetch nobody, so the balancer must not choose it."""
-        error = self._parts.common.loops.last_errors.get(LISTENING)
+        error = self._context.last_error(LISTENING)
         return super().problem() or (error and f"it cannot listen for clients: {error}")
 
 

@@ -5,7 +5,9 @@
 2. **Its holder fetches all clients,** once the announcement has succeeded. Nobody else begins to serve one, because the
    answers to its handshake initiations would not reach it. A former holder serves its clients until they are fetched.
 3. **A takeover gives the clients straight to the new holder** (`Steering.anchor`).
-4. **The holder says it again** (`announcement.py`).
+4. **The holder says it again.** The gate stops packets, but no request that is on its way to a cloud. So the request of
+   a former holder may take effect after that of the present one. Only saying it again can mend that. It is done soon at
+   first, when that is most likely.
 5. **A holder that cannot announce the address passes it on,** to each healthy gateway once. If none is left, it goes on
    trying, and begins a new round after a while. A repetition that fails moves nothing, because packets still arrive.
 
@@ -16,26 +18,34 @@ node hangs. Then packets go to a gateway that serves nobody, until rule 4 brings
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from itertools import chain, repeat
 from types import MappingProxyType
-from typing import TYPE_CHECKING
 
 from raftstore.config.tables import FLOATING
-from raftstore.gateway.announcement import Announce, Announcement
-from raftstore.gateway.fetching import NETWORK_LEAVES_S, FetchingMode
 from raftstore.gateway.loops import GUARD_S
+from raftstore.gateway.modes.mode import NETWORK_LEAVES_S, FetchingMode, ModeContext
 from raftstore.gateway_names import ADDRESS, NOWHERE
 from raftstore.routing import Placement
-from raftstore.status import GatewayStatus
-from raftstore.store.node.attached_gateway import Steering
+from raftstore.status import AddressState, AddressStatus, GatewayStatus
+from raftstore.store.gateway_api import Steering
 from raftstore.system.clock import SystemClock
 from raftstore.types import Binding, Session
 
-if TYPE_CHECKING:
-    from raftstore.gateway.engine import GatewayParts
-
 ANNOUNCE_TRIES = 2  # After so many failures the address goes to another gateway.
 NEW_ROUND_NS = 60 * 10**9  # for how long the last gateway tries, before the others are asked again
+ANNOUNCE_MAX_S = 30.0  # An announcement that takes longer is cancelled, and has failed.
+RETRY_PAUSES_S = (1.0, 2.0, 5.0)  # after failures in a row. The last one is repeated.
+AGAIN_PAUSES_S = (5.0, 10.0, 15.0, 30.0)  # after the first success. The last one is repeated.
+
+log = logging.getLogger("raftstore.gateway")
+
+# Gets the epoch, and returns when packets for the virtual IP come to this machine. If it is cancelled, it must end all
+# that it has begun, as far as it can.
+Announce = Callable[[int], Awaitable[None]]
 
 
 class Floating(FetchingMode):
@@ -44,10 +54,10 @@ class Floating(FetchingMode):
     name = FLOATING
     own_entries = MappingProxyType({ADDRESS: b"the virtual IP"})
 
-    def __init__(self, parts: GatewayParts, announce: Announce) -> None:
-        super().__init__(parts)
+    def __init__(self, context: ModeContext, announce: Announce) -> None:
+        super().__init__(context)
         self._announce = announce
-        self._is_carried = False  # from `carry` until `release` of the address
+        self._is_carried = False  # from `carry_own` until `release_own`
         self._announcement: Announcement | None = None
 
     def steering(self) -> Steering:
@@ -56,8 +66,7 @@ class Floating(FetchingMode):
 
     def start(self) -> None:
         """Begin to look after the address."""
-        super().start()
-        self._parts.common.loops.repeat("the virtual IP", self._look_after_address, GUARD_S)
+        self._context.repeat("the virtual IP", self._look_after_address, GUARD_S)
 
     def close(self) -> None:
         """Announce the address no more."""
@@ -67,7 +76,7 @@ class Floating(FetchingMode):
     # --- the address --------------------------------------------------------------------------------------------------
     def held_epoch(self) -> int | None:
         """Return the epoch under which this gateway holds the address at this very moment, or None."""
-        return self._parts.common.node.owned_epoch(ADDRESS) if self._is_carried else None
+        return self._context.owned_epoch(ADDRESS) if self._is_carried else None
 
     def _present_announcement(self) -> Announcement | None:
         announcement = self._announcement
@@ -77,25 +86,18 @@ class Floating(FetchingMode):
         announcement = self._present_announcement()
         return announcement is not None and announcement.has_succeeded
 
-    async def carry(self, session: Session, entry: bytes) -> None:
-        """Begin to announce the address. This does not wait, or a slow cloud would hold up its release and the gate."""
-        if session.session_id == ADDRESS:
-            self._is_carried = True
-            self._follow_ownership()
-        else:
-            await super().carry(session, entry)
+    def carry_own(self, session_id: str) -> None:
+        """Begin to announce the address."""
+        self._is_carried = True
+        self._follow_ownership()
 
-    async def release(self, session_id: str) -> None:
+    def release_own(self, session_id: str) -> None:
         """Announce the address no more."""
-        if session_id == ADDRESS:
-            self.close()
-        else:
-            await super().release(session_id)
+        self.close()
 
-    async def endpoints(self) -> Mapping[str, str | None]:
-        """Count the address among the carried clients."""
-        found = await super().endpoints()
-        return {**found, ADDRESS: None} if self._is_carried else found
+    def carried_own(self) -> Collection[str]:
+        """Return the address while it is carried."""
+        return (ADDRESS,) if self._is_carried else ()
 
     def _follow_ownership(self) -> None:
         """Announce the address while this gateway holds it. After an outage that begins anew."""
@@ -105,26 +107,26 @@ class Floating(FetchingMode):
             self._announcement = None
         if self._announcement is None and epoch is not None:
             self._announcement = Announcement(
-                self._parts.common.node.node_id,
+                self._context.node_id,
                 epoch,
                 self._announce,
                 is_held=lambda: self.held_epoch() == epoch,
-                on_success=self._parts.reconciler.enqueue_all,
+                on_success=self._context.look_at_all,
             )
 
     async def _look_after_address(self) -> None:
         """Pass the address on if it cannot be announced here, and forget who has refused it when that is over."""
         self._follow_ownership()
-        sessions = self._parts.common.sessions
+        context = self._context
         announcement = self._present_announcement()
-        if announcement is None or (session := await sessions.get(ADDRESS)) is None:
+        if announcement is None or (session := await context.get(ADDRESS)) is None:
             return
         if announcement.has_succeeded:
-            await sessions.forget_refusals(session)
+            await context.forget_refusals(session)
         elif announcement.failures >= ANNOUNCE_TRIES:
-            is_passed_on = await sessions.pass_on(session)
+            is_passed_on = await context.pass_on(session)
             if not is_passed_on and SystemClock.now_ns() > announcement.begun_ns + NEW_ROUND_NS:
-                await sessions.forget_refusals(session)
+                await context.forget_refusals(session)
 
     # --- the clients --------------------------------------------------------------------------------------------------
     def may_install(self, session_id: str) -> bool:
@@ -133,7 +135,7 @@ class Floating(FetchingMode):
 
     def creator(self, able: Placement, session_id: str) -> str | None:
         """Let new clients begin where the address is, or will be."""
-        holder = self._parts.common.view.owner_of(ADDRESS)
+        holder = self._context.owner_of(ADDRESS)
         return holder if holder in able.weights else able.preferred_node(ADDRESS)
 
     def refuge(self, healthy: Placement, session_id: str) -> str | None:
@@ -142,7 +144,7 @@ class Floating(FetchingMode):
 
     def fetch_with(self, session: Session) -> Binding | None:
         """Fetch every client while the address is here, even if this gateway is unhealthy. No other one hears it."""
-        if session.session_id == ADDRESS or not self._is_announced() or self._is_leaving():
+        if session.session_id == ADDRESS or not self._is_announced() or self._context.is_leaving():
             return None
         return session.last_binding or NOWHERE
 
@@ -165,3 +167,72 @@ class Floating(FetchingMode):
         """Add the state of the address, if this gateway holds it."""
         announcement = self._present_announcement()
         return super().status() if announcement is None else {**super().status(), "address": announcement.status()}
+
+
+class Announcement:
+    """The announcements of one gateway under one epoch. They begin at once, and go on until `cancel`.
+
+    An attempt begins only while `is_held` is true. After a pause of the process, it may be due before `cancel` does.
+    """
+
+    def __init__(
+        self, node_id: str, epoch: int, announce: Announce, is_held: Callable[[], bool], on_success: Callable[[], None]
+    ) -> None:
+        self.epoch = epoch
+        self.begun_ns = SystemClock.now_ns()
+        self.announced_at: int | None = None  # the Unix time of the last success
+        self.failures = 0  # in a row
+        self.problem: str | None = None  # why the last attempt has failed
+        self._node_id = node_id
+        self._announce = announce
+        self._is_held = is_held
+        self._on_success = on_success
+        self._task = asyncio.get_running_loop().create_task(self._run())
+
+    @property
+    def has_succeeded(self) -> bool:
+        """Whether the network has been told at least once."""
+        return self.announced_at is not None
+
+    def cancel(self) -> None:
+        """Announce no more, and break off an attempt that is under way."""
+        self._task.cancel()
+
+    def status(self) -> AddressStatus:
+        """Return how far this has come."""
+        problem = self.problem
+        announced_at = self.announced_at
+        if announced_at is not None:
+            return AddressStatus(state="announced", epoch=self.epoch, announced_at=announced_at, problem=problem)
+        state: AddressState = "announcing" if problem is None else "failed"
+        return AddressStatus(state=state, epoch=self.epoch, announced_at=None, problem=problem)
+
+    async def _run(self) -> None:
+        for pause_s in chain(RETRY_PAUSES_S, repeat(RETRY_PAUSES_S[-1])):
+            if await self._try():
+                break
+            await asyncio.sleep(pause_s)
+        log.info("%s holds the virtual IP, and has announced it (epoch %d)", self._node_id, self.epoch)
+        self._on_success()
+        for pause_s in chain(AGAIN_PAUSES_S, repeat(AGAIN_PAUSES_S[-1])):
+            await asyncio.sleep(pause_s)
+            await self._try()
+
+    async def _try(self) -> bool:
+        while not self._is_held():  # noqa: ASYNC110 - `cancel` comes as soon, unless the lease is back
+            await asyncio.sleep(GUARD_S)
+        deadline = asyncio.timeout(ANNOUNCE_MAX_S)
+        try:
+            async with deadline:
+                await self._announce(self.epoch)
+        except Exception as found:  # Whatever it is, the address may be elsewhere.
+            problem = f"it did not end within {ANNOUNCE_MAX_S:g} s" if deadline.expired() else str(found) or repr(found)
+            if problem != self.problem:
+                log.warning("%s cannot announce the virtual IP: %s", self._node_id, problem)
+            self.problem = problem
+            self.failures += 1
+            return False
+        self.problem = None
+        self.failures = 0
+        self.announced_at = int(time.time())
+        return True

@@ -270,7 +270,7 @@ class Attachment:
         """Do what leads further from this state of the session. Returns the session as that has left it."""
         node = self._node
         session_id = self._session_id
-        if self._runtime.lacks_gate and not self._has_reported_no_gate():
+        if self._runtime.gateway.lacks_gate and not self._has_reported_no_gate():
             detail = f"the others do not know yet that {node.node_id} has no gate"
             raise Rejected(Reason.OWNER_STILL_LIVE, detail=detail, session_id=session_id)
         if record is None:

@@ -72,10 +72,10 @@ class Drain:
             await node.execute(self._requests.make(ops.drain))
             mine = [record.session_id async for record in living_sessions(node, node.node_id)]
             progress["remaining"] = len(mine)
-            if node.steering.anchor is None:
+            if node.gateway.steering.anchor is None:
                 await for_each(await self._await_fetches(progress, mine), partial(self._hand_over, progress))
             else:
-                await self._let_follow_anchor(progress, mine, node.steering.anchor)
+                await self._let_follow_anchor(progress, mine, node.gateway.steering.anchor)
         finally:
             progress["running"] = False
         return progress
@@ -100,9 +100,9 @@ class Drain:
         """Give other nodes the time to fetch the sessions for which that is expected. Returns all that are left."""
         node = self._node
         loop = asyncio.get_running_loop()
-        if not node.steering.patience_s:
+        if not node.gateway.steering.patience_s:
             return mine
-        until_s = loop.time() + node.steering.patience_s + FETCH_S * len(mine)
+        until_s = loop.time() + node.gateway.steering.patience_s + FETCH_S * len(mine)
         while loop.time() < until_s:
             records = [record for session_id in mine if (record := living(node, session_id, node.node_id))]
             if len(records) < len(mine):
@@ -110,7 +110,7 @@ class Drain:
                 progress["moved"] += sum(s not in left and owner_of(node, s) is not None for s in mine)
                 progress["remaining"] -= len(mine) - len(records)
                 mine = [record.session_id for record in records]
-            if not any(node.steering.is_fetched(to_session(record)) for record in records):
+            if not any(node.gateway.steering.is_fetched(to_session(record)) for record in records):
                 break
             await asyncio.sleep(FETCH_LOOK_S)
         return mine

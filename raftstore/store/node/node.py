@@ -30,6 +30,7 @@ from raftstore.store.converted import is_converted
 from raftstore.store.core.proposals import Answer, Request, Requests, Ticket
 from raftstore.store.node import cluster_changes, status
 from raftstore.store.node.attach import Attachment, Terms
+from raftstore.store.node.attached_gateway import of_gateway
 from raftstore.store.node.bridge import INBOX_MAX, Bridge
 from raftstore.store.node.callbacks import checked
 from raftstore.store.node.dispatch import (
@@ -41,11 +42,11 @@ from raftstore.store.node.dispatch import (
     TableCallback,
 )
 from raftstore.store.node.environment import PRODUCTION, Environment
-from raftstore.store.node.gateway_reports import check_names
 from raftstore.store.node.migration import migrate
 from raftstore.store.node.runtime import Runtime
 from raftstore.store.node.successors import placement_of, successors
 from raftstore.store.ownership import to_session
+from raftstore.store.ownership.gateway_reports import check_names
 from raftstore.store.storage.snapshot_format import SnapshotHeader, encode_file
 from raftstore.store.storage.wal_format import digest16
 from raftstore.store.table_limits import operation_for
@@ -107,11 +108,6 @@ class Node(SessionOps):
         self._server: AdminServer | None = None
         self._runtime = Runtime(config, node_id, insecure, clock or SystemClock(), environment)
         self._requests = self._runtime.requests
-        # A gateway in this process sets these: what `status()` tells besides, why it can serve no clients now, and
-        # whether the node may say goodbye. Others may serve its clients as soon as they hear that.
-        self.more_status: Callable[[], GatewayStatus] = GatewayStatus
-        self.why_not_serving: Callable[[], str | None] = lambda: None
-        self.may_say_goodbye = True
         self._bridge: Bridge  # since the start
 
     # --- life --------------------------------------------------------------------------------------------------
@@ -154,7 +150,7 @@ class Node(SessionOps):
         runtime = self._runtime
         if runtime.dispatcher.loop is None or self._bridge.loop.is_closed() or runtime.is_forked:
             return
-        await self._bridge.run(runtime.stop(drain=drain, may_say_goodbye=self.may_say_goodbye))
+        await self._bridge.run(runtime.stop(drain=drain, may_say_goodbye=runtime.gateway.may_say_goodbye))
         if self._server is not None:  # Operators could watch the stop until now.
             await self._bridge.run(self._server.stop())
         await self._bridge.close()
@@ -389,9 +385,9 @@ class Node(SessionOps):
 
     def status(self) -> Status:
         """What this node knows about itself and the cluster, as plain JSON types."""
-        why_not_serving = self.why_not_serving()
+        why_not_serving = self._runtime.gateway.why_not_serving()
         of_node = self._call(lambda runtime: status.node_status(runtime, why_not_serving))
-        return {**of_node, **self.more_status()}
+        return {**of_node, **self._runtime.gateway.status()}
 
     def explain(self, session_id: str) -> Explanation:
         """Who owns the session, since when, and why a reattach at this node would be refused, as plain JSON types."""
@@ -407,7 +403,7 @@ class Node(SessionOps):
 
     def ready(self) -> list[tuple[str, bool, str]]:
         """Whether this node can serve now: for each check its name, its result and a detail."""
-        why_not_serving = self.why_not_serving()
+        why_not_serving = self._runtime.gateway.why_not_serving()
         return self._call(lambda runtime: status.ready(runtime, why_not_serving))
 
     def alive(self) -> list[tuple[str, bool, str]]:
@@ -587,6 +583,12 @@ class Node(SessionOps):
     def on_table_changed(self, callback: TableCallback) -> None:
         """Call `callback(table)` with the newest table when this node has caught up, and after each change."""
         self._runtime.dispatcher.on_table_changed.append(checked(callback))
+
+    # --- the gateway in this process ---------------------------------------------------------------------------------
+    # Gateways set these through `raftstore/store/gateway_api.py`. Programs of earlier releases may read and set them.
+    more_status: Callable[[], GatewayStatus] = of_gateway("status")
+    why_not_serving: Callable[[], str | None] = of_gateway("why_not_serving")
+    may_say_goodbye: bool = of_gateway("may_say_goodbye")
 
     # --- deprecated --------------------------------------------------------------------------------------------------
     mapping = compat.mapping

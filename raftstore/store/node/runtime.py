@@ -34,7 +34,7 @@ from raftstore.store.core.proposals import Requests, Ticket
 from raftstore.store.core.replica import GIVEN_UP, LATE_COMMIT
 from raftstore.store.node import cluster_changes, waiting
 from raftstore.store.node.admission import Admission
-from raftstore.store.node.attached_gateway import Steering
+from raftstore.store.node.attached_gateway import AttachedGateway
 from raftstore.store.node.comeback import Comeback
 from raftstore.store.node.dispatch import Dispatcher, Releases
 from raftstore.store.node.drain import Drain, StickyDrain
@@ -87,8 +87,7 @@ class Runtime(Admission):
         self.answers_ready: Callable[[], None] = lambda: None  # sends the answers that have gathered to the callers
         self._handing_over: set[asyncio.Task[None]] = set()
         self._insecure = insecure
-        self.lacks_gate = False  # whether a gateway without a gate serves the sessions of this node
-        self.steering = Steering()
+        self.gateway = AttachedGateway()
         self.dispatcher = Dispatcher()
         self.promises = Promises(self)
         self.releases = Releases(self)

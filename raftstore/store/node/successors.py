@@ -7,8 +7,8 @@ from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from raftstore.routing import Placement
-from raftstore.store.node.gateway_reports import GatewayReport
 from raftstore.store.ownership import TERMINATED, Machine
+from raftstore.store.ownership.gateway_reports import GatewayReport
 
 if TYPE_CHECKING:
     from raftstore.store.node.runtime import Runtime
@@ -32,8 +32,8 @@ def successors(node: Runtime, without: str = "", well_for_ms: int | None = None)
 
 
 def successor_rule(node: Runtime, placement: Placement) -> Callable[[str], str | None]:
-    """Return what tells the successor of each session. With an anchor it is the same for all (`steering.py`)."""
-    anchor = node.steering.anchor
+    """Return what tells the successor of each session. With an anchor it is the same for all (`Steering`)."""
+    anchor = node.gateway.steering.anchor
     if anchor is None:
         return placement.preferred_node
     owner = owner_of(node, anchor)

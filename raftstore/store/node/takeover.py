@@ -28,7 +28,6 @@ from raftstore.errors import InvalidArgument, Rejected
 from raftstore.status import FailoverResult
 from raftstore.store.core.proposals import BEFORE_PROPOSAL, Answer, Ticket
 from raftstore.store.node.bridge import settle
-from raftstore.store.node.gateway_reports import GATEWAYS, GatewayReport
 from raftstore.store.node.outages import Outages
 from raftstore.store.node.session_lists import (
     for_each,
@@ -38,6 +37,7 @@ from raftstore.store.node.session_lists import (
 from raftstore.store.node.successors import successor_rule, successors
 from raftstore.store.node.upkeep import why_not_taken
 from raftstore.store.ownership import ATTACHED, SessionRecord, to_session
+from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport
 from raftstore.store.ownership.ungated import may_serve
 from raftstore.types import Reason
 
@@ -166,7 +166,7 @@ class Takeovers:
             async for record in self._waiting(gone)
             if not only_own_share or successor(record.session_id) == me
         ]
-        found.sort(key=lambda session_id: session_id != self._node.steering.anchor)  # All others wait for it.
+        found.sort(key=lambda session_id: session_id != self._node.gateway.steering.anchor)  # All others wait for it.
         await for_each(found, partial(self._take_one, gone, automatic))
 
     async def _take_one(self, gone: str, automatic: bool, session_id: str) -> bool:

@@ -7,11 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Container, Mapping
 from functools import lru_cache
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import orjson
 
+from raftstore.errors import InvalidArgument
 from raftstore.types import Table
+
+if TYPE_CHECKING:
+    from raftstore.store.ownership.machine import Machine
 
 GATEWAYS = "gateway/"  # Each gateway reports about itself in the entry of the shared table with this and its node's id.
 PARSED_MAX = 256  # how many entries are kept in parsed form
@@ -48,9 +52,14 @@ class GatewayReport(NamedTuple):
         found = entries_without_gate(table).items()
         return {node_id: cls.read(table, node_id) for node_id, entry in found if is_report(node_id, entry, node_ids)}
 
+    @staticmethod
+    def run_of(incarnation: int) -> str:
+        """Return how a report names that process of a node."""
+        return f"{incarnation:016x}"
+
     def is_from(self, incarnation: int) -> bool:
         """Return whether that process of the node has written the report."""
-        return self.run == f"{incarnation:016x}"
+        return self.run == self.run_of(incarnation)
 
     def encode(self) -> bytes:
         """Return the entry for the shared table. Without `released_ms` it has the form of protocol level 1."""
@@ -72,6 +81,23 @@ def is_report(node_id: str, entry: bytes, node_ids: Container[str]) -> bool:
     Earlier releases let callers use such names. An entry that names no node and looks like no report is one of theirs.
     """
     return node_id in node_ids or b"has_gate" in entry
+
+
+def check_names(machine: Machine, changes: Mapping[str, bytes | None]) -> None:
+    """Raise InvalidArgument if a caller wants to write under GATEWAYS, or to delete the report of a gateway.
+
+    A caller may delete an entry there that is no report, because earlier releases have accepted such names.
+    """
+    for name, value in changes.items():
+        if not name.startswith(GATEWAYS):
+            continue
+        node_id = name.removeprefix(GATEWAYS)
+        if value is not None:
+            problem = f"names that begin with {GATEWAYS!r} are reserved for gateways; choose another one than {name!r}"
+            raise InvalidArgument("changes", problem)
+        if is_report(node_id, machine.table.entries.get(name, b""), machine.nodes):
+            advice = f"when that node and its VPN have stopped, type `raftstore failover --from {node_id}`"
+            raise InvalidArgument("changes", f"{name!r} is the report of a gateway; {advice}")
 
 
 @lru_cache(maxsize=PARSED_MAX)

@@ -14,10 +14,9 @@ from typing import ClassVar
 from raftstore.config import WireguardTable
 from raftstore.config.tables import BALANCED, FLOATING
 from raftstore.errors import InvalidArgument
-from raftstore.gateway.engine import GatewayParts
 from raftstore.gateway.modes.balanced import Balanced, Heard
 from raftstore.gateway.modes.floating import Floating
-from raftstore.gateway.modes.mode import Mode
+from raftstore.gateway.modes.mode import Mode, ModeContext
 from raftstore.wireguard.kernel.batches import Batches
 from raftstore.wireguard.kernel.data_path import DataPath, OuterAddress
 from raftstore.wireguard.kernel.virtual_ip import FloatingIp, SharedIp, VirtualIp
@@ -35,9 +34,9 @@ class SharedSide:
     def __init__(self, settings: WireguardTable) -> None:
         self._settings = settings
 
-    def make_rules(self, parts: GatewayParts) -> Mode:
+    def make_rules(self, context: ModeContext) -> Mode:
         """Return the rules of the mode. This is called once."""
-        return Mode(parts)
+        return Mode(context)
 
     def make_data_path(self, node_id: str, thread: Executor) -> DataPath:
         """Return the data path, all of whose methods run in this thread. This is called once."""
@@ -58,9 +57,9 @@ class FloatingSide(SharedSide):
         self._rules: Floating
         self._virtual_ip: FloatingIp
 
-    def make_rules(self, parts: GatewayParts) -> Mode:
+    def make_rules(self, context: ModeContext) -> Mode:
         """Return the rules of the mode."""
-        self._rules = Floating(parts, self._announce)
+        self._rules = Floating(context, self._announce)
         return self._rules
 
     def make_virtual_ip(self) -> VirtualIp:
@@ -87,14 +86,14 @@ class BalancedSide(SharedSide):
     def __init__(self, settings: WireguardTable) -> None:
         super().__init__(settings)
         self._calling = Batches(self._call_all)
-        self._parts: GatewayParts
+        self._context: ModeContext
         self._path: BalancedPath
         self._thread: Executor
 
-    def make_rules(self, parts: GatewayParts) -> Mode:
+    def make_rules(self, context: ModeContext) -> Mode:
         """Return the rules of the mode."""
-        self._parts = parts
-        return Balanced(parts, self)
+        self._context = context
+        return Balanced(context, self)
 
     def make_data_path(self, node_id: str, thread: Executor) -> DataPath:
         """Return a data path with standby peers."""
@@ -109,9 +108,9 @@ class BalancedSide(SharedSide):
 
     async def listen(self) -> Heard:
         """Return the new handshakes, and the senders other than the clients that have a session here."""
-        if not self._parts.installed.is_known:  # Nor is the table, so the standby peers of an earlier process stay.
+        if not self._context.knows_data_path():  # Nor the table, so the standby peers of an earlier process stay.
             return Heard({}, ())
-        clients = self._parts.table.entries
+        clients = self._context.clients()
         return await asyncio.get_running_loop().run_in_executor(self._thread, self._path.listen, clients)
 
     async def call(self, session_id: str, remote: str) -> None:

@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 from raftstore.store.core.proposals import Answer, Request, error_of
-from raftstore.store.node.attached_gateway import Steering
+from raftstore.store.node.attached_gateway import AttachedGateway
 from raftstore.store.ownership import Machine
 from raftstore.types import OpId
 from tests.support.node_parts import INCARNATION, ME, REQUESTS, ReplicaRig
@@ -20,7 +20,7 @@ class SteppedNode:
         self.rig.configure()
         self.requests = REQUESTS
         self.core = SimpleNamespace(why_not_taken=lambda: None)
-        self.steering = Steering()
+        self.gateway = AttachedGateway()
         self.kinds: list[str] = []
         self.begun: list[str] = []
         self.dead: set[str] = set()
