@@ -38,17 +38,26 @@ class Listener:
         await until(lambda: self.looks > looks + times)
 
 
-def mode(context):
-    return Balanced(context, Listener())
+@contextlib.asynccontextmanager
+async def balanced_gateways(**settings):
+    """Three gateways, each of which has its `listener`."""
+    listeners = {}
+
+    def mode(context):
+        return Balanced(context, listeners.setdefault(context.node_id, Listener()))
+
+    async with gateways(3, mode=mode, **settings) as paths:
+        for path in paths:
+            path.listener = listeners[path.node.node_id]
+        yield paths
 
 
 @contextlib.asynccontextmanager
 async def site():
     """Three gateways. The first serves alice, and all know from where she sends."""
-    async with gateways(3, mode=mode, takeover="auto") as paths:
+    async with balanced_gateways(takeover="auto") as paths:
         await serve(paths, "alice")
         for path in paths:
-            path.listener = path.engine.mode._listener
             await until(lambda path=path: HOME in path.engine.mode._clients_at)
         yield sorted(paths, key=lambda path: path is not carrier(paths))
 
@@ -110,7 +119,7 @@ def test_an_unhealthy_gateway_neither_calls_nor_fetches_and_forgets_the_proof(mo
 
 def test_a_client_that_shakes_hands_before_it_has_a_session_ends_up_there():
     async def main():
-        async with gateways(3, mode=mode) as paths:
+        async with balanced_gateways() as paths:
             first, second, _ = paths
             [name] = names_for(paths, first.node.node_id)
             await change(second.node, {f"client/{name}": b"key"})

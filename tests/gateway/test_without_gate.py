@@ -46,7 +46,7 @@ def test_every_way_to_the_clients_of_a_lost_gateway_needs_the_order(tmp_path: Pa
     async def main() -> None:
         async with ungated(tmp_path) as (vpn, other):
             lost = vpn.node.node_id
-            vpn.hook._common.loops.cancel()
+            vpn.hook._loops.cancel()
             await end(other, "bob")
             await outlive_fence(other, "bob")
             alice, bob = await other.get("alice"), await other.get("bob")
@@ -99,13 +99,13 @@ def test_no_client_comes_in_before_the_others_know_that_there_is_no_gate(
     async def main() -> None:
         async with local_cluster(3, timing=TIMING) as nodes:
             vpn, other = Vpn(nodes["vpn-1"], tmp_path, has_gate=False), nodes["vpn-2"]
-            may_report, write = asyncio.Event(), vpn.hook._common.report.reporter.write
+            may_report, write = asyncio.Event(), vpn.hook._store.report._write
 
             async def write_later(report: GatewayReport) -> None:
                 await may_report.wait()
                 await write(report)
 
-            monkeypatch.setattr(vpn.hook._common.report.reporter, "write", write_later)
+            monkeypatch.setattr(vpn.hook._store.report, "_write", write_later)
             await vpn.hook.start()
             await other.create("alice", binding=PHONE)
             await other.migrate("alice", expected_version=1, to="vpn-1")

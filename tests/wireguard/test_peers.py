@@ -127,7 +127,7 @@ def test_names_are_looked_up_again_and_hold_nobody_up(lone, monkeypatch):
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
         return [(0, 0, 0, "", (address, 0)) for address in records[host]]
 
-    for name in ("names.LOOKUP_EVERY_S", "dialler.DIAL_EVERY_S"):
+    for name in ("resolver.LOOKUP_EVERY_S", "dialler.DIAL_EVERY_S"):
         monkeypatch.setattr(f"raftstore.wireguard.{name}", 0.2)
     gateway = lone.first
     gateway.start()

@@ -130,7 +130,7 @@ class Drain:
 
         The wait may end in the middle of the last fetch, because a frozen session has no binding that tells of one.
         """
-        return bool(self._node.steering.patience_s) and owner_of(self._node, session_id) is not None
+        return bool(self._node.gateway.steering.patience_s) and owner_of(self._node, session_id) is not None
 
     async def _move_away(self, session_id: str) -> bool:
         """Return True when the session is moved, or False if it has ended or left by itself. Raises if it stays.
