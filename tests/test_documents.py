@@ -103,12 +103,11 @@ def test_the_code_names_only_files_that_exist() -> None:
     assert set(re.findall(r"\b(?!_)\w+\.py\b", code())) - files == set()
 
 
-def test_every_run_of_the_models_has_a_result() -> None:
-    """Whoever adds a run must have seen how it ends."""
+def test_the_page_of_the_models_lists_every_run() -> None:
+    """This says nothing about the models. `docs/model/check` checks those, and `.ci/run` starts it."""
     page = (ROOT / "docs" / "model" / "README.md").read_text()
-    results = re.findall(r"^\| `([a-z-]+)` \| (holds|violates) ", page, re.MULTILINE)
-    runs = runpy.run_path(str(ROOT / "docs" / "model" / "check"))["RUNS"]
-    assert results == [(name, "violates" if "LeftOut" in constants else "holds") for name, constants in runs.items()]
+    listed = re.findall(r"^\| `([a-z-]+)` \| (?:holds|violates) ", page, re.MULTILINE)
+    assert listed == list(runpy.run_path(str(ROOT / "docs" / "model" / "check"))["RUNS"])
 
 
 PAGES = [
