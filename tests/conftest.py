@@ -1,4 +1,8 @@
-"""Settings for all tests: the number of processes, the order, skips, logging that is restored, and a name server."""
+"""Settings for all tests: which of them run, in how many processes and in what order, skips, and common fixtures.
+
+Plain `pytest` leaves out the tests with the marker `slow`. It leaves out none if files or folders are named, or if
+`-m` chooses. So `pytest tests` runs all, and `pytest -m slow` runs the rest.
+"""
 
 import functools
 import logging
@@ -12,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from xdist.scheduler import LoadFileScheduling
 
 from raftstore import IS_COMPILED, calm_collector
 from raftstore.errors import RaftstoreError
@@ -55,6 +60,9 @@ FIRST = (
 )
 # The tests in these folders never wait, and each of their files is done quickly.
 QUICK = {"codec", "config", "ownership", "raft", "routing", "storage"}
+# The tests of one file run in one process, because they may share fixtures. Those of these files are dealt out singly.
+DEALT_OUT = ("test_sim_pinned_seeds.py",)
+SLOW_AS_A_WHOLE = re.compile(r"^pytestmark = \[?pytest\.mark\.slow\b", re.MULTILINE)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -85,26 +93,65 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     return min(3 * len(os.sched_getaffinity(0)), PROCESSES_MAX)
 
 
+class Scheduling(LoadFileScheduling):
+    """Gives each process whole files, except those of `DEALT_OUT`."""
+
+    def _split_scope(self, nodeid: str) -> str:
+        file = super()._split_scope(nodeid)
+        return nodeid if file.endswith(DEALT_OUT) else file
+
+
+def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Scheduling | None:
+    return Scheduling(config, log) if config.getoption("dist") == "loadfile" else None
+
+
+def names_nothing(config: pytest.Config) -> bool:
+    return config.args_source is not pytest.Config.ArgsSource.ARGS
+
+
+def leaves_out_slow(config: pytest.Config) -> bool:
+    return names_nothing(config) and not config.getoption("markexpr")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Do not even import a file if none of its tests would run, because each process imports all the others."""
+    if not (names_nothing(config) and collection_path.match("test_*.py")):
+        return None
+    text = collection_path.read_text()
+    if config.getoption("markexpr") == "slow":
+        return "pytest.mark.slow" not in text or None
+    return bool(leaves_out_slow(config) and SLOW_AS_A_WHOLE.search(text)) or None
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    if leaves_out_slow(config):
+        terminalreporter.write_line("Slow tests were left out. `pytest -m slow` runs them, `pytest tests` runs all.")
+
+
 def pytest_sessionstart(session: pytest.Session) -> None:
     """Let each process import the files from another one on, if they import all.
 
     In a fresh checkout, each file must be compiled. Then the processes share this work instead of doing the same.
     """
+    config = session.config
     name, count = os.environ.get("PYTEST_XDIST_WORKER"), os.environ.get("PYTEST_XDIST_WORKER_COUNT")
-    if name and count and session.config.args == session.config.getini("testpaths"):
-        files = sorted(str(file) for file in TESTS.rglob("test_*.py") if file.parent.name not in collect_ignore)
+    if name and count and config.args == config.getini("testpaths"):
+        found = (file for file in TESTS.rglob("test_*.py") if file.parent.name not in collect_ignore)
+        files = sorted(str(file) for file in found if not pytest_ignore_collect(file, config))
         first = len(files) * int(name.removeprefix("gw")) // int(count)
-        session.config.args = files[first:] + files[:first]
+        config.args = files[first:] + files[:first]
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Begin with the slow tests, end with the quick ones, and skip tests that patch a class that is compiled."""
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Leave out the slow tests, begin with the long files, and skip tests that patch a class that is compiled."""
 
     @functools.cache
     def place(file: Path) -> tuple[int, bool, Path]:
         turn = next((turn for turn, name in enumerate(FIRST) if file.is_relative_to(TESTS / name)), len(FIRST))
         return turn, file.parent.name in QUICK, file
 
+    if leaves_out_slow(config):
+        items[:] = [item for item in items if not item.get_closest_marker("slow")]
     items.sort(key=lambda item: place(item.path))
     if IS_COMPILED:
         for item in items:

@@ -78,6 +78,7 @@ def run():
     assert sorted(found) == ["deploy/help.", "examples/message"]
 
 
+@pytest.mark.slow
 def test_no_message_names_a_file_of_the_checkout(shown):
     """Name a command instead, or write: the page "TITLE" of the manual."""
     assert [(path, name) for path, text in shown for name in ONLY_IN_A_CHECKOUT.findall(text)] == []
@@ -124,6 +125,7 @@ def build(target, source, folder):
     return built
 
 
+@pytest.mark.slow
 def test_the_wheel_from_the_source_archive_has_every_file(tmp_path):
     if find_spec("hatchling") is None:
         pytest.skip("not installed: hatchling (in the extra `test`)")

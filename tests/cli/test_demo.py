@@ -33,6 +33,7 @@ def test_options_without_meaning(other: tuple[str, ...], problem: str) -> None:
     assert "Starting" not in result.output
 
 
+@pytest.mark.slow
 def test_wireguard(monkeypatch: pytest.MonkeyPatch) -> None:
     """Real gateways and a real client keep all promises."""
     if why := devices.why_no_tunnel() or why_no_namespaces():

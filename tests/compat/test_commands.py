@@ -97,6 +97,7 @@ def cli_with_alice_in_environment(monkeypatch):
         return cli("session", "create")
 
 
+@pytest.mark.slow
 def test_bench_runs_the_benchmark_and_prints_the_old_keys(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     result = cli("bench", "--callers", "2", "--seconds", "0.1", "--kills", "0", "--same-loop", "-o", "json")

@@ -22,6 +22,8 @@ from raftstore.system.programs import run, which
 from raftstore.testing.network import PEER_PORT, SIDES, Namespace, Network
 from raftstore.testing.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 SCRIPTS = Path(__file__).parents[2] / "examples" / "openvpn"
 GUIDE = Path(__file__).parents[2] / "docs" / "hook.md"
 NOBODY = ("setpriv", "--reuid", "65534", "--regid", "65534", "--clear-groups")

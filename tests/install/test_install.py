@@ -338,6 +338,7 @@ def test_an_edited_unit_stays(desk, host):
     assert any("was edited" in note for note in host.uninstall().notes) and host.unit() == edited
 
 
+@pytest.mark.slow
 def test_an_interruption_at_any_step_is_mended_by_typing_it_again(tmp_path):
     desk = Desk(tmp_path / "desk", wireguard=GATEWAYS)
     first = desk.bundle()

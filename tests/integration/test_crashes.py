@@ -7,6 +7,8 @@ import pytest
 from raftstore.errors import RaftstoreError
 from tests.integration.real_waiting import binding, created, until
 
+pytestmark = pytest.mark.slow
+
 LOADERS_PER_NODE = 8
 ACKNOWLEDGED_MIN = 300  # Before each kill.
 NO_VOTE = ("new", "learner")  # The roles of a node with an empty disk, before and after it hears from a leader.

@@ -17,6 +17,8 @@ from tests.integration.real_cluster import RealCluster
 from tests.integration.real_waiting import WAIT_S, created, until
 from tests.integration.storm import Storm, check
 
+pytestmark = pytest.mark.slow
+
 CALLERS = 6  # So few do not keep the machine so busy that new nodes and commands have to wait.
 
 

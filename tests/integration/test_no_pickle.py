@@ -4,8 +4,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 import raftstore
 from tests.support.poisoned import POISONED
+
+pytestmark = pytest.mark.slow
 
 RUN = (
     POISONED

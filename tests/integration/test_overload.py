@@ -14,6 +14,8 @@ import pytest
 from tests.integration.real_cluster import RealCluster
 from tests.integration.real_waiting import WAIT_S, created
 
+pytestmark = pytest.mark.slow
+
 CALLERS = 10_000
 PENDING_OPS_MAX = 64
 GROWTH_MAX_KIB = 200_000

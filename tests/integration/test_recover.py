@@ -15,6 +15,8 @@ from raftstore.manage.backup.recovery import CONFIRMATION
 from tests.integration.real_waiting import WAIT_S, binding, created, until
 from tests.support import prepared
 
+pytestmark = pytest.mark.slow
+
 SESSIONS = 12
 ABOVE = 10**15  # Versions of the former cluster are small numbers, and those of a restored one begin above this.
 

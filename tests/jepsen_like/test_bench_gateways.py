@@ -26,6 +26,7 @@ def printed(figures):
     return capture.get()
 
 
+@pytest.mark.slow
 def test_a_handful_of_clients_is_imported_listed_and_taken_over(tmp_path):
     if why := why_no_laboratory():
         pytest.skip(why)

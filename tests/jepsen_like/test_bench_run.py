@@ -23,6 +23,8 @@ from jepsen_like.cli import main
 from raftstore.local import python_environment
 from raftstore.testing.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 SECONDS = 0.05
 INTERRUPT_WAIT_S = 30
 POLL_S = 0.02

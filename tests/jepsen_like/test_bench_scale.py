@@ -162,6 +162,7 @@ def test_its_size_is_chosen_by_the_number_of_sessions() -> None:
     assert quick.estimate_seconds < TRIALS["scale"].estimate_seconds
 
 
+@pytest.mark.slow
 def test_the_trial_at_its_smallest_finds_everything(short_directory: Path) -> None:
     """All phases on real nodes: filled, compared, snapshots, expiry, drain, restarts; every row has a value."""
     said: list[str] = []

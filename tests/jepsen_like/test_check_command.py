@@ -104,6 +104,7 @@ def test_an_import_error_shows_only_the_users_lines(tmp_path):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "expected"),
     [("NoDevice", ["in prepare", "there is no wg0"]), ("Whole", ["return int(entry)", "ever served", "--entry"])],
@@ -123,6 +124,7 @@ def test_the_program_of_the_readme_passes():
     assert CliRunner().invoke(main, ["analyze", "store/latest"]).exit_code == 254
 
 
+@pytest.mark.slow
 def test_a_release_that_returns_too_early_is_convicted_with_the_command_to_repeat_it():
     status, said = run(f"{USERS}:ReleasesTooEarly", "--seed", "7", "--entry", "{name} x")
     assert status == 1, said
@@ -130,6 +132,7 @@ def test_a_release_that_returns_too_early_is_convicted_with_the_command_to_repea
     assert f"check {USERS}:ReleasesTooEarly --entry '{{name}} x' --time-limit 30 --seed 7\n" in said
 
 
+@pytest.mark.slow
 def test_ctrl_c_leaves_no_process():
     with begin(f"{USERS}:Correct") as process:
         next(line for line in process.stdout if " of vpn-" in line)

@@ -14,6 +14,8 @@ from jepsen_like.check import Convicted, CouldNotCheck
 from jepsen_like.check.fixture import check_gateway  # noqa: F401 - a fixture
 from tests.jepsen_like import checked_gateways as users
 
+pytestmark = pytest.mark.slow
+
 HOOK = Path(__file__).with_name("checked_hook")
 
 

@@ -11,6 +11,7 @@ from jepsen_like.cli import main
 from tests.jepsen_like.node_checks import check
 
 
+@pytest.mark.slow
 def test_the_example_is_valid_under_each_kind_of_fault(tmp_path):
     status, said = check(tmp_path)
     assert status == 0, said

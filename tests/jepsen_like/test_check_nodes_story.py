@@ -74,6 +74,7 @@ def test_a_probe_that_breaks_its_protocol_is_named(script, said, tmp_path, monke
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_probe_that_never_sees_service_gets_no_verdict(tmp_path):
     status, said = check(tmp_path, probe="sh -c 'while read line; do echo no; done'")
     assert status == 2

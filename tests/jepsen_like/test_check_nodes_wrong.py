@@ -2,9 +2,13 @@
 
 import itertools
 
+import pytest
+
 from jepsen_like.check.faults import DRAIN
 from jepsen_like.check.nodes.schedule import plan
 from tests.jepsen_like.node_checks import check, wrong
+
+pytestmark = pytest.mark.slow
 
 # A drain is the shortest fault, and it leaves each resting client to `on_assigned`.
 DRAIN_FIRST = str(next(seed for seed in itertools.count() if plan(seed, 0)[0][0] == DRAIN))

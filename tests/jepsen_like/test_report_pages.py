@@ -17,6 +17,8 @@ from jepsen_like.report.material import natural, pair_leniently, read
 from jepsen_like.report.places import Places
 from tests.jepsen_like.runs_on_disk import Maker, failed, history, stopped_simulation, two_owners, write_run
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def one_picture(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,9 +10,13 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from jepsen_like.commands import UNKNOWN
 from raftstore.local import python_environment
 from raftstore.testing.waiting import wait_until
+
+pytestmark = pytest.mark.slow
 
 WAIT_S = 60.0
 POLL_S = 0.05

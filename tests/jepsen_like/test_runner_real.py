@@ -17,6 +17,8 @@ from jepsen_like.cluster import cluster as clusters
 from jepsen_like.nemeses.upgrade import NEEDED
 from jepsen_like.runner import Plan, Run
 
+pytestmark = pytest.mark.slow
+
 
 def descendants() -> set[int]:
     """Return all processes that this process or its children have started."""

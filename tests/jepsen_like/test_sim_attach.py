@@ -13,6 +13,8 @@ from jepsen_like.sim.run import Options, run_plan
 from jepsen_like.sim.schedules import SCHEDULES
 from jepsen_like.sim.script import quiet_plan
 
+pytestmark = pytest.mark.slow
+
 SEEDS = range(12)
 SECONDS = 10
 

@@ -18,6 +18,8 @@ from jepsen_like.sim.run import Options, run_seed
 from raftstore import __version__
 from raftstore.store.node.dispatch import Dispatcher
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_seed_that_passes_exits_with_0() -> None:
     """The output has the digest of the run, so that two runs can be compared."""

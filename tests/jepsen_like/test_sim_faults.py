@@ -15,6 +15,8 @@ from jepsen_like.sim.schedules import Schedule, ScriptedRun, quiet_plan
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
 
+pytestmark = pytest.mark.slow
+
 
 def plan_with(seed: int, *kinds: str, every_ms: int = 5_000) -> Plan:
     """Return the plan of a seed with these faults, one after the other, instead of its own."""

@@ -12,6 +12,8 @@ from jepsen_like.sim.plan import REVOKE, Plan, draw
 from jepsen_like.sim.run import Options, run_plan
 from raftstore.ops import BULK_ENTRY_BYTES_MIN
 
+pytestmark = pytest.mark.slow
+
 SECONDS = 15
 TRIES = 20  # seeds that have the feature
 

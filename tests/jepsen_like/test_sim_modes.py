@@ -16,6 +16,8 @@ from jepsen_like.sim.plan_gateways import calm
 from jepsen_like.sim.run import Options, Result, plan_of, run_plan
 from jepsen_like.sim.virtual_time import MS
 
+pytestmark = pytest.mark.slow
+
 SEEDS = range(10)
 
 

@@ -24,6 +24,8 @@ from jepsen_like.sim.plan import Moment, draw
 from jepsen_like.sim.run import Options, run_plan, run_seed
 from jepsen_like.sim.schedules import SCHEDULES, run_schedule
 
+pytestmark = pytest.mark.slow
+
 TABLES = (
     defects_attach.ATTACH_MUTANTS,
     defects_gateway.GATEWAY_MUTANTS,

@@ -15,6 +15,8 @@ from jepsen_like.sim.plan import RESTORE, Moment, draw
 from jepsen_like.sim.run import Options, run_plan
 from raftstore.members import ClusterMap, Member
 
+pytestmark = pytest.mark.slow
+
 FOUNDERS = tuple(Member(f"n{i}", f"10.0.0.{i}:7400", store_id=i) for i in (1, 2, 3))
 FIRST = ClusterMap(1, "c" * 32, 1, FOUNDERS, ())
 

@@ -20,6 +20,8 @@ from raftstore.store.ownership.machine import Machine, Step
 from raftstore.store.ownership.sessions import Sessions
 from tests.support.effort import some_of
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[2]
 SHORT = Options(time_limit_s=12)
 

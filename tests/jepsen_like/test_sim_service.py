@@ -14,6 +14,8 @@ from jepsen_like.sim.plan import Plan, draw
 from jepsen_like.sim.plan_gateways import calm
 from jepsen_like.sim.run import Options, plan_of, run_plan
 
+pytestmark = pytest.mark.slow
+
 SEEDS = range(10)
 
 

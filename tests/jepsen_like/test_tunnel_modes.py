@@ -11,6 +11,8 @@ from jepsen_like.tunnel.user import why_no_laboratory
 from jepsen_like.tunnel.waiting import until
 from tests.support.effort import BUSY_TIMING
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def laboratory_is_possible():

@@ -29,6 +29,7 @@ def run(*words, cwd=None):
     return subprocess.run(command, capture_output=True, text=True, check=False, env=python_environment(), cwd=cwd)
 
 
+@pytest.mark.slow
 def test_the_demo_keeps_one_session_through_a_new_address_a_drain_a_pause_and_a_kill():
     done = run("demo")
     assert (done.returncode, done.stderr) == (0, "")

@@ -15,6 +15,8 @@ from tests.wireguard.remote import Remote
 from tests.wireguard.rig import sh
 from tests.wireguard.test_gateway import PATIENCE_S, until_told
 
+pytestmark = pytest.mark.slow
+
 HEALTH_PORT = 8080
 
 

@@ -16,6 +16,8 @@ from raftstore.wireguard.clients.entry import ClientEntry
 from tests.wireguard.remote import ADDRESSES, Remote, some_key, talk
 from tests.wireguard.rig import sh
 
+pytestmark = pytest.mark.slow
+
 NETWORKS = ("192.168.7.0/24", "fd07::/64", "192.168.9.9/32")
 BEHIND = ("192.168.7.5", "fd07::5", "192.168.9.9")
 TUNNEL = ("10.20.128.1", "fd02::8:1")

@@ -18,6 +18,8 @@ from raftstore.testing.waiting import WaitFailed, wait_until
 from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry, new_key, new_preshared_key, public_key
 from tests.wireguard.office import NODES, PRINTER, PUBLIC, ROUTER, WEB, Office
 
+pytestmark = pytest.mark.slow
+
 GUIDE = Path(__file__).parents[2] / "docs" / "move-in.md"
 POLL_S = 0.2
 KEYS = {name: new_key() for name in ("server", "phone", "site", "lost")}

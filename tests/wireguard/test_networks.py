@@ -16,6 +16,8 @@ from raftstore.testing.waiting import wait_until
 from tests.wireguard.example_network import CLIENT, SITE_HOST, VIRTUAL_IP, ExampleNetwork
 from tests.wireguard.rig import sh
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "networks.md"
 CONNTRACKD_UNIT = Path("/lib/systemd/system/conntrackd.service")

@@ -14,6 +14,8 @@ from raftstore.wireguard.gateway import PINGS
 from raftstore.wireguard.kernel.answers import UNANSWERED_LOOKS
 from tests.wireguard.rig import sh
 
+pytestmark = pytest.mark.slow
+
 STATE = """
     ip -oneline link show wg0 | sed 's/ state [A-Z]*//'; ip -brief address show lo; ip maddress | grep 03:bf
     ip route show table all | grep -v 'fe80\\|ff00\\|^anycast' | sort; ip rule | sort; ip -6 rule | sort

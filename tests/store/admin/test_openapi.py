@@ -247,6 +247,7 @@ def run_python(*arguments):
     return subprocess.run([sys.executable, *arguments], cwd=ROOT, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.slow
 def test_schemathesis_finds_no_answer_that_the_document_does_not_allow():
     done = run_python("-m", "tests.store.admin.fuzz_api", "--seed", "1", "--max-examples", "2")
     assert done.returncode == 0, done.stdout + done.stderr
@@ -269,6 +270,7 @@ raise SystemExit(main(["--phases", "coverage", "--seed", "1"], [operations]))
 """
 
 
+@pytest.mark.slow
 def test_schemathesis_finds_planted_mismatches():
     """One answer has the wrong form, one request makes the node fail, and one argument is not checked."""
     done = run_python("-c", PLANTED)

@@ -11,6 +11,7 @@ from raftstore.store.audit.trail import Pace
 from tests.store.audit.audit_rig import FaultyDisk, Rig, history
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file_bytes_max", [1 << 20, 1500])
 def test_a_crash_at_every_byte_of_the_end_loses_and_doubles_nothing(file_bytes_max: int) -> None:
     """Wherever the newest file is torn, even in its header, replaying the log completes the trail."""

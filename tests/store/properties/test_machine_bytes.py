@@ -32,6 +32,8 @@ from tests.support.machines import (
     state_digest,
 )
 
+pytestmark = pytest.mark.slow
+
 OPS = 10_000
 PARAMS = {"sessions_max": 60, "tombstone_keep_ms": 9_000}
 FUZZ_ROUND = 400  # Strings for one machine. With many more, a changed time stamp would have ended all its sessions.

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
@@ -20,6 +21,8 @@ from raftstore.store.ownership.snapshot import FrozenState, restore
 from raftstore.store.ownership.sweep import SLOT_MS, DueIndex, overdue
 from tests.support.effort import some_of
 from tests.support.machines import check_change, check_state, encode_batch, pack, records_of, state_digest
+
+pytestmark = pytest.mark.slow
 
 B1, B2 = ("t1", "udp", "198.51.100.7:51820"), ("t2", "tcp", "203.0.113.9:4500")
 WINDOW, FREEZE, LEASE, KEEP = 120_000, 10_000, 3_030, 9_000

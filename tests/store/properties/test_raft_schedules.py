@@ -14,6 +14,8 @@ from tests.support import raft_cluster
 from tests.support.effort import some_of
 from tests.support.raft_schedules import MODES, Checker, SafetyViolation, run
 
+pytestmark = pytest.mark.slow
+
 SEEDS = range(9, 21)
 
 

@@ -4,6 +4,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 import raftstore
 from tests.support.poisoned import POISONED
 
@@ -37,6 +39,7 @@ print("done")
 )
 
 
+@pytest.mark.slow
 def test_a_cluster_runs_where_unpickling_is_poisoned():
     """Unpickling raises an error here. Three nodes still commit, install a snapshot and restart."""
     run = subprocess.run(

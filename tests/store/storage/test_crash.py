@@ -73,6 +73,7 @@ def script() -> Iterator[Operation]:
     yield append(entry(42, 3))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["none", "all", "some"])
 def test_power_loss_in_any_call_loses_nothing_acknowledged(mode: str) -> None:
     """Whichever call loses power and whichever unsynced bytes survive, the next start finds what was acknowledged."""

@@ -14,6 +14,8 @@ from tests.store.storage.fake_disk import FakeDisk, PowerLoss
 from tests.store.storage.storage_scenes import entry, open_store
 from tests.support.effort import some_of
 
+pytestmark = pytest.mark.slow
+
 HISTORIES = 60
 STOPS = 12
 

@@ -66,6 +66,7 @@ def test_the_newest_two_are_kept_and_leftovers_removed() -> None:
     assert disk.listdir(FOLDER) == [snapshot_name(4, 1), snapshot_name(6, 1)]
 
 
+@pytest.mark.slow
 def test_every_flipped_byte_of_the_only_snapshot_refuses_the_start() -> None:
     """The node never uses a damaged snapshot. The error names the file and says what to do."""
     disk = FakeDisk()

@@ -202,6 +202,7 @@ def test_a_log_cut_anywhere_in_its_last_group_loses_that_group_only() -> None:
         assert recovered(torn) == entries(1, 3)
 
 
+@pytest.mark.slow
 def test_any_flipped_byte_of_a_closed_log_is_harmless_or_refused() -> None:
     """After an orderly stop no flipped byte changes or loses an entry, because the start refuses damage."""
     disk = FakeDisk()

@@ -1,0 +1,29 @@
+"""Each of these seeds has failed once, so it runs for every change."""
+
+import pytest
+
+from jepsen_like.sim.run import Options, run_seed
+
+pytestmark = pytest.mark.slow
+
+OPTIONS = {
+    "mix": Options(),
+    "gateway": Options(workload="gateway"),
+    "gateway-timing": Options(workload="gateway", has_gateway_timing=True),
+    "floating": Options(workload="gateway", mode="floating"),
+}
+SEEDS = {
+    "mix": (153, 643, 925, 1134, 436356, 104742197, 120574797, 151890350, 161472133, 164102403, 246704959),
+    "gateway": (
+        1375, 1471, 1500, 1548, 1677, 8100369, 8100832, 8100940, 8300021, 8300331, 8500751, 8500782,
+        100070037, 132287272, 157998551, 227981007, 244290434,
+    ),
+    "gateway-timing": (9000230,),
+    "floating": (47,),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize(("kind", "seed"), [(kind, seed) for kind, seeds in SEEDS.items() for seed in seeds])
+def test_a_seed_that_has_failed_once_passes(kind, seed):
+    result = run_seed(seed, OPTIONS[kind])
+    assert result.valid is True, result.line()
