@@ -31,7 +31,7 @@ LOOK_NS = 50 * MS
 STEADY_NS = 400 * MS  # A node that has had its lease for so long has given the others time to renew theirs.
 RENEWAL_NS = 1_200 * MS  # how long a gateway may take to renew a session that was bound shortly before its end
 BEGINS = ("SessionCreated", "Revived", "OwnerChanged")
-BINDS = (*BEGINS, "Reattached", "Resumed")
+BINDING_EVENTS = (*BEGINS, "Reattached", "Resumed")  # the audit events that can give a session a binding
 
 
 class Causes:
@@ -101,7 +101,7 @@ class Causes:
             self._came[session_id] = event["owner"], now
             record = process.core.replica.machine.sessions.get(session_id)
             self._thaws[session_id] = (0, 0) if record is None else (record.epoch, record.freeze_by_ms or 0)
-        if kind in BINDS:
+        if kind in BINDING_EVENTS:
             self._bound_at[session_id] = now
 
     def _violation(self, check: str, event: dict[str, Any], why: str) -> None:

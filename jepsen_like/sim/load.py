@@ -14,6 +14,7 @@ from copy import copy
 from random import Random
 from typing import Any
 
+from jepsen_like.history import BINDS
 from jepsen_like.sim.process import Process
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
@@ -23,7 +24,6 @@ from raftstore.errors import InvalidArgument, OutcomeUnknown, RaftstoreError, Re
 from raftstore.store.node.node import Node
 from raftstore.types import Binding, OpId, Reason, Session, SessionState, Table
 
-BINDS = ("create", "revive", "reattach", "resume", "failover")
 TIMEOUTS_MS = (None, None, None, 20, 100, 400)
 ASKED_AGAIN_MS = (50, 400, 3_000)  # how long after OutcomeUnknown a caller asks what became of the operation
 SHORT_TTL_MS = 4_500  # a session with less time left may end while its callers still try
