@@ -85,6 +85,7 @@ class Installed:
         self._sessions = sessions
         self._lifecycle = lifecycle
         self._mode = mode
+        self._of_mode = frozenset(mode.own_entries)  # fixed, so that no mode can take a release from the data path
         self.clients: dict[str, InstalledClient] = {}  # what `endpoints` has found, and all that has changed since
         self.revision = 0  # It grows whenever a client comes, or its entry stops counting.
         self._was_polled = asyncio.Event()
@@ -146,7 +147,7 @@ class Installed:
                 client.handshake_started_ns = SystemClock.now_ns()
 
     async def _carry(self, session: Session, entry: bytes) -> None:
-        if session.session_id in self._mode.own_entries:
+        if session.session_id in self._of_mode:
             self._mode.carry_own(session.session_id)
             return
         binding = self._mode.install_with(session.session_id)
@@ -161,7 +162,7 @@ class Installed:
 
     async def _take_out(self, session_id: str) -> None:
         try:
-            if session_id in self._mode.own_entries:
+            if session_id in self._of_mode:
                 self._mode.release_own(session_id)
             else:
                 await self.data_path.release(session_id)
