@@ -19,8 +19,11 @@ from raftstore.testing.namespace import Namespace
 from raftstore.testing.network import CLIENTS, INNER_NETWORKS, INSIDE, PORT, SERVER_KEY, SHARED, Network
 from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients import entry as clients
+from raftstore.wireguard.clients.client_file import KEEPALIVE_S, configuration
+from raftstore.wireguard.clients.keys import new_key, public_key
+from raftstore.wireguard.clients.roster import free_addresses
 
-SERVER = clients.public_key(SERVER_KEY)  # what all clients expect of their gateway
+SERVER = public_key(SERVER_KEY)  # what all clients expect of their gateway
 ARRIVES_S = 60.0  # how long a packet that must arrive may take
 ROAMING_PORTS = range(20_000, 21_000)  # below those that the kernel gives to other clients
 NAT = """
@@ -49,9 +52,9 @@ class User:
     """A stock client, and a conversation with the inside host through the tunnel."""
 
     def __init__(self, net: Network, host: Namespace) -> None:
-        self._private = clients.new_key()
-        self.key = clients.public_key(self._private)
-        self.addresses = clients.free_addresses(CLIENTS, [])
+        self._private = new_key()
+        self.key = public_key(self._private)
+        self.addresses = free_addresses(CLIENTS, [])
         self.entry = clients.ClientEntry(self.key, self.addresses, SERVER)
         self.client = make_device(host)
         self._host = host
@@ -61,9 +64,7 @@ class User:
 
     def connect(self, endpoint: str) -> None:
         self.client.connect(
-            clients.configuration(
-                self._private, self.addresses, server_key=SERVER, endpoint=endpoint, networks=INNER_NETWORKS
-            )
+            configuration(self._private, self.addresses, server_key=SERVER, endpoint=endpoint, networks=INNER_NETWORKS)
         )
         for address, inside in zip(self.addresses, INSIDE, strict=True):
             self._pairs.append((udp(self._host, address), udp(self._inside, inside)))
@@ -110,17 +111,17 @@ class Crowd:
         self.entries: dict[str, clients.ClientEntry] = {}  # what the gateways have to know, by the client's name
         used = list(taken)
         for number in range(1, size + 1):
-            key = clients.new_key()
-            [address] = clients.free_addresses(CLIENTS[:1], used)
+            key = new_key()
+            [address] = free_addresses(CLIENTS[:1], used)
             used.append(address)
             self._members.append((f"m{number}", key, address))
-            self.entries[f"client-{number}"] = clients.ClientEntry(clients.public_key(key), (address,), SERVER)
+            self.entries[f"client-{number}"] = clients.ClientEntry(public_key(key), (address,), SERVER)
 
     def connect(self, endpoint: str) -> None:
         """Start all clients. A hundred of them take a few seconds."""
         lines = []
         peer = ["peer", SERVER, "endpoint", endpoint, "allowed-ips", f"{INSIDE[0]}/32"]
-        peer += ["persistent-keepalive", str(clients.KEEPALIVE_S)]
+        peer += ["persistent-keepalive", str(KEEPALIVE_S)]
         for device, key, address in self._members:
             make_device(self._host, device)
             self._host.run("wg", "set", device, "private-key", "/dev/stdin", *peer, text=key)

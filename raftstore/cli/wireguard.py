@@ -23,8 +23,8 @@ from raftstore.manage.wireguard.listing import list_wireguard_clients
 from raftstore.manage.wireguard.moves import move_wireguard_address, move_wireguard_client
 from raftstore.system.programs import CommandError
 from raftstore.system.time_options import Duration
-from raftstore.wireguard.clients.entry import qr_code
-from raftstore.wireguard.clients.roster import KEEPALIVE_S_MAX
+from raftstore.wireguard.clients.client_file import qr_code
+from raftstore.wireguard.clients.entry import KEEPALIVE_S_MAX
 from raftstore.wireguard.server_files.reading import read_key_file
 
 WHITE, BLACK = 231, 232  # of the 256 colours, because a terminal's theme may give the first 16 any look

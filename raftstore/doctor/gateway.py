@@ -15,7 +15,7 @@ from raftstore.doctor.report import AS_ROOT, Check, Job, Verdict
 from raftstore.errors import ConfigError
 from raftstore.gate import find_obstacle
 from raftstore.system.programs import which
-from raftstore.wireguard.clients.entry import read_key
+from raftstore.wireguard.clients.keys import read_key
 from raftstore.wireguard.kernel import inspection
 from raftstore.wireguard.kernel.inspection import Finding, Severity
 

@@ -27,7 +27,7 @@ from raftstore.store.transport.revocations import REVOKED_BYTES_MAX, with_lines
 from raftstore.system.atomic_files import write_atomically
 from raftstore.system.steps import Step
 from raftstore.system.text_files import decode, read_bytes
-from raftstore.wireguard.clients.entry import read_key
+from raftstore.wireguard.clients.keys import read_key
 
 PUBLIC = 0o644  # The scripts of a VPN may run as another user, and need these files.
 PRIVATE = 0o600

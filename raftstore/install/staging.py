@@ -22,7 +22,7 @@ from raftstore.store.transport.certs import read_revoked
 from raftstore.store.transport.pem import certificates_in, key_block_in, pem_of
 from raftstore.store.transport.tls import TlsFiles, check_files
 from raftstore.system.atomic_files import write_atomically
-from raftstore.wireguard.clients.entry import read_key
+from raftstore.wireguard.clients.keys import read_key
 
 
 def config_in(bundle: Bundle, machine: Machine) -> ClusterConfig:

@@ -23,7 +23,7 @@ from raftstore.members import WITNESS
 from raftstore.store.storage.start_mark import StartMark, is_unused, write_mark
 from raftstore.store.transport.certs import create_ca
 from raftstore.system.disk import OsDisk
-from raftstore.wireguard.clients.entry import new_key, public_key
+from raftstore.wireguard.clients.keys import new_key, public_key
 from raftstore.wireguard.server_files.model import Server
 
 CONFIG_NAME = "cluster.conf"

@@ -14,7 +14,7 @@ from raftstore.config import GATEWAY_TIMING
 from raftstore.local import LocalProcesses, default_ids
 from raftstore.testing.devices import make_device
 from raftstore.testing.namespace import Namespace
-from raftstore.wireguard.clients.entry import new_key
+from raftstore.wireguard.clients.keys import new_key
 
 SIDES = {"outer": ("203.0.113", "fd01"), "inner": ("10.20.0", "fd02")}  # the networks, without the numbers of hosts
 SHARED = ("203.0.113.100", "fd01::100")  # the addresses that clients call

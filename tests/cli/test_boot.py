@@ -23,7 +23,7 @@ from raftstore.system.programs import which
 from raftstore.testing.devices import make_device, why_no_tunnel
 from raftstore.testing.namespace import Namespace
 from raftstore.testing.waiting import WaitFailed, wait_until
-from raftstore.wireguard.clients.entry import new_key
+from raftstore.wireguard.clients.keys import new_key
 
 UNIT = Path(__file__).parents[2] / "deploy" / "raftstore@.service"
 LATE = "192.0.2.1"

@@ -23,7 +23,8 @@ from raftstore.errors import Unavailable
 from raftstore.page import clients, watch
 from raftstore.page.server import application
 from raftstore.types import Binding, Reason, Session, SessionState, Table
-from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry, new_key
+from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry
+from raftstore.wireguard.clients.keys import new_key
 from tests.support import browser as browsers
 from tests.support.browser import Browser
 from tests.support.fake_cluster import cli

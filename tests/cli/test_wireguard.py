@@ -25,18 +25,18 @@ from raftstore.manage.wireguard import clients as wireguard
 from raftstore.manage.wireguard import listing as wireguard_list
 from raftstore.manage.wireguard import moves as wireguard_move
 from raftstore.types import Binding, Reason, Session, SessionState
-from raftstore.wireguard.clients import entry as clients
+from raftstore.wireguard.clients import keys
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry, clients_in
-from raftstore.wireguard.clients.preshared_keys import Seal
+from raftstore.wireguard.clients.keys import PresharedKeySeal, check_key, new_key, new_preshared_key, public_key
 from tests.support.fake_cluster import cli
 from tests.support.fake_node import first_map
 
 if TYPE_CHECKING:
     from tests.support.fake_cluster import FakeCluster
 
-SERVER_KEY = clients.new_key()
-SERVER = clients.public_key(SERVER_KEY)
-OTHER_KEY = clients.public_key(clients.new_key())
+SERVER_KEY = new_key()
+SERVER = public_key(SERVER_KEY)
+OTHER_KEY = public_key(new_key())
 
 
 @pytest.fixture
@@ -65,7 +65,7 @@ def test_a_new_client_gets_all_that_it_needs(gateways: FakeCluster) -> None:
     """The cluster knows the public key only."""
     text = gateways.run("wireguard", "add", "alice").stdout
     private = re.findall("PrivateKey = (.*)", text)[0]
-    assert entries(gateways) == {"alice": ClientEntry(clients.public_key(private), ("10.0.0.9",), SERVER)}
+    assert entries(gateways) == {"alice": ClientEntry(public_key(private), ("10.0.0.9",), SERVER)}
     assert private.encode() not in gateways.nodes["vpn-1"].shared_table.entries[CLIENTS + "alice"]
     for line in (
         "Address = 10.0.0.9",
@@ -96,7 +96,7 @@ def test_an_entry_that_nobody_can_read_is_named(gateways: FakeCluster) -> None:
 
 def test_the_key_of_the_gateways_is_no_client_s_key(gateways: FakeCluster) -> None:
     """It is easily mixed up with the client's. WireGuard would ignore such a client without a word."""
-    result = gateways.run("wireguard", "add", "alice", "--public-key", clients.public_key(SERVER_KEY))
+    result = gateways.run("wireguard", "add", "alice", "--public-key", public_key(SERVER_KEY))
     assert result.exit_code == 1 and "is the key of the gateways" in result.stderr
     assert not entries(gateways)
 
@@ -307,7 +307,7 @@ def test_init_makes_gateways_with_one_key(tmp_path: Path) -> None:
     assert made.clients == ("10.0.0.128/25", "fd00::8:0/112")
     key = Path(made.key)
     assert stat.S_IMODE(key.stat().st_mode) == 0o600
-    clients.check_key(key.read_text().strip())
+    check_key(key.read_text().strip())
 
 
 def test_a_witness_needs_no_wireguard(tmp_path: Path) -> None:
@@ -385,7 +385,7 @@ def test_a_site_gets_all_that_it_needs(gateways):
     options = "--preshared-key --network 192.168.2.1/24,192.168.3.0/24 --endpoint south.example.org:4500 --keepalive 20"
     text = gateways.run("wireguard", "add", "south", "--label", "Süd, 2nd floor", *options.split()).stdout
     entry = entries(gateways)["south"]
-    secret = Seal(SERVER_KEY).open(entry.sealed_key, entry.key)
+    secret = PresharedKeySeal(SERVER_KEY).open(entry.sealed_key, entry.key)
     networks = ("192.168.2.0/24", "192.168.3.0/24")
     assert entry[3:] == ("Süd, 2nd floor", entry.sealed_key, networks, "south.example.org:4500", 20)
     shown = gateways.run("wireguard", "show", "south").stdout
@@ -407,7 +407,7 @@ def test_a_site_gets_all_that_it_needs(gateways):
 
 def test_a_preshared_key_comes_from_a_file_or_from_stdin(gateways, tmp_path):
     use_level(gateways, 2)
-    secret, file = clients.new_preshared_key(), tmp_path / "alice.psk"
+    secret, file = new_preshared_key(), tmp_path / "alice.psk"
     file.write_bytes(f"\ufeff{secret}\r\n".encode())
     assert secret in gateways.run("wireguard", "add", "alice", "--preshared-key-file", str(file)).stdout
     arguments = ["wireguard", "add", "bob", "--preshared-key-file", "-", "--config", str(gateways.path)]
@@ -421,7 +421,7 @@ def test_only_a_preshared_key_makes_show_need_the_key_of_the_gateways(gateways, 
     use_level(gateways, 2)
     gateways.run("wireguard", "add", "alice", "--preshared-key")
     gateways.run("wireguard", "add", "bob")
-    (tmp_path / "server.key").write_text(clients.new_key())
+    (tmp_path / "server.key").write_text(new_key())
     assert "cannot be decrypted" in gateways.run("wireguard", "show", "alice").stderr
     (tmp_path / "server.key").unlink()
     result = gateways.run("wireguard", "show", "alice")
@@ -464,7 +464,7 @@ def test_a_disabled_client_keeps_its_place(gateways):
 
 def test_a_client_stays_disabled_if_its_address_is_gone(gateways):
     """The command of an earlier release knows no disabled clients, so it may give their addresses away."""
-    alice, bob = (ClientEntry(clients.new_key(), ("10.0.0.9",), SERVER).pack() for _ in range(2))
+    alice, bob = (ClientEntry(new_key(), ("10.0.0.9",), SERVER).pack() for _ in range(2))
     gateways.on_loop(gateways.nodes["vpn-1"].change_table(0, {DISABLED + "alice": alice, CLIENTS + "bob": bob}))
     assert "alice stays disabled: 10.0.0.9 is taken by bob" in gateways.run("wireguard", "enable", "alice").stderr
     assert list(entries(gateways)) == ["bob"]
@@ -491,12 +491,12 @@ def test_the_list_fits_a_terminal_without_folding_an_address(gateways, monkeypat
 
 def test_a_qr_code_has_its_own_colours_and_its_quiet_zone_even_in_a_pipe(gateways, monkeypatch):
     """This reads the modules back as a terminal of any theme shows them, and compares them with the right ones."""
-    monkeypatch.setattr(clients, "new_key", partial(str, clients.new_key()))
+    monkeypatch.setattr(keys, "new_key", partial(str, new_key()))
     rows = []
     for line in gateways.run("wireguard", "add", "phone", "--qr").stdout.splitlines():
         blocks = re.fullmatch("\x1b\\[38;5;231m\x1b\\[48;5;232m(.*)\x1b\\[0m", line)[1]  # white on black
         rows += [[block not in white for block in blocks] for white in ("█▀", "█▄")]
-    text = gateways.run("wireguard", "show", "phone").stdout.replace("YOUR-PRIVATE-KEY", clients.new_key())
+    text = gateways.run("wireguard", "show", "phone").stdout.replace("YOUR-PRIVATE-KEY", keys.new_key())
     right = [list(map(bool, row)) for row in segno.make(text, error="l").matrix_iter(border=4)]
     assert rows[: len(right)] == right
     assert len(right) <= 80

@@ -16,7 +16,7 @@ from raftstore.local import temporary_directory, write_cluster, write_config
 from raftstore.system import programs
 from raftstore.testing.devices import why_no_tunnel
 from raftstore.testing.namespace import Namespace
-from raftstore.wireguard.clients.entry import new_key
+from raftstore.wireguard.clients.keys import new_key
 from tests.doctor.test_examine import problems, saying
 
 NETWORK = """

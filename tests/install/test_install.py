@@ -30,7 +30,7 @@ from raftstore.manage.members.node_files import forget
 from raftstore.store.storage.identity import Identity, write_identity
 from raftstore.store.transport.certs import create_ca, issue_node
 from raftstore.system.disk import OsDisk
-from raftstore.wireguard.clients.entry import new_key
+from raftstore.wireguard.clients.keys import new_key
 from tests.install.scratch_machine import Desk, Host
 from tests.support.fake_cluster import cli
 from tests.support.prepared import PreparedProcess

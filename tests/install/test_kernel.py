@@ -15,7 +15,7 @@ from raftstore.install.uninstalling import clear_kernel
 from raftstore.system.clock import SystemClock
 from raftstore.system.programs import which
 from raftstore.testing.network import CLIENTS, PORT, SHARED
-from raftstore.wireguard.clients.entry import new_key, public_key
+from raftstore.wireguard.clients.keys import new_key, public_key
 from raftstore.wireguard.kernel.sysctls import present_sysctls
 from tests.wireguard.conftest import made_site
 

@@ -12,7 +12,9 @@ from raftstore.client import Client
 from raftstore.local import LocalProcesses
 from raftstore.manage.wireguard.clients import change_table
 from raftstore.types import SessionState
-from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry, clients_in, free_addresses, new_key
+from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry, clients_in
+from raftstore.wireguard.clients.keys import new_key
+from raftstore.wireguard.clients.roster import free_addresses
 from tests.integration.real_waiting import WAIT_S, created
 from tests.support import prepared
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from raftstore import InvalidArgument, RaftstoreError, Reason, Rejected, Unavailable, manage
-from raftstore.wireguard.clients.entry import new_key
+from raftstore.wireguard.clients.keys import new_key
 from tests.support.fake_cluster import FakeCluster
 from tests.support.fake_node import first_map
 

@@ -10,7 +10,7 @@ import tomllib
 from typing import NamedTuple
 
 from raftstore.local import dies_with_parent, temporary_directory
-from raftstore.wireguard.clients.entry import new_key
+from raftstore.wireguard.clients.keys import new_key
 from tests.released.api import PATIENCE_S, Api, until
 from tests.released.trees import environment
 

@@ -23,6 +23,7 @@ from raftstore.testing.namespace import Namespace
 from raftstore.testing.network import PORT
 from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients import entry as clients
+from raftstore.wireguard.clients.keys import new_key, public_key
 from tests.wireguard.rig import Gateway, sh
 
 VIRTUAL_IP = "10.0.0.10"
@@ -54,8 +55,8 @@ class ExampleNetwork:
         sh(self.router, "ip address add 198.51.100.1/24 dev wan")
         sh(self.client, "ip address add 198.51.100.7/24 dev eth0; ip link set eth0 up")
         sh(self.client, f"ip route add default via 198.51.100.1; ip address add {SITE_HOST} dev lo")
-        self._private_key = clients.new_key()
-        self.key = clients.public_key(self._private_key)
+        self._private_key = new_key()
+        self.key = public_key(self._private_key)
         self._serving: Gateway | None = None
         self.holder: Gateway | None = None
 

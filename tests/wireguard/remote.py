@@ -10,7 +10,7 @@ from raftstore.testing.namespace import Namespace
 from raftstore.testing.network import INNER_NETWORKS, INSIDE, PORT, SERVER_KEY, SHARED
 from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients import entry as clients
-from raftstore.wireguard.clients.preshared_keys import Seal
+from raftstore.wireguard.clients.keys import PresharedKeySeal, new_key, public_key
 from tests.wireguard.rig import Gateway, sh
 
 ADDRESSES = ("10.20.128.2", "fd02::8:2")
@@ -18,7 +18,7 @@ LISTENS = 4_000  # the port of a client that is dialled
 
 
 def some_key() -> str:
-    return clients.public_key(clients.new_key())
+    return public_key(new_key())
 
 
 def talk(near: Namespace, own: str, far: Namespace, address: str) -> str:
@@ -50,11 +50,11 @@ class Remote:
         dials: str | None = f"{SHARED[0]}:{PORT}",
         **fields: Any,
     ) -> None:
-        private = clients.new_key()
+        private = new_key()
         self.host = host
-        self.key = clients.public_key(private)
-        self.preshared_key = clients.new_key()
-        sealed = Seal(SERVER_KEY).seal(self.preshared_key, self.key)
+        self.key = public_key(private)
+        self.preshared_key = new_key()
+        sealed = PresharedKeySeal(SERVER_KEY).seal(self.preshared_key, self.key)
         self.entry = clients.ClientEntry(self.key, addresses, SERVER, sealed_key=sealed, **fields)
         lines = [
             "[Interface]",

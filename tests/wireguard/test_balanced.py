@@ -12,8 +12,8 @@ from raftstore.gateway.installed import DialledEndpoint
 from raftstore.system import bpf
 from raftstore.testing.network import INSIDE, PORT, SERVER_KEY, SHARED
 from raftstore.testing.waiting import wait_until
-from raftstore.wireguard.clients.entry import ClientEntry, new_key
-from raftstore.wireguard.clients.preshared_keys import Seal
+from raftstore.wireguard.clients.entry import ClientEntry
+from raftstore.wireguard.clients.keys import PresharedKeySeal, new_key
 from raftstore.wireguard.kernel.device import Device, Peer
 from raftstore.wireguard.modes import balanced_path, standby
 from tests.wireguard.conftest import made_site
@@ -259,7 +259,9 @@ def test_standby_peers_follow_the_table_and_are_restored(lone, monkeypatch):
     damaged = {
         "no-json": b"{",
         "no-key": plain._replace(key="-").pack(),
-        "sealed-elsewhere": plain._replace(key=some_key(), sealed_key=Seal(new_key()).seal(new_key(), "")).pack(),
+        "sealed-elsewhere": plain._replace(
+            key=some_key(), sealed_key=PresharedKeySeal(new_key()).seal(new_key(), "")
+        ).pack(),
     }
     station.know(site, plain, **damaged)
     wanted = {key: Peer(key, frozenset()) for key in (site.key, plain.key)}
@@ -276,7 +278,7 @@ def test_standby_peers_follow_the_table_and_are_restored(lone, monkeypatch):
     station.listen_until(lambda: station.all_peers() == wanted)
 
     preshared_key = new_key()
-    station.know(plain._replace(sealed_key=Seal(SERVER_KEY).seal(preshared_key, plain.key)))
+    station.know(plain._replace(sealed_key=PresharedKeySeal(SERVER_KEY).seal(preshared_key, plain.key)))
     assert station.all_peers() == {plain.key: Peer(plain.key, frozenset(), preshared_key=preshared_key)}
 
 

@@ -9,6 +9,9 @@ import pytest
 from raftstore.errors import InvalidArgument
 from raftstore.system.programs import CommandError, run
 from raftstore.wireguard.clients import entry as clients
+from raftstore.wireguard.clients.client_file import configuration, qr_code
+from raftstore.wireguard.clients.keys import check_key, new_key, public_key
+from raftstore.wireguard.clients.roster import free_addresses
 
 # The example of RFC 7748, section 6.1
 ALICE_PRIVATE = "dwdtCnMYpX08FsFyUbJmRd9ML4frwJkqsXf7pR25LCo="
@@ -16,12 +19,12 @@ ALICE_PUBLIC = "hSDwCYkwp1R0i33ctD73Wg2/Og0mOBr066SpjqqbTmo="
 
 
 def test_the_public_key_belongs_to_the_private_key() -> None:
-    assert clients.public_key(ALICE_PRIVATE) == ALICE_PUBLIC
+    assert public_key(ALICE_PRIVATE) == ALICE_PUBLIC
 
 
 def test_all_gateways_read_the_same_clients_from_the_shared_table() -> None:
     """Other programs may keep other things in the table, and a newer release may say more about a client."""
-    alice = clients.ClientEntry(ALICE_PUBLIC, ("10.0.0.129", "fd00::8:1"), clients.new_key())
+    alice = clients.ClientEntry(ALICE_PUBLIC, ("10.0.0.129", "fd00::8:1"), new_key())
     newer = alice.pack()[:-1] + b',"more":1}'
     entries = {clients.CLIENTS + "alice": alice.pack(), "other": b"\xff", clients.CLIENTS + "bob": newer}
     assert clients.clients_in(entries) == {"alice": alice, "bob": alice}
@@ -29,7 +32,7 @@ def test_all_gateways_read_the_same_clients_from_the_shared_table() -> None:
 
 def test_a_client_that_is_added_again_gets_another_entry() -> None:
     """Otherwise a gateway that was cut off would not notice that the client was gone for a while."""
-    alice = clients.ClientEntry(ALICE_PUBLIC, ("10.0.0.129",), clients.new_key())
+    alice = clients.ClientEntry(ALICE_PUBLIC, ("10.0.0.129",), new_key())
     first, second = alice.pack(), alice.pack()
     assert first != second
     assert clients.ClientEntry.read(first) == clients.ClientEntry.read(second) == alice
@@ -39,7 +42,7 @@ def test_a_client_that_is_added_again_gets_another_entry() -> None:
 def test_what_is_no_key_is_refused(wrong: str) -> None:
     """A key becomes an argument of the command `wg`, so it must not be anything else."""
     with pytest.raises(InvalidArgument, match="44 characters"):
-        clients.check_key(wrong)
+        check_key(wrong)
 
 
 @pytest.mark.parametrize("wrong", ["", "-alice", "alice smith", "a" * 49, "alice\n", "alice/1"])
@@ -52,32 +55,17 @@ def test_a_name_that_would_confuse_somebody_is_refused(wrong: str) -> None:
 def test_a_client_gets_the_first_free_addresses() -> None:
     """A second range of the same kind is used when the first one is full."""
     both = ["10.0.0.128/25", "fd00::8:0/112"]
-    assert clients.free_addresses(both, []) == ("10.0.0.129", "fd00::8:1")
-    assert clients.free_addresses(both, ["10.0.0.129", "10.0.0.131", "fd00:0::8:1"]) == ("10.0.0.130", "fd00::8:2")
+    assert free_addresses(both, []) == ("10.0.0.129", "fd00::8:1")
+    assert free_addresses(both, ["10.0.0.129", "10.0.0.131", "fd00:0::8:1"]) == ("10.0.0.130", "fd00::8:2")
     full = ["10.0.0.1", "10.0.0.2"]
-    assert clients.free_addresses(["10.0.0.0/30", "10.0.1.0/30"], full) == ("10.0.1.1",)
+    assert free_addresses(["10.0.0.0/30", "10.0.1.0/30"], full) == ("10.0.1.1",)
     with pytest.raises(InvalidArgument, match="all IPv4 addresses are taken; remove a client"):
-        clients.free_addresses(["10.0.0.0/30", "fd00::8:0/112"], full)
-
-
-def test_an_operator_may_choose_free_addresses_of_the_ranges() -> None:
-    """No two clients get one address, whatever its spelling."""
-    ranges = ["10.0.0.128/25", "fd00::8:0/112"]
-    assert clients.check_addresses(["10.0.0.200", "fd00:0::8:9"], ranges, []) == ("10.0.0.200", "fd00::8:9")
-    for wanted, problem in (
-        (["10.0.0.1"], r"10\.0\.0\.1 is outside of 10\.0\.0\.128/25 and fd00::8:0/112"),
-        (["fd00:0::8:1"], "fd00::8:1 is taken"),
-        (["10.0.0.200", "10.0.0.200"], "is taken"),
-        (["alice"], "'alice' is no IP address"),
-        (["fd00::8:5%eth0"], "'fd00::8:5%eth0' is no IP address"),  # `wg` would refuse it, with all other clients.
-    ):
-        with pytest.raises(InvalidArgument, match=problem):
-            clients.check_addresses(wanted, ranges, ["fd00::8:1"])
+        free_addresses(["10.0.0.0/30", "fd00::8:0/112"], full)
 
 
 def test_the_configuration_fits_into_a_qr_code() -> None:
     """The data path's tests connect with such a configuration."""
-    text = clients.configuration(
+    text = configuration(
         ALICE_PRIVATE,
         ["10.0.0.129", "fd00::8:1"],
         server_key=ALICE_PUBLIC,
@@ -85,7 +73,7 @@ def test_the_configuration_fits_into_a_qr_code() -> None:
         networks=["10.0.0.0/24", "fd00::/64"],
     )
     assert "PersistentKeepalive = 25\n" in text
-    lines = clients.qr_code(text).splitlines()
+    lines = qr_code(text).splitlines()
     assert len({len(line) for line in lines}) == 1
     assert len(lines) < 40, "it does not fit into a terminal"
 
@@ -93,7 +81,7 @@ def test_the_configuration_fits_into_a_qr_code() -> None:
 def test_a_missing_library_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "segno", None)
     with pytest.raises(CommandError, match="run `pip install segno`"):
-        clients.qr_code("")
+        qr_code("")
 
 
 def test_a_command_that_cannot_work_says_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:

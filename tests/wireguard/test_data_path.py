@@ -20,7 +20,7 @@ from jepsen_like.tunnel.user import behind_nat, plug, received, udp
 from raftstore.system.programs import CommandError, run, which
 from raftstore.testing.network import INSIDE, PORT, SERVER_KEY, SHARED, Namespace
 from raftstore.testing.waiting import wait_until
-from raftstore.wireguard.clients import entry as clients
+from raftstore.wireguard.clients.keys import new_key, public_key
 from raftstore.wireguard.gateway import PINGS
 from raftstore.wireguard.kernel.device import AT_ONCE, Device, Peer
 from raftstore.wireguard.kernel.state import has_link, links
@@ -51,7 +51,7 @@ def test_a_client_follows_its_peer_from_gateway_to_gateway(site: Site, place: st
 def test_a_gateway_with_the_wrong_key_refuses_the_client(site: Site, tmp_path: Path) -> None:
     """WireGuard would ignore the client without a word. After a refusal, another gateway gets the client."""
     user = site.user(site.net.near)
-    (tmp_path / "server.key").write_text(clients.new_key())
+    (tmp_path / "server.key").write_text(new_key())
     site.second.run(site.second.path.prepare())
     with pytest.raises(CommandError, match=r"server\.key is not the key that this client expects"):
         site.second.take(user, site.first.give_up(user))
@@ -64,7 +64,7 @@ def test_a_silent_client_is_called_five_times(site: Site, monkeypatch: pytest.Mo
     The calls come from the address that all gateways share, because a router with NAT lets no other one in.
     """
     monkeypatch.setattr("raftstore.wireguard.gateway.AGAIN_AFTER_S", (0.1, 0.2, 0.3, 0.4))
-    gateway, key = site.first, clients.public_key(clients.new_key())
+    gateway, key = site.first, public_key(new_key())
     for place, shared in (("203.0.113.201", SHARED[0]), ("fd01::201", SHARED[1])):
         with udp(site.net.near, place) as silent:
             port = silent.getsockname()[1]
@@ -85,7 +85,7 @@ def test_a_silent_client_is_called_five_times(site: Site, monkeypatch: pytest.Mo
 def test_a_client_that_was_removed_or_set_anew_is_not_called_again(site: Site) -> None:
     """Otherwise two gateways would have it, or it would get its old addresses back."""
     gateway = site.first
-    key, first, second = clients.public_key(clients.new_key()), "203.0.113.201:9", "203.0.113.201:10"
+    key, first, second = public_key(new_key()), "203.0.113.201:9", "203.0.113.201:10"
     before = Peer(key, frozenset({"10.20.128.1"}), first)
     for address, endpoint in (("10.20.128.1", second), ("10.20.128.2", first)):
         gateway.run(gateway.carry(key, (address,), endpoint))
@@ -99,7 +99,7 @@ def test_a_client_that_was_removed_or_set_anew_is_not_called_again(site: Site) -
 def test_a_place_that_nobody_can_call_holds_nobody_up(site: Site) -> None:
     """Whoever may change a session can write anything there. The command `wg` would refuse it, or try for long."""
     gateway, wrong = site.first, ("203.0.113.201:5_0", "]203.0.113.201[:5", "[fe80::1%gone]:5", "a.example:5")
-    keys = {clients.public_key(clients.new_key()): place for place in (*wrong, "[fd01::201]:5")}
+    keys = {public_key(new_key()): place for place in (*wrong, "[fd01::201]:5")}
     for key, place in keys.items():
         gateway.run(gateway.carry(key, endpoint=place))
     assert {peer.key: peer.endpoint for peer in gateway.peers().values()} == {
@@ -109,7 +109,7 @@ def test_a_place_that_nobody_can_call_holds_nobody_up(site: Site) -> None:
 
 def test_many_clients_come_and_go_at_once(site: Site) -> None:
     """One change of the device would not have room for all of them."""
-    gateway, keys = site.first, {clients.public_key(clients.new_key()) for _ in range(AT_ONCE + 1)}
+    gateway, keys = site.first, {public_key(new_key()) for _ in range(AT_ONCE + 1)}
 
     async def at_once(work: Callable[[str], Coroutine[Any, Any, None]]) -> None:
         await asyncio.gather(*map(work, keys))
@@ -185,7 +185,7 @@ def test_a_client_keeps_its_addresses_when_a_device_is_switched_off_and_on(site:
 def test_a_released_client_does_not_take_the_address_from_its_successor(site: Site) -> None:
     """The data path hung, so the removed client leaves only when its address belongs to another one already."""
     gateway, address = site.first, "10.20.128.1"
-    former, present = (clients.public_key(clients.new_key()) for _ in range(2))
+    former, present = (public_key(new_key()) for _ in range(2))
     for key in (former, present):
         gateway.run(gateway.carry(key, (address,)))
     gateway.run(gateway.path.release(former))

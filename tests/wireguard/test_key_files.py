@@ -6,7 +6,7 @@ import random
 import pytest
 
 from raftstore.errors import ConfigError, InvalidArgument
-from raftstore.wireguard.clients.entry import pasted_key, read_key
+from raftstore.wireguard.clients.keys import pasted_key, read_key
 from tests.support.editors import ENCODINGS, as_edited
 from tests.wireguard.server_files.scenes import key
 

@@ -9,7 +9,8 @@ from raftstore.system.programs import CommandError
 from raftstore.testing.devices import make_device
 from raftstore.testing.network import INNER_NETWORKS, INSIDE, PORT, SHARED
 from raftstore.testing.waiting import wait_until
-from raftstore.wireguard.clients.entry import configuration, new_key, public_key
+from raftstore.wireguard.clients.client_file import configuration
+from raftstore.wireguard.clients.keys import new_key, public_key
 from raftstore.wireguard.kernel import masquerade
 from raftstore.wireguard.kernel.masquerade import check_masquerade, restore_masquerade
 from tests.wireguard.rig import sh

@@ -15,7 +15,8 @@ from raftstore.manage import Cluster
 from raftstore.manage.views import answers
 from raftstore.system.programs import which
 from raftstore.testing.waiting import WaitFailed, wait_until
-from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry, new_key, new_preshared_key, public_key
+from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry
+from raftstore.wireguard.clients.keys import new_key, new_preshared_key, public_key
 from tests.wireguard.office import NODES, PRINTER, PUBLIC, ROUTER, WEB, Office
 
 pytestmark = pytest.mark.slow

@@ -10,12 +10,12 @@ from raftstore.system.programs import CommandError, NotReadyYet, run
 from raftstore.testing.devices import make_device
 from raftstore.testing.network import INSIDE, PORT, SERVER_KEY, SHARED
 from raftstore.testing.waiting import wait_until
-from raftstore.wireguard.clients import entry as clients
+from raftstore.wireguard.clients.keys import new_key, public_key
 from raftstore.wireguard.kernel import inspection
 from tests.wireguard.rig import sh
 
 NEAR = ("203.0.113.201", "fd01::201")
-PEER = clients.public_key(clients.new_key())
+PEER = public_key(new_key())
 STATE = """
     ip -oneline link | cut -d '\\' -f 1,3- | sed 's/ state [A-Z]*//'; ip -brief address | sed 's/ fe80[^ ]*//'
     ip route show table all | grep -v 'fe80\\|ff00'; ip rule; ip -6 rule; ip neigh show proxy; wg show all dump
@@ -33,7 +33,7 @@ def set_key(key, device="wg0"):
 @pytest.mark.parametrize(
     ("script", "device", "why"),
     [
-        (f"{set_key(clients.new_key())} peer {PEER} allowed-ips 192.168.77.0/24", "wg0", "has another key"),
+        (f"{set_key(new_key())} peer {PEER} allowed-ips 192.168.77.0/24", "wg0", "has another key"),
         (f"{set_key(SERVER_KEY)}; ip address add 192.0.2.1/24 dev wg0", "wg0", "has the address 192.0.2.1/24"),
         (f"wg set wg0 peer {PEER}", "wg0", "has peers of another program"),
         (f"{set_key(SERVER_KEY)}; ip link set wg0 alias raftstore-vpn-9", "wg0", "belongs to the gateway vpn-9"),
@@ -95,9 +95,9 @@ def test_what_the_release_without_marks_has_left_is_adopted(lone):
 
 def test_a_gateway_knows_its_device_after_a_change_of_the_key(lone, tmp_path):
     lone.first.start()
-    (tmp_path / "server.key").write_text(key := clients.new_key())
+    (tmp_path / "server.key").write_text(key := new_key())
     lone.first.start()
-    assert lone.first.sh("wg show wg0 public-key").strip() == clients.public_key(key)
+    assert lone.first.sh("wg show wg0 public-key").strip() == public_key(key)
 
 
 def test_a_missing_device_is_waited_for_and_a_taken_port_is_named(lone):

@@ -14,7 +14,7 @@ from raftstore.testing.waiting import wait_until
 from raftstore.types import Table
 from raftstore.wireguard.clients import entry as clients
 from raftstore.wireguard.clients.entry import ClientEntry
-from raftstore.wireguard.clients.preshared_keys import Seal
+from raftstore.wireguard.clients.keys import PresharedKeySeal, new_key
 from tests.wireguard.remote import LISTENS, Remote, some_key
 from tests.wireguard.rig import sh
 
@@ -52,7 +52,7 @@ def test_a_peer_loses_what_its_entry_no_longer_has_and_is_not_adopted_with_it(lo
     gateway, key = lone.first, some_key()
     plain = ClientEntry(key, ("10.20.128.2",), SERVER)
     gateway.start()
-    sealed = Seal(SERVER_KEY).seal(clients.new_key(), key)
+    sealed = PresharedKeySeal(SERVER_KEY).seal(new_key(), key)
     for more in ({"sealed_key": sealed}, {"keepalive": 9}, {"networks": ("192.168.7.0/24",)}):
         gateway.run(gateway.serve(plain._replace(**more)))
         gateway.path.clients = {key: plain.pack()}
@@ -67,7 +67,7 @@ def test_a_damaged_entry_concerns_only_its_own_client(lone):
     gateway = lone.first
     gateway.start(tunnel_addresses=("10.20.128.1",))
     damages = [
-        ("sealed_key", Seal(clients.new_key()).seal(clients.new_key(), some_key()), "cannot be decrypted"),
+        ("sealed_key", PresharedKeySeal(new_key()).seal(new_key(), some_key()), "cannot be decrypted"),
         ("addresses", ("10.20.128.1",), "is in wireguard.tunnel_addresses"),
         *(("sealed_key", value, "") for value in ("?", 7)),
         *(("keepalive", value, "is damaged") for value in (-1, 65_536, "25", 2.5, True)),

@@ -9,7 +9,7 @@ from jepsen_like.tunnel.user import SERVER, received, udp
 from raftstore.testing.devices import make_device
 from raftstore.testing.network import PORT, SERVER_KEY
 from raftstore.testing.waiting import wait_until
-from raftstore.wireguard.clients import entry as clients
+from raftstore.wireguard.clients.keys import new_key, public_key
 from tests.wireguard.messages import INITIATION, RESPONSE, forged_data, next_message
 from tests.wireguard.rig import sh
 
@@ -25,8 +25,8 @@ class Pair:
         self.server, self.client = site.first.host, site.net.near
         self.server_ip, self.client_ip = OUTER[version]
         self._stack = stack
-        self._private, self._preshared = clients.new_key(), clients.new_key()
-        self.key = clients.public_key(self._private)
+        self._private, self._preshared = new_key(), new_key()
+        self.key = public_key(self._private)
         stack.callback(make_device(self.client).remove)
         for host, key, port, own in zip(
             (self.server, self.client), (SERVER_KEY, self._private), (PORT, CLIENT_PORT), IN_TUNNEL, strict=True

@@ -9,7 +9,7 @@ from jepsen_like.tunnel.user import behind_nat, udp
 from raftstore.system.programs import which
 from raftstore.testing.network import INSIDE, PORT, SHARED
 from raftstore.testing.waiting import wait_until
-from raftstore.wireguard.clients import entry as clients
+from raftstore.wireguard.clients.keys import new_key, public_key
 from raftstore.wireguard.gateway import PINGS
 from raftstore.wireguard.kernel.answers import UNANSWERED_LOOKS
 from tests.wireguard.rig import sh
@@ -58,7 +58,7 @@ def test_all_that_a_gateway_has_set_up_comes_back(lone, caplog):
 
 
 def test_clients_get_a_handshake_when_the_device_was_down_for_a_moment(lone):
-    gateway, key = lone.first, clients.public_key(clients.new_key())
+    gateway, key = lone.first, public_key(new_key())
     gateway.start()
     gateway.run(gateway.carry(key, ("10.20.128.1",)))
     with udp(lone.net.near, "203.0.113.201") as client:

@@ -6,8 +6,9 @@ from raftstore.config import ClusterConfig
 from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.system.programs import CommandError
 from raftstore.wireguard.clients import roster as roster_module
-from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry, free_addresses, new_key, printable
-from raftstore.wireguard.clients.roster import Roster, check_level
+from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry, printable
+from raftstore.wireguard.clients.keys import new_key
+from raftstore.wireguard.clients.roster import Roster, check_level, free_addresses
 from tests.support.fake_node import first_map
 
 SERVER, ALICE, BOB, NEW = (new_key() for _ in range(4))
@@ -38,6 +39,8 @@ def roster():
         ({"addresses": ("10.8.0.3/32",)}, "10.8.0.3 is taken by bob (disabled)"),
         ({"addresses": ("10.9.0.1",)}, "outside of 10.8.0.0/24"),
         ({"addresses": ("fe80::1",)}, "overlaps fe80::/10"),
+        ({"addresses": ("alice",)}, "'alice' is no IP address"),
+        ({"addresses": ("fd00::8:5%eth0",)}, "is no IP address"),  # `wg` would refuse it, with all other clients.
         ({"networks": ("10.8.0.2",)}, "10.8.0.2/32 is taken by alice"),
         ({"networks": ("192.168.7.9/24",)}, "192.168.7.0/24 is taken by alice"),
         ({"networks": ("::/0",)}, "is a default route"),

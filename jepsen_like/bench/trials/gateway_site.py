@@ -30,7 +30,7 @@ from raftstore.local import CONFIG_NAME, dies_with_parent, python_environment
 from raftstore.system.programs import run
 from raftstore.testing.network import CLIENTS, PORT, SERVER_KEY, SIDES, Network
 from raftstore.types import Binding
-from raftstore.wireguard.clients.entry import new_key, public_key
+from raftstore.wireguard.clients.keys import new_key, public_key
 
 T = TypeVar("T")
 

@@ -18,6 +18,8 @@ from raftstore.testing.devices import make_device
 from raftstore.testing.namespace import wait_started
 from raftstore.testing.network import INNER_NETWORKS, INSIDE, SERVER_KEY
 from raftstore.wireguard.clients import entry as clients
+from raftstore.wireguard.clients.client_file import configuration
+from raftstore.wireguard.clients.keys import new_key, public_key
 
 IPERF = "iperf3"
 WARM_UP_S = 1  # which iperf3 leaves out
@@ -36,9 +38,9 @@ async def gate_cost(mode: str, timing: Mapping[str, int] | None, rounds: int, se
 
 
 async def _connect_client(site: GatewaySite) -> None:
-    private_key = clients.new_key()
+    private_key = new_key()
     addresses = (client_address(0),)
-    entry = clients.ClientEntry(clients.public_key(private_key), addresses, clients.public_key(SERVER_KEY))
+    entry = clients.ClientEntry(public_key(private_key), addresses, public_key(SERVER_KEY))
     await site.wait_healthy()
     await until(lambda: site.change_clients({client_name(0): entry}), "the client is added")
 
@@ -46,10 +48,10 @@ async def _connect_client(site: GatewaySite) -> None:
         return any(site.peers(node_id) for node_id in site.node_ids)
 
     await until(is_served, "a gateway serves the client")
-    configuration = clients.configuration(
+    client_file = configuration(
         private_key, addresses, server_key=entry.server_key, endpoint=site.setup.endpoint, networks=INNER_NETWORKS[:1]
     )
-    make_device(site.net.near).connect(configuration)
+    make_device(site.net.near).connect(client_file)
 
 
 async def _megabits_per_second(site: GatewaySite, seconds: int) -> float:

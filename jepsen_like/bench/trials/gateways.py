@@ -25,7 +25,8 @@ from raftstore.config.tables import FLOATING, SHARED
 from raftstore.system.programs import which
 from raftstore.testing.devices import UserspaceDevice, implementation, why_no_tunnel
 from raftstore.testing.network import SERVER_KEY
-from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry, new_key, public_key
+from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry
+from raftstore.wireguard.clients.keys import new_key, public_key
 
 MODES = (SHARED, FLOATING)
 MEASUREMENTS = ("import", "rest", "list", "add", "change", "takeover", "gate")  # in the order in which they are made

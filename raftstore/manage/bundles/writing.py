@@ -32,7 +32,7 @@ from raftstore.store.transport.signatures import belongs_to
 from raftstore.store.transport.tls import own_certificates, uris_in
 from raftstore.system.atomic_files import write_atomically
 from raftstore.system.text_files import expanded
-from raftstore.wireguard.clients.entry import read_key
+from raftstore.wireguard.clients.keys import read_key
 
 ENDING = ".bundle"
 

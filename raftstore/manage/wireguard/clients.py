@@ -17,9 +17,9 @@ from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, silent
 from raftstore.types import Reason, Session, SessionState
 from raftstore.wireguard.clients import entry as clients
+from raftstore.wireguard.clients import keys
 from raftstore.wireguard.clients.client_file import client_file
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry, all_clients_in, clients_in
-from raftstore.wireguard.clients.preshared_keys import Seal
 from raftstore.wireguard.clients.roster import ClashError, Roster, check_level
 
 CHANGE_ATTEMPTS_MAX = 100  # Each failed attempt means that somebody else has changed the table.
@@ -64,16 +64,16 @@ async def add_wireguard_client(
     """
     gateways = gateways_of(cluster)
     clients.check_name(name)
-    private_key = None if public_key else clients.new_key()
-    key = clients.pasted_key(public_key, "public") if public_key else clients.public_key(str(private_key))
-    gateways_key = clients.read_key(gateways.key)
+    private_key = None if public_key else keys.new_key()
+    key = keys.pasted_key(public_key, "public") if public_key else keys.public_key(str(private_key))
+    gateways_key = keys.read_key(gateways.key)
     secret = _preshared_key(preshared_key)
     wanted = ClientEntry(
         key=key,
         addresses=tuple(addresses),
-        server_key=clients.public_key(gateways_key),
+        server_key=keys.public_key(gateways_key),
         label=label,
-        sealed_key=None if secret is None else Seal(gateways_key).seal(secret, key),
+        sealed_key=None if secret is None else keys.PresharedKeySeal(gateways_key).seal(secret, key),
         networks=tuple(networks),
         endpoint=endpoint,
         keepalive=keepalive,
@@ -112,13 +112,13 @@ async def show_wireguard_client(cluster: Cluster, name: str) -> str:
     secret = None
     if entry.sealed_key is not None:
         try:
-            gateways_key = clients.read_key(gateways.key)
+            gateways_key = keys.read_key(gateways.key)
         except OSError as error:
             raise RefusedError(
                 f"{name} has a preshared key, which only {gateways.key} decrypts: {error.strerror}. Type this as root "
                 "on a gateway."
             ) from None
-        secret = Seal(gateways_key).open(entry.sealed_key, entry.key)
+        secret = keys.PresharedKeySeal(gateways_key).open(entry.sealed_key, entry.key)
     return client_file(gateways, entry, everybody.values(), private_key=None, preshared_key=secret)
 
 
@@ -227,9 +227,9 @@ def unknown_client(name: str) -> RefusedError:
 
 def _preshared_key(wanted: str | bool) -> str | None:
     if isinstance(wanted, bool):
-        return clients.new_preshared_key() if wanted else None
+        return keys.new_preshared_key() if wanted else None
     try:
-        return clients.pasted_key(wanted, "preshared")
+        return keys.pasted_key(wanted, "preshared")
     except InvalidArgument:
         raise InvalidArgument("preshared_key", "it must have 44 characters, as `wg genpsk` prints them") from None
 

@@ -22,7 +22,7 @@ from raftstore.system.programs import CommandError
 from raftstore.types import Reason
 from raftstore.wireguard.clients import entry as clients
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry, clients_in
-from raftstore.wireguard.clients.preshared_keys import Seal
+from raftstore.wireguard.clients.keys import PresharedKeySeal, new_key, public_key, read_key
 from raftstore.wireguard.clients.roster import LABEL_CHARS_MAX, Roster, check_level, in_usual_form
 from raftstore.wireguard.server_files.model import Peer, Server
 from raftstore.wireguard.server_files.reading import read_server_file
@@ -82,7 +82,7 @@ def preview_wireguard_import(file: Path | IO[bytes]) -> WireguardImport:
     """
     server = read_server_file(file)
     roster = Roster(tunnel_addresses=[str(address.ip) for address in server.addresses])
-    plan = _Planner(roster, server.private_key or clients.new_key(), {}).plan(server)
+    plan = _Planner(roster, server.private_key or new_key(), {}).plan(server)
     return _result(server, plan, added=list(plan.new))
 
 
@@ -97,8 +97,8 @@ async def import_wireguard_clients(
     """
     server = read_server_file(file)
     gateways = gateways_of(cluster)
-    private_key = clients.read_key(gateways.key)
-    if server.private_key and clients.public_key(server.private_key) != clients.public_key(private_key):
+    private_key = read_key(gateways.key)
+    if server.private_key and public_key(server.private_key) != public_key(private_key):
         raise RefusedError(
             f"{server.source} has another private key than {gateways.key}, so its clients would not accept the "
             "gateways. Nothing was changed. Make the cluster with `raftstore init --from`. If you will give the "
@@ -117,8 +117,8 @@ async def export_wireguard_server(cluster: Cluster) -> str:
     It holds the gateways' private key and all preshared keys. The key file of the gateways must be on this machine.
     """
     gateways = gateways_of(cluster)
-    private_key = clients.read_key(gateways.key)
-    seal = Seal(private_key)
+    private_key = read_key(gateways.key)
+    seal = PresharedKeySeal(private_key)
     async with cluster.connect() as client:
         entries = (await client.read_table()).entries
     peers = [_as_peer(stored, seal) for stored in _stored_in(entries)]
@@ -151,8 +151,8 @@ class _Planner:
 
     def __init__(self, roster: Roster, private_key: str, entries: Mapping[str, bytes]) -> None:
         self._roster = roster
-        self._server_key = clients.public_key(private_key)
-        self._seal = Seal(private_key)
+        self._server_key = public_key(private_key)
+        self._seal = PresharedKeySeal(private_key)
         self._by_key = {stored.entry.key: stored for stored in _stored_in(entries)}
 
     def plan(self, server: Server) -> _Plan:
@@ -291,7 +291,7 @@ def _stored_in(entries: Mapping[str, bytes]) -> Iterator[_Stored]:
         yield from (_Stored(name, entry, prefix == DISABLED) for name, entry in clients_in(entries, prefix).items())
 
 
-def _as_peer(stored: _Stored, seal: Seal) -> Peer:
+def _as_peer(stored: _Stored, seal: PresharedKeySeal) -> Peer:
     """Check each value again, because other programs may write into the table, and `wg-quick` runs lines as root."""
     try:
         entry = in_usual_form(stored.entry)

@@ -1,15 +1,20 @@
-"""Decides what stands in the configuration of a client, above all what it reaches through the tunnel."""
+"""Writes the configuration file of a client, and decides what the client reaches through the tunnel."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+import io
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from ipaddress import ip_network
 from itertools import chain
 
 from raftstore.config import WireguardTable
 from raftstore.config.addresses import Address
-from raftstore.wireguard.clients.entry import ClientEntry, Network, configuration
+from raftstore.system.programs import CommandError
+from raftstore.wireguard.clients.entry import ClientEntry, Network
+from raftstore.wireguard.clients.keys import check_key
+
+KEEPALIVE_S = 25  # Most NATs forget a client that is silent for longer than 30 seconds.
 
 
 def client_file(
@@ -75,3 +80,57 @@ def _without(network: Network, holes: Iterable[Network]) -> list[Network]:
     if network in inner:
         return []
     return [part for half in network.subnets() for part in _without(half, inner)]
+
+
+def configuration(
+    private_key: str | None,
+    addresses: Iterable[str],
+    *,
+    server_key: str,
+    endpoint: str,
+    networks: Iterable[str],
+    preshared_key: str | None = None,
+    dns: Iterable[str] = (),
+    mtu: int | None = None,
+    listen_port: int | None = None,
+) -> str:
+    """Return the configuration of a client, for `wg-quick` and the WireGuard apps.
+
+    Without `private_key`, the client has to put its own into the first lines.
+
+    `server_key` is the public key of the gateways, `endpoint` the "host:port" that they share, and `networks` what the
+    client reaches through them. A client that the gateways dial needs a `listen_port`.
+    """
+    interface = {
+        "PrivateKey": "YOUR-PRIVATE-KEY" if private_key is None else check_key(private_key),
+        "Address": ", ".join(addresses),
+        "ListenPort": listen_port,
+        "DNS": ", ".join(dns),
+        "MTU": mtu,
+    }
+    peer = {
+        "PublicKey": check_key(server_key),
+        "PresharedKey": preshared_key,
+        "Endpoint": endpoint,
+        "AllowedIPs": ", ".join(networks),
+        "PersistentKeepalive": KEEPALIVE_S,
+    }
+    return f"[Interface]\n{_lines(interface)}\n[Peer]\n{_lines(peer)}"
+
+
+def _lines(section: Mapping[str, object]) -> str:
+    return "".join(f"{key} = {value}\n" for key, value in section.items() if value)
+
+
+def qr_code(text: str) -> str:
+    """Return the text as a QR code for a terminal, which the WireGuard app of a phone can read."""
+    try:
+        import segno
+    except ImportError:
+        raise CommandError("the package segno is missing; run `pip install segno`") from None
+    drawn = io.StringIO()
+    try:
+        segno.make(text, error="l", micro=False).terminal(drawn, compact=True)
+    except segno.DataOverflowError:
+        raise CommandError("no QR code has room for so much") from None
+    return drawn.getvalue()

@@ -12,19 +12,18 @@ from raftstore.members import ClusterMap, why_level_too_low
 from raftstore.ops import TABLE_ENTRIES_MAX, TABLE_VALUE_BYTES_MAX
 from raftstore.wireguard.clients.entry import (
     DISABLED,
+    KEEPALIVE_S_MAX,
     ClientEntry,
     Network,
-    check_key,
     check_name,
     clients_in,
-    free_addresses,
     one_address,
     unreadable,
 )
+from raftstore.wireguard.clients.keys import check_key
 from raftstore.wireguard.kernel.client_networks import why_not_routable
 
 LABEL_CHARS_MAX = 200
-KEEPALIVE_S_MAX = 65_535  # as in WireGuard
 
 Host = IPv4Address | IPv6Address
 
@@ -180,6 +179,38 @@ def in_usual_form(entry: ClientEntry) -> ClientEntry:
         problem = f"its entry would have {size} bytes, and the limit is {TABLE_VALUE_BYTES_MAX}"
         raise InvalidArgument("client", f"{problem}; use fewer and larger networks, or a shorter label")
     return entry
+
+
+def free_addresses(ranges: Iterable[str], taken: Iterable[str]) -> tuple[str, ...]:
+    """Return the first address that is not among `taken`, of IPv4 and of IPv6, if there are ranges of both kinds.
+
+    `taken` may hold networks. They are left out, unless one covers the whole range. So are the first and the last
+    address of an IPv4 range, because they may be those of the whole network.
+    """
+    used = [ip_network(text) for text in taken]
+    networks = [ip_network(text) for text in ranges]
+    chosen = []
+    for version in dict.fromkeys(network.version for network in networks):
+        found = (_first_free(network, used) for network in networks if network.version == version)
+        free = next(filter(None, found), None)
+        if free is None:
+            problem = f"all IPv{version} addresses are taken; remove a client, or add a range to [wireguard]"
+            raise InvalidArgument("clients", problem)
+        chosen.append(free)
+    return tuple(chosen)
+
+
+def _first_free(within: Network, used: Iterable[Network]) -> str | None:
+    """Jump over what is used, because one network behind a client may have more addresses than anybody can count."""
+    free = int(next(iter(within.hosts())))
+    has_broadcast = within.version == 4 and within.num_addresses > 2
+    last = int(within.broadcast_address) - has_broadcast
+    parts = (part for part in used if part.version == within.version)
+    smaller = (part for part in parts if part.num_addresses == 1 or part.prefixlen > within.prefixlen)
+    for start, end in sorted((int(part.network_address), int(part.broadcast_address)) for part in smaller):
+        if start <= free <= end:
+            free = end + 1
+    return str(type(within.network_address)(free)) if free <= last else None
 
 
 def _machines(config: ClusterConfig) -> dict[Host, str]:

@@ -20,7 +20,7 @@ from typing import Protocol
 from raftstore.config import WireguardTable
 from raftstore.gate import Gate
 from raftstore.system.programs import CommandError, NotReadyYet, run
-from raftstore.wireguard.clients.entry import read_key
+from raftstore.wireguard.clients.keys import read_key
 from raftstore.wireguard.kernel import inspection
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.answers import AnswerWatch

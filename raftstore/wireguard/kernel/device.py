@@ -12,7 +12,7 @@ from raftstore.config import Address, WireguardTable
 from raftstore.config.tables import IPV4_MTU_MIN, IPV6_MTU_MIN
 from raftstore.system import error_texts
 from raftstore.system.programs import CommandError, run
-from raftstore.wireguard.clients.entry import public_key
+from raftstore.wireguard.clients.keys import public_key
 from raftstore.wireguard.kernel.state import Link
 
 AT_ONCE = 500  # Clients in one command. Their arguments stay far below the kernel's limit, and others get a turn.

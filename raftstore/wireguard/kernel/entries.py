@@ -14,11 +14,9 @@ from typing import NamedTuple
 from raftstore.config import Address, WireguardTable
 from raftstore.errors import InvalidArgument
 from raftstore.system.programs import CommandError
-from raftstore.wireguard.clients.entry import ClientEntry, check_key, one_address, public_key
-from raftstore.wireguard.clients.preshared_keys import Seal
+from raftstore.wireguard.clients.entry import KEEPALIVE_S_MAX, ClientEntry, one_address
+from raftstore.wireguard.clients.keys import PresharedKeySeal, check_key, public_key
 from raftstore.wireguard.kernel.device import NO_PRESHARED_KEY, Peer
-
-KEEPALIVE_MAX_S = 65_535
 
 _DAMAGE = (InvalidArgument, AttributeError, KeyError, TypeError, ValueError)  # what a field of a wrong kind causes
 
@@ -36,7 +34,7 @@ class EntryReader:
     def __init__(self, settings: WireguardTable, private_key: str) -> None:
         self._settings = settings
         self._public_key = public_key(private_key)
-        self._seal = Seal(private_key)
+        self._seal = PresharedKeySeal(private_key)
 
     def read(self, value: bytes) -> Client:
         """Return the client. Raises CommandError with the reason if it cannot be served."""
@@ -87,8 +85,8 @@ def _network(text: object) -> str:
 def _keepalive(seconds: object) -> int:
     if seconds is None:
         return 0
-    if type(seconds) is not int or not 0 <= seconds <= KEEPALIVE_MAX_S:
-        raise ValueError(f"the keepalive is no number from 0 to {KEEPALIVE_MAX_S}")
+    if type(seconds) is not int or not 0 <= seconds <= KEEPALIVE_S_MAX:
+        raise ValueError(f"the keepalive is no number from 0 to {KEEPALIVE_S_MAX}")
     return seconds
 
 

@@ -17,7 +17,7 @@ from raftstore.errors import ConfigError
 from raftstore.gate import BpfDeniedError, GateError, find_obstacle
 from raftstore.system import error_texts
 from raftstore.system.programs import CommandError, NotReadyYet, run
-from raftstore.wireguard.clients.entry import public_key, read_key
+from raftstore.wireguard.clients.keys import public_key, read_key
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.findings import Finding, Severity
 from raftstore.wireguard.kernel.firewall import firewall_findings

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from raftstore.wireguard.clients.entry import public_key
+from raftstore.wireguard.clients.keys import public_key
 from raftstore.wireguard.server_files import values
 from raftstore.wireguard.server_files.model import LineError, Network, Peer, Server
 from raftstore.wireguard.server_files.names import read_comments

@@ -9,7 +9,7 @@ from typing import IO
 
 from raftstore.errors import ConfigError
 from raftstore.system.text_files import read_named, with_plain_spaces
-from raftstore.wireguard.clients.entry import KeyKind, read_key
+from raftstore.wireguard.clients.keys import KeyKind, read_key
 from raftstore.wireguard.server_files.hiding import holds_key
 from raftstore.wireguard.server_files.model import LineError, Server, too_many
 from raftstore.wireguard.server_files.names import give_names

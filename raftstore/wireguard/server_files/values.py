@@ -9,7 +9,7 @@ from typing import NamedTuple
 from raftstore.config import Address
 from raftstore.errors import InvalidArgument
 from raftstore.system.text_files import QUOTES
-from raftstore.wireguard.clients.entry import check_key, why_no_key
+from raftstore.wireguard.clients.keys import check_key, why_no_key
 from raftstore.wireguard.server_files.hiding import holds_key, shown_value
 from raftstore.wireguard.server_files.model import Interface, LineError
 

@@ -14,8 +14,8 @@ from raftstore.cli.main import main
 from raftstore.config import ClusterConfig
 from raftstore.errors import Unavailable
 from raftstore.types import Reason
-from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry, clients_in, public_key
-from raftstore.wireguard.clients.preshared_keys import Seal
+from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry, clients_in
+from raftstore.wireguard.clients.keys import PresharedKeySeal, public_key
 from raftstore.wireguard.clients.roster import Roster
 from raftstore.wireguard.server_files.model import Peer
 from raftstore.wireguard.server_files.reading import read_server_file
@@ -113,7 +113,7 @@ def test_an_import_stores_the_clients_and_no_secret(gateways):
     assert (result.exit_code, result.stdout) == (0, "2 peers: 2 added, 0 there already, 0 left out.\n")
     maple = gateways.clients()["maple"]
     assert maple.addresses == ("192.0.2.2",)
-    preshared_key = Seal(right["interface"]["private_key"]).open(maple.sealed_key, maple.key)
+    preshared_key = PresharedKeySeal(right["interface"]["private_key"]).open(maple.sealed_key, maple.key)
     assert preshared_key == right["peers"][0]["preshared_key"]
     assert {name: entry.label for name, entry in gateways.clients(DISABLED).items()} == {"lost-phone": "lost phone"}
     everything = repr(gateways.node.shared_table.entries) + result.output
@@ -267,7 +267,7 @@ def random_peer(chance, number):
 
 
 def stored(each):
-    sealed_key = each.preshared_key and Seal(PRIVATE).seal(each.preshared_key, each.public_key)
+    sealed_key = each.preshared_key and PresharedKeySeal(PRIVATE).seal(each.preshared_key, each.public_key)
     networks = tuple(map(str, each.allowed_ips))
     entry = ClientEntry(each.public_key, (), public_key(PRIVATE), each.label, sealed_key, networks)
     place = (DISABLED if each.is_disabled else CLIENTS) + each.name

@@ -1,0 +1,120 @@
+"""Makes, reads and checks WireGuard keys, and encrypts the preshared keys of clients.
+
+The shared table reaches the witness, backups and everybody with the role `read`. So a preshared key stands there only
+*sealed* (`raftstore/sealing.py`) with the gateways' private key. The client's public key is the context, so a sealed
+key cannot be copied to another client.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+from base64 import b64decode, b64encode
+from pathlib import Path
+from typing import IO, Literal
+
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
+import raftstore.sealing
+from raftstore.errors import ConfigError, InvalidArgument
+from raftstore.system.programs import CommandError
+from raftstore.system.text_files import QUOTES, read_named, with_plain_spaces
+
+PURPOSE = b"raftstore preshared keys 1"  # Another way to seal needs another text here.
+
+KEY_LENGTH = 44  # characters of base64
+KEY_FILE_BYTES_MAX = 65_536  # room for comments beside the key
+
+_KEY_LABEL = re.compile(r"(private|public|preshared) ?key ?[=:]", re.IGNORECASE)  # as in wg0.conf and in `wg show`
+_KEY_PRINTERS = {"private": "wg genkey", "public": "wg pubkey", "preshared": "wg genpsk"}
+
+KeyKind = Literal["private", "public", "preshared"]
+
+
+def new_key() -> str:
+    """Return a new private key, as WireGuard writes it."""
+    return b64encode(X25519PrivateKey.generate().private_bytes_raw()).decode()
+
+
+def new_preshared_key() -> str:
+    """Return a new preshared key, as `wg genpsk` does."""
+    return b64encode(secrets.token_bytes(32)).decode()
+
+
+def public_key(private_key: str) -> str:
+    """Return the public key that belongs to this private key."""
+    raw = b64decode(check_key(private_key))
+    return b64encode(X25519PrivateKey.from_private_bytes(raw).public_key().public_bytes_raw()).decode()
+
+
+def read_key(file: str | Path | IO[bytes], kind: KeyKind = "private") -> str:
+    """Return the key in this file, which may have comments behind "#". Raises ConfigError if it has something else."""
+    source, text = read_named(file, KEY_FILE_BYTES_MAX)
+    lines = (line.partition("#")[0].strip() for line in with_plain_spaces(text).split("\n"))
+    filled = {number: line for number, line in enumerate(lines, 1) if line}
+    try:
+        return pasted_key(" ".join(filled.values()), kind)
+    except InvalidArgument as error:
+        place = f"{source}: line {min(filled)}" if filled else source
+        problem = error.problem
+        if len(filled) > 1:
+            problem = f"line {list(filled)[1]} has more text, and there must be only the key"
+        raise ConfigError(
+            f"{place}: this is no WireGuard key: {problem}. `{_KEY_PRINTERS[kind]}` prints one."
+        ) from None
+
+
+def pasted_key(text: str, kind: KeyKind) -> str:
+    """Return the key without the spaces, quotes and "PublicKey =" that were copied with it.
+
+    Raises InvalidArgument, which does not show the text, if it is no key or is labelled as one of another kind.
+    """
+    text = " ".join(with_plain_spaces(text).split()).strip(QUOTES)
+    if label := _KEY_LABEL.match(text):
+        if label[1].lower() != kind:
+            raise InvalidArgument("key", f"it is labelled as a {label[1].lower()} key, but a {kind} key is needed")
+        text = text[label.end() :]
+    key = text.replace(" ", "").strip(QUOTES)
+    try:
+        return check_key(key)
+    except InvalidArgument:
+        raise InvalidArgument("key", f'it {why_no_key(key)}, and a key has 44 characters that end in "="') from None
+
+
+def why_no_key(text: str) -> str:
+    """Say what is wrong with a text that `check_key` refuses, without showing it."""
+    return "is not valid base64 for 32 bytes" if len(text) == KEY_LENGTH else f"has {len(text)} characters"
+
+
+def check_key(key: str) -> str:
+    """Return the key if it has the form of a WireGuard key. Otherwise raise InvalidArgument."""
+    try:
+        if b64encode(b64decode(key, validate=True)).decode() == key and len(b64decode(key)) == 32:
+            return key
+    except ValueError:
+        pass
+    raise InvalidArgument("key", "a WireGuard key has 44 characters, as `wg genkey` and `wg pubkey` print them")
+
+
+class PresharedKeySeal:
+    """Seals and opens preshared keys. All keys are texts, as WireGuard writes them."""
+
+    def __init__(self, server_private_key: str) -> None:
+        self._seal = raftstore.sealing.Seal(_clamped(b64decode(server_private_key)), PURPOSE)
+
+    def seal(self, preshared_key: str, client_key: str) -> str:
+        """Return what may stand in the entry of the client with this public key."""
+        return b64encode(self._seal.seal(b64decode(preshared_key), client_key)).decode()
+
+    def open(self, sealed: str, client_key: str) -> str:
+        """Return the preshared key. Raises CommandError if it was sealed with another key, or has been changed."""
+        try:
+            return b64encode(self._seal.open(b64decode(sealed, validate=True), client_key)).decode()
+        except (raftstore.sealing.SealError, ValueError):
+            advice = "use the key file with which the client was added, or add it again"
+            raise CommandError(f"the client's preshared key cannot be decrypted; {advice}") from None
+
+
+def _clamped(key: bytes) -> bytes:
+    """X25519 ignores five bits of a private key, and `wg showconf` may print them otherwise than the file has them."""
+    return bytes((key[0] & 0xF8, *key[1:31], key[31] & 0x7F | 0x40))
