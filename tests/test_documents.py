@@ -66,7 +66,7 @@ def defined_values(name: str, sources: dict[str, str]) -> list[float]:
 
 def test_every_limit_that_is_described_exists() -> None:
     """Operators search the code for these names. A row gives their values in the order in which it names them."""
-    paths = [path.relative_to(ROOT) for path in (ROOT / "raftstore").rglob("*.py") if "compat" not in path.parts]
+    paths = [path.relative_to(ROOT) for path in (ROOT / "raftstore").rglob("*.py") if path.parent.name != "compat"]
     paths += [path.relative_to(ROOT) for path in (ROOT / "jepsen_like" / "check").rglob("*.py")]
     sources = {
         ".".join(path.with_suffix("").parts).removesuffix(".__init__"): (ROOT / path).read_text() for path in paths
