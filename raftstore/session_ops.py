@@ -16,6 +16,7 @@ from raftstore.types import Binding, Session
 PROMISE_MS = 250  # for how long `promise` keeps a session, unless the caller asks for another time
 PROMISE_MAX_MS = 1_000  # A move waits so long at most, which is half of the usual timeout of an operation.
 PROMISED_FOR = ops.Number("for_ms", 0, PROMISE_MAX_MS)
+CONSISTENCY = ops.Choice("consistency", ("linearizable", "local"))  # of a read
 _CREATE = ops.Flag("create")
 
 

@@ -9,7 +9,7 @@ it cannot read a backup.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any, TypedDict
+from typing import TYPE_CHECKING, Any, TypedDict
 
 from aiohttp import web
 from prometheus_client.metrics_core import GaugeMetricFamily, Metric
@@ -19,11 +19,13 @@ from raftstore.compat.mapping import answer_of, refusal
 from raftstore.compat.notices import log_once
 from raftstore.store.admin import values
 from raftstore.store.admin.answers import Handler, answer, invalid
-from raftstore.store.admin.roles import Forbidden
-from raftstore.store.admin.routes import BAD_REQUEST, Answer, Route, Served
-from raftstore.store.node.node import Node
+from raftstore.store.admin.roles import NotPermitted
+from raftstore.store.admin.routes import BAD_REQUEST, ApiAnswer, ApiRoute, Handlers, route
 from raftstore.store.transport.certs import OPERATOR, READ
 from raftstore.store.transport.tls import ApiUser
+
+if TYPE_CHECKING:
+    from raftstore.store.node.node import Node
 
 PLAIN_USER = ApiUser("loopback:anybody", OPERATOR)
 
@@ -45,50 +47,38 @@ class MappingAnswer(TypedDict):
     nodes: list[MappingWeight]  #: All nodes.
 
 
-_MAPPING = Route(
-    "getMapping",
-    "GET",
-    "/v1/mapping",
-    READ,
-    "Read the weights of the nodes",
-    Answer(200, "The one mapping that there is.", MappingAnswer),
-    description="Use `GET /v1/map`, or the weights of cluster.conf in the sticky strategy.",
-)
-_CHANGE_MAPPING = Route(
-    "changeMapping",
-    "POST",
-    "/v1/mapping",
-    OPERATOR,
-    "Change the mapping, which is always refused",
-    BAD_REQUEST,
-    description="Steer new sessions with the weights of the nodes, and empty a node with `POST /v1/node/drain`.",
-    # Any values are taken, so that each caller gets the sentence that says what to do instead.
-    takes={name: values.Argument(values.ANYTHING, "Not read.") for name in ("nodes", "draining", "lost", "epoch")},
-)
-OLD_ROUTES = (_MAPPING, _CHANGE_MAPPING)
+class MappingHandlers(Handlers):
+    """Answers the requests about the mapping."""
 
-# The operators' routes that plain TCP serves. No cluster could start or lose a node without the last two.
-_PLAIN_OPERATOR_PATHS = (
-    "/v1/node/drain",
-    "/v1/leader/transfer",
-    "/v1/debug/isolate",
-    "/v1/mapping",
-    "/v1/bootstrap",
-    "/v1/failover",
-)
+    def __init__(self, node: Node) -> None:
+        self._node = node
 
-
-def old_routes(node: Node) -> list[Served]:
-    """Return the routes of the mapping."""
-
-    async def mapping(request: web.Request) -> web.Response:
+    @route(
+        "getMapping",
+        "GET",
+        "/v1/mapping",
+        READ,
+        ApiAnswer(200, "The one mapping that there is.", MappingAnswer),
+        description="Use `GET /v1/map`, or the weights of cluster.conf in the sticky strategy.",
+    )
+    async def mapping(self, request: web.Request) -> web.Response:
+        """Read the weights of the nodes."""
         log_once("GET /v1/mapping", "Use GET /v1/map, or the weights of cluster.conf in the sticky strategy.")
-        return answer(answer_of(node.config, node.node_id, node.cluster_map()))
+        return answer(answer_of(self._node.config, self._node.node_id, self._node.cluster_map()))
 
-    async def change_mapping(request: web.Request, **_change: object) -> web.Response:
+    @route(
+        "changeMapping",
+        "POST",
+        "/v1/mapping",
+        OPERATOR,
+        BAD_REQUEST,
+        description="Steer new sessions with the weights of the nodes, and empty a node with `POST /v1/node/drain`.",
+        # Any values are taken, so that each caller gets the sentence that says what to do instead.
+        takes={name: values.Argument(values.ANYTHING, "Not read.") for name in ("nodes", "draining", "lost", "epoch")},
+    )
+    async def change_mapping(self, request: web.Request, **_change: object) -> web.Response:
+        """Change the mapping, which is always refused."""
         raise refusal()
-
-    return [Served(_MAPPING, mapping), Served(_CHANGE_MAPPING, change_mapping)]
 
 
 def old_metrics(status: Mapping[str, Any]) -> Iterator[Metric]:
@@ -108,21 +98,31 @@ def old_metrics(status: Mapping[str, Any]) -> Iterator[Metric]:
 
 # -- plain TCP ---------------------------------------------------------------------------------------------------------
 
+# The operators' routes that plain TCP serves. No cluster could start or lose a node without the last two.
+_PLAIN_OPERATOR_PATHS = (
+    "/v1/node/drain",
+    "/v1/leader/transfer",
+    "/v1/debug/isolate",
+    "/v1/mapping",
+    "/v1/bootstrap",
+    "/v1/failover",
+)
+
 
 def plain_user(_info: object) -> ApiUser:
     """Return who has opened a connection over plain TCP, which nobody can know."""
     return PLAIN_USER
 
 
-def plain_routes(routes: list[Served]) -> list[Served]:
+def plain_routes(routes: list[ApiRoute]) -> list[ApiRoute]:
     """Return these routes for an API over plain TCP. Those that it does not serve answer 403."""
 
     async def forbidden(request: web.Request, **_arguments: object) -> web.Response:
-        raise Forbidden('this needs an API that knows its callers, so use api = "unix:PATH" or "tcp:host:port"')
+        raise NotPermitted('this needs an API that knows its callers, so use api = "unix:PATH" or "tcp:host:port"')
 
     return [
-        Served(route, handler if route.role != OPERATOR or route.path in _PLAIN_OPERATOR_PATHS else forbidden)
-        for route, handler in routes
+        one if one.role != OPERATOR or one.path in _PLAIN_OPERATOR_PATHS else one._replace(handler=forbidden)
+        for one in routes
     ]
 
 

@@ -14,7 +14,7 @@ from raftstore.client import Client, NoAnswer, Placed, RequestFailed, Unreachabl
 from raftstore.client.reading import placed_from, session_from
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
 from raftstore.session_ops import PROMISE_MS
-from raftstore.store.admin import nodes
+from raftstore.store.admin import cluster as cluster_routes
 from raftstore.testing.waiting import until
 from raftstore.types import Binding, OpId, Reason, Session, SessionState, Table
 from tests.support.fake_node import FakeNode
@@ -161,7 +161,7 @@ def test_the_node_can_be_steered(tmp_path: Path) -> None:
 
 def test_the_table_is_read_in_pages_and_changed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If somebody changes the table between two pages, the client begins again. So it never mixes two versions."""
-    monkeypatch.setattr(nodes, "TABLE_PAGE", 2)
+    monkeypatch.setattr(cluster_routes, "TABLE_PAGE", 2)
 
     async def main() -> None:
         async with connected(tmp_path) as (client, node):

@@ -18,7 +18,7 @@ from aiohttp import web
 from raftstore.errors import ChangeUnknown, InvalidArgument, OutcomeUnknown, Rejected, Unavailable
 from raftstore.status import SessionJson
 from raftstore.store.admin.bodies import ErrorAnswer, ForbiddenAnswer, InvalidAnswer, UnknownAnswer
-from raftstore.store.admin.roles import Forbidden
+from raftstore.store.admin.roles import NotPermitted
 from raftstore.types import Reason
 
 log = logging.getLogger("raftstore.admin.answers")
@@ -76,7 +76,7 @@ async def outcomes(request: web.Request, handler: Handler) -> web.StreamResponse
         return response
     except OutcomeUnknown as outcome:
         return answer(outcome.as_dict(), 504)
-    except Forbidden as problem:
+    except NotPermitted as problem:
         return answer(ForbiddenAnswer(outcome="forbidden", problem=str(problem)), 403)
     except ChangeUnknown as outcome:
         return answer(UnknownAnswer(outcome="unknown", op_id=None, detail=str(outcome)), 504)

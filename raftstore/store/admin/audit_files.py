@@ -22,22 +22,27 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import orjson
 from aiohttp import web
 
 from raftstore.errors import RaftstoreError, Unavailable
-from raftstore.store.admin import node_routes
+from raftstore.store.admin import values
 from raftstore.store.admin.answers import answer, invalid
-from raftstore.store.admin.bodies import AuditFiles, ErrorAnswer, SignedHead
+from raftstore.store.admin.bodies import AuditFiles, ErrorAnswer, InvalidAnswer, SignedHead
 from raftstore.store.admin.roles import caller_of
-from raftstore.store.admin.routes import Served
+from raftstore.store.admin.routes import BYTES, ApiAnswer, Handlers, route
+from raftstore.store.admin.values import Argument, number_text
 from raftstore.store.audit.heads import sign_head
 from raftstore.store.audit.lines import FILE_NAME, TIME_ENDS, layout_of, parse_line, position_of
 from raftstore.store.audit.read import PIECE_BYTES
 from raftstore.store.audit.verify import VerifyReport
-from raftstore.store.node.node import Node
+from raftstore.store.transport.certs import READ
 from raftstore.types import Reason
+
+if TYPE_CHECKING:
+    from raftstore.store.node.node import Node
 
 FILES_LISTED_MAX = 20_000  # of a directory. Older ones are left out.
 FILE_JOBS_MAX = 16  # requests that wait for the disk. A further one is refused with OVERLOADED.
@@ -47,7 +52,7 @@ JOB_PAUSE_S = 0.001  # after each job, so that callers cannot keep the event loo
 ENDS_TRIED_MAX = 16  # so many lines at the end of a file are parsed to find a chain head
 
 
-class AuditFileHandlers:
+class AuditFileHandlers(Handlers):
     """Answers the requests for the audit files of one node."""
 
     def __init__(self, node: Node) -> None:
@@ -57,20 +62,16 @@ class AuditFileHandlers:
         self._worker = ThreadPoolExecutor(1, "raftstore-audit-files")  # If the disk hangs, only these requests wait.
         self._jobs: Counter[str] = Counter()  # by the names of the callers
 
-    def routes(self) -> list[Served]:
-        """The requests that this class answers."""
-        return [
-            Served(node_routes.AUDIT_FILES, self.files),
-            Served(node_routes.AUDIT_PIECE, self.piece),
-            Served(node_routes.AUDIT_HEAD, self.head),
-        ]
-
     def close(self) -> None:
         """Let the thread end."""
         self._worker.shutdown(wait=False)
 
+    @route("listAuditFiles", "GET", "/v1/audit/files", READ, ApiAnswer(200, "Their names and lengths.", AuditFiles))
     async def files(self, request: web.Request) -> web.Response:
-        """The name and the length of each file, archived ones too."""
+        """List the audit files of this node.
+
+        Archived files are listed too.
+        """
 
         def job() -> web.Response:
             files = _sizes(self._archive, ".gz") | _sizes(self._own.audit_dir, ".jsonl")
@@ -78,20 +79,38 @@ class AuditFileHandlers:
 
         return await self._do(request, job)
 
+    @route(
+        "readAuditFile",
+        "GET",
+        "/v1/audit/files/{name}",
+        READ,
+        ApiAnswer(200, f"Up to {PIECE_BYTES >> 10} KiB of the file, as it is on the disk.", media_type=BYTES),
+        in_path={
+            "name": Argument(
+                values.AUDIT_FILE_PART, "As the list has it.", True, example="audit-0000000000000001.jsonl"
+            )
+        },
+        takes={"offset": Argument(number_text(0), "Where in the file the piece begins.", default=0)},
+        errors=(ApiAnswer(404, "The file is not here. It may have been archived or deleted just now.", InvalidAnswer),),
+    )
     async def piece(self, request: web.Request, name: str, offset: int) -> web.Response:
-        """Up to PIECE_BYTES of a file."""
+        """Read a piece of an audit file."""
         path = (self._archive if name.endswith(".gz") else self._own.audit_dir) / name
 
         def job() -> web.Response:
             try:
-                return web.Response(body=_read(path, offset), content_type=node_routes.BYTES)
+                return web.Response(body=_read(path, offset), content_type=BYTES)
             except FileNotFoundError:
                 return invalid("name", f"{name} is not here; it may have been archived or deleted just now", 404)
 
         return await self._do(request, job)
 
+    @route("getAuditHead", "GET", "/v1/audit/head", READ, ApiAnswer(200, "The signed head.", SignedHead))
     async def head(self, request: web.Request) -> web.Response:
-        """The newest chain head in the files, signed. The caller has no say in what is signed."""
+        """Let the node sign its newest chain head.
+
+        It is the newest one in the files. The caller has no say in what is signed.
+        """
         return await self._do(request, lambda: answer(SignedHead(signed=sign_head(self._end(), self._own))))
 
     async def _do(self, request: web.Request, job: Callable[[], web.Response]) -> web.Response:

@@ -9,16 +9,21 @@ from __future__ import annotations
 
 import asyncio
 import json
+from typing import TYPE_CHECKING
 
 from aiohttp import web
 
 from raftstore.errors import Unavailable
-from raftstore.store.admin import node_routes
+from raftstore.store.admin import bodies, values
 from raftstore.store.admin.callers import ApiConnection
 from raftstore.store.admin.roles import caller_of
-from raftstore.store.admin.routes import Served
-from raftstore.store.node.node import Node
+from raftstore.store.admin.routes import JSON_LINES, ApiAnswer, Handlers, route
+from raftstore.store.admin.values import Argument, number_text
+from raftstore.store.transport.certs import READ
 from raftstore.types import Reason
+
+if TYPE_CHECKING:
+    from raftstore.store.node.node import Node
 
 READERS_MAX = 32  # streams at once; a further one is refused with OVERLOADED
 READERS_OF_ONE_MAX = 8  # the same for one certificate or local user
@@ -26,24 +31,33 @@ READER_STALL_MAX_S = 30.0  # the stream ends if the caller takes nothing for so 
 QUIET_MAX_S = 5.0  # without `follow`, wait so long for events that the node has counted but not yet written to its disk
 
 
-class AuditStream:
+class AuditStream(Handlers):
     """Serves the audit streams of one node, and bounds how many there are."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self._readers: set[ApiConnection] = set()
 
-    def routes(self) -> list[Served]:
-        """The request that this class answers."""
-        return [Served(node_routes.AUDIT_STREAM, self.stream)]
-
     def stop(self) -> None:
         """End every stream, because the server closes."""
         for reader in self._readers:
             reader.left.cancel()
 
+    @route(
+        "streamAudit",
+        "GET",
+        "/v1/audit",
+        READ,
+        ApiAnswer(200, "A stream with one JSON object on each line.", media_type=JSON_LINES, line=bodies.AuditEvent),
+        description="A caller that stops reading is cut off. It can come back with the last `number` that it has.",
+        takes={
+            "after": Argument(number_text(0), "Only the events with a greater `number`.", default=0),
+            "follow": Argument(values.FLAG_TEXT, "Whether to wait for new events, without an end.", default=False),
+        },
+        is_stream=True,
+    )
     async def stream(self, request: web.Request, after: int, follow: bool) -> web.StreamResponse:
-        """Send the events after number `after`."""
+        """Read audit events."""
         reader = caller_of(request)
         user = reader.user.name
         of_one = sum(other.user.name == user for other in self._readers)
@@ -51,7 +65,7 @@ class AuditStream:
             problem = f"{of_one} audit streams are open for {user}, and {len(self._readers)} in all"
             raise Unavailable(Reason.OVERLOADED, f"{problem}, so try again later")
         last = None if follow else self._node.audit_end()
-        response = web.StreamResponse(headers={"Content-Type": node_routes.JSON_LINES, "X-Accel-Buffering": "no"})
+        response = web.StreamResponse(headers={"Content-Type": JSON_LINES, "X-Accel-Buffering": "no"})
         self._readers.add(reader)
         try:
             await response.prepare(request)

@@ -10,23 +10,28 @@ from __future__ import annotations
 from typing import Any
 
 from raftstore import __version__
-from raftstore.compat.api import OLD_ROUTES
-from raftstore.store.admin import node_routes, session_routes, values
+from raftstore.compat.api import MappingHandlers
+from raftstore.store.admin import values
+from raftstore.store.admin.audit_files import AuditFileHandlers
+from raftstore.store.admin.audit_stream import AuditStream
+from raftstore.store.admin.cluster import ClusterHandlers, TableHandlers
 from raftstore.store.admin.components import Components
-from raftstore.store.admin.routes import COMMON_ERRORS, REJECTED, UNKNOWN, Answer, Route
+from raftstore.store.admin.nodes import FaultHandlers, HealthHandlers, NodeHandlers
+from raftstore.store.admin.routes import COMMON_ERRORS, REJECTED, TEXT, UNKNOWN, ApiAnswer, ApiRoute
+from raftstore.store.admin.sessions import SessionHandlers
 from raftstore.store.admin.values import Argument
 
 Json = dict[str, Any]
 
-GROUPS: dict[str, tuple[str, tuple[Route, ...]]] = {
-    "sessions": ("Read and change sessions.", session_routes.SESSIONS),
-    "node": ("The node that is asked.", node_routes.NODE),
-    "cluster": ("The members, the leader and the backup.", node_routes.CLUSTER),
-    "table": ("The table that all nodes share.", node_routes.TABLE),
-    "audit": ("The audit trail.", node_routes.AUDIT),
-    "health": ("For supervisors, load balancers and Prometheus.", node_routes.HEALTH),
-    "debug": ("Faults for tests.", (node_routes.ISOLATE,)),
-    "deprecated": ("Only for programs of the first release.", OLD_ROUTES),
+GROUPS: dict[str, tuple[str, list[ApiRoute]]] = {
+    "sessions": ("Read and change sessions.", SessionHandlers.routes()),
+    "node": ("The node that is asked.", NodeHandlers.routes()),
+    "cluster": ("The members, the leader and the backup.", ClusterHandlers.routes()),
+    "table": ("The table that all nodes share.", TableHandlers.routes()),
+    "audit": ("The audit trail.", AuditStream.routes() + AuditFileHandlers.routes()),
+    "health": ("For supervisors, load balancers and Prometheus.", HealthHandlers.routes()),
+    "debug": ("Faults for tests.", FaultHandlers.routes()),
+    "deprecated": ("Only for programs of the first release.", MappingHandlers.routes()),
 }
 
 _INTRODUCTION = """\
@@ -75,7 +80,7 @@ def document() -> Json:
     }
 
 
-def _operation(route: Route, tag: str, components: Components) -> Json:
+def _operation(route: ApiRoute, tag: str, components: Components) -> Json:
     operation: Json = {
         "operationId": route.name,
         "tags": [tag],
@@ -83,7 +88,7 @@ def _operation(route: Route, tag: str, components: Components) -> Json:
         "description": f"{route.description}\n\nThis needs the role `{route.role}`.".lstrip(),
         "x-role": route.role,
     }
-    if route in OLD_ROUTES:
+    if tag == "deprecated":
         operation["deprecated"] = True
     parameters = [_parameter(name, "path", argument, components) for name, argument in route.in_path.items()]
     if route.method == "GET":
@@ -118,7 +123,7 @@ def _parameter(name: str, place: str, argument: Argument, components: Components
     return parameter
 
 
-def _request_body(route: Route, components: Components) -> Json:
+def _request_body(route: ApiRoute, components: Components) -> Json:
     is_required = any(argument.required for argument in route.takes.values())
     name = f"{route.name[0].upper()}{route.name[1:]}Body"
     schema = components.of_arguments(name, route.takes, nullable=not is_required)  # null is like no body
@@ -129,12 +134,12 @@ def _request_body(route: Route, components: Components) -> Json:
     }
 
 
-def _response(answer: Answer, components: Components) -> Json:
+def _response(answer: ApiAnswer, components: Components) -> Json:
     content: dict[str, Json] = {}
     if answer.body is not None:
         content["application/json"] = {"schema": components.of_type(answer.body)}
     if answer.media_type is not None:
-        is_text = answer.media_type == node_routes.TEXT
+        is_text = answer.media_type == TEXT
         content[answer.media_type] = {"schema": {"type": "string"} | ({} if is_text else {"format": "binary"})}
         if answer.line is not None:
             content[answer.media_type]["x-line-schema"] = components.of_type(answer.line)
@@ -146,5 +151,5 @@ def _response(answer: Answer, components: Components) -> Json:
     return response
 
 
-def _name_of(error: Answer) -> str:
+def _name_of(error: ApiAnswer) -> str:
     return f"Error{error.status}"

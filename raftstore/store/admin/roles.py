@@ -11,15 +11,17 @@ import os
 import pwd
 import socket
 import struct
-from typing import Final, cast
+from typing import TYPE_CHECKING, Final, cast
 
 from aiohttp import web
 
 from raftstore.ops import is_id
 from raftstore.store.admin.callers import ApiConnection, ExtraInfo
-from raftstore.store.node.node import Node
 from raftstore.store.transport.certs import GATEWAY, OPERATOR, ROLES
 from raftstore.store.transport.tls import ApiUser, TlsContexts
+
+if TYPE_CHECKING:
+    from raftstore.store.node.node import Node
 
 log = logging.getLogger("raftstore.admin.roles")
 
@@ -36,7 +38,7 @@ def _name_of(uid: int) -> str:
 _LOCAL_USERS: Final = {uid: _name_of(uid) for uid in (0, os.geteuid())}
 
 
-class Forbidden(Exception):  # noqa: N818 - an outcome, not a failure
+class NotPermitted(Exception):  # noqa: N818 - an outcome, not a failure
     """The caller's role does not allow the request. Its text says which role is needed."""
 
 
@@ -68,14 +70,14 @@ def may_see_values(request: web.Request, node_id: str) -> bool:
 
 
 def check_role(request: web.Request, node_id: str, needed: str) -> None:
-    """Raise Forbidden unless the caller has the needed role at this node.
+    """Raise NotPermitted unless the caller has the needed role at this node.
 
     The log names everybody who does what only operators may do.
     """
     user = caller_of(request).user
     if ROLES.index(user.role) < ROLES.index(needed):
-        raise Forbidden(f"this needs a certificate with the role {needed}, and {user.name} has the role {user.role}")
+        raise NotPermitted(f"this needs a certificate with the role {needed}, and {user.name} has the role {user.role}")
     if user.role == needed == GATEWAY and user.node_id != node_id:
-        raise Forbidden(f"{user.name} may steer the sessions of {user.node_id} only, and this is {node_id}")
+        raise NotPermitted(f"{user.name} may steer the sessions of {user.node_id} only, and this is {node_id}")
     if needed == OPERATOR:
         log.info("%s asks %s for %s %s", user.name, node_id, request.method, request.rel_url.raw_path)

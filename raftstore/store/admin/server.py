@@ -21,37 +21,37 @@ import resource
 import time
 from dataclasses import replace
 from functools import partial
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
-import orjson
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
 from raftstore.compat import api as compat
 from raftstore.compat.config import PLAIN_TCP
-from raftstore.store.admin import node_routes, openapi
+from raftstore.store.admin import openapi
 from raftstore.store.admin.answers import Handler, invalid, outcomes
 from raftstore.store.admin.audit_files import AuditFileHandlers
 from raftstore.store.admin.audit_stream import AuditStream
 from raftstore.store.admin.callers import ApiConnection, ConnectionSlots
+from raftstore.store.admin.cluster import ClusterHandlers, TableHandlers
 from raftstore.store.admin.metrics import ApiMetrics
-from raftstore.store.admin.nodes import NodeHandlers
+from raftstore.store.admin.nodes import FaultHandlers, HealthHandlers, NodeHandlers
 from raftstore.store.admin.roles import identify
-from raftstore.store.admin.routes import Served
 from raftstore.store.admin.sessions import SessionHandlers
 from raftstore.store.node.listing import Turns
-from raftstore.store.node.node import Node
 from raftstore.store.transport.counters import Notices
 from raftstore.store.transport.interfaces import AcceptLimits
 from raftstore.store.transport.listener import Listener
 from raftstore.store.transport.tls import TlsContexts
+
+if TYPE_CHECKING:
+    from raftstore.store.node.node import Node
 
 SHUTDOWN_TIMEOUT_S = 3.0  # when the server stops, it waits so long for requests in progress and then cuts them off
 IDLE_TIMEOUT_S = 30.0  # after an answer, the head of the caller's next request must arrive within this time
 REVOKED_LOOK_S = 1.0  # how often the API looks whether more certificates are revoked
 REQUEST_HEAD_BYTES_MAX = 8_190
 ONE_IN = 4  # One certificate gets at most one in so many connections, so that others find room too.
-METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 DESCRIPTORS_MAX = 65_536  # as many as `raftstore run` asks for
 
 # These limits are for callers that have not sent a request yet. With TLS each of them costs about 100 KB, and its
@@ -127,27 +127,29 @@ class AdminServer:
             stranger_notices=self._stranger_notices,
             wait_for_address=wait_for_address,
         )
-        self._turns = Turns()
-        self._description = b""  # made when the first caller asks for it
-        self._describing = asyncio.Lock()
         self._audit = AuditStream(node)
         self._audit_files = AuditFileHandlers(node)
         middlewares = [self._count, outcomes, self._guard]
         body_bytes_max = config.limits.api_body_bytes_max
         app = web.Application(middlewares=middlewares, client_max_size=body_bytes_max)
-        routes = [
-            *SessionHandlers(node, self._turns).routes(),
-            *NodeHandlers(node, self._turns, debug_faults=debug_faults).routes(),
-            *self._audit.routes(),
-            *self._audit_files.routes(),
-            Served(node_routes.METRICS, self._metrics_page),
-            Served(node_routes.DESCRIPTION, self._description_page),
-            *compat.old_routes(node),
+        turns = Turns()
+        handlers = [
+            SessionHandlers(node, turns),
+            NodeHandlers(node, turns, openapi.document),
+            ClusterHandlers(node, turns),
+            TableHandlers(node, turns),
+            self._audit,
+            self._audit_files,
+            HealthHandlers(node, turns, self._metrics),
+            compat.MappingHandlers(node),
         ]
+        if debug_faults:
+            handlers.append(FaultHandlers(node))
+        routes = [route for group in handlers for route in group.served()]
         if endpoint.kind == PLAIN_TCP:
             app.middlewares.append(compat.loopback_hosts_only)
             routes = compat.plain_routes(routes)
-        app.add_routes(served.on(node.node_id) for served in routes)
+        app.add_routes(route.on(node.node_id) for route in routes)
         self._runner = web.AppRunner(
             app,
             access_log=None,
@@ -223,16 +225,3 @@ class AdminServer:
         if request.headers.get("Sec-Fetch-Site", "none") != "none":  # "none" means that a person typed the address.
             return invalid("Sec-Fetch-Site", "must be absent, because this API does not serve web pages", 403)
         return await handler(request)
-
-    async def _metrics_page(self, request: web.Request) -> web.Response:
-        """The page for Prometheus. It waits for its turn, because writing it takes a while."""
-        await self._turns.next()
-        return web.Response(body=self._metrics.page(), headers={"Content-Type": METRICS_TYPE})
-
-    async def _description_page(self, request: web.Request) -> web.Response:
-        """The OpenAPI document. Another thread makes it, once, because that reads files and takes a while."""
-        async with self._describing:
-            if not self._description:
-                self._description = orjson.dumps(await asyncio.to_thread(openapi.document)) + b"\n"
-        await self._turns.next()
-        return web.Response(body=self._description, content_type="application/json")

@@ -1,30 +1,132 @@
-"""The requests about sessions: operations, reads, and whether this node may act for a session."""
+"""The requests about sessions: reads, whether this node may act for a session, and operations.
+
+Each method of `SessionOps` becomes a route by itself. Its arguments come from `raftstore/ops.py`, and their defaults
+and the explanation of the operation from the method in `raftstore/session_ops.py`.
+"""
 
 from __future__ import annotations
 
 from base64 import b64encode
 from collections import Counter
-from collections.abc import Awaitable
-from functools import partial
-from typing import TypedDict, Unpack
+from collections.abc import Awaitable, Mapping
+from inspect import Parameter, getdoc, signature
+from typing import TYPE_CHECKING, TypedDict, Unpack
 
 import orjson
 from aiohttp import web
 
-from raftstore.errors import Rejected, Unavailable
-from raftstore.status import SessionJson
-from raftstore.store.admin import session_routes
+from raftstore import ops
+from raftstore.errors import InvalidArgument, Rejected, Unavailable
+from raftstore.session_ops import PROMISE_MAX_MS, PROMISE_MS, SESSION_OPS, SessionOps
+from raftstore.status import Explanation, Outcome, Ownership, SessionJson
+from raftstore.store.admin import bodies, values
 from raftstore.store.admin.answers import answer, rejected, with_preference
-from raftstore.store.admin.bodies import UnknownOperation
 from raftstore.store.admin.roles import asked, caller_of, check_role, may_see_values
-from raftstore.store.admin.routes import Served
-from raftstore.store.node.listing import Turns
-from raftstore.store.node.node import Node
-from raftstore.store.transport.certs import OPERATOR
-from raftstore.types import OpId, Reason, Session, SessionState
+from raftstore.store.admin.routes import (
+    REJECTED,
+    UNKNOWN,
+    ApiAnswer,
+    ApiRoute,
+    Handlers,
+    read_object,
+    route,
+    summary_of,
+)
+from raftstore.store.admin.values import (
+    CONSISTENCY_OF_READ,
+    Argument,
+    Arguments,
+    Parts,
+    ValueKind,
+    checked,
+    number_text,
+)
+from raftstore.store.node.listing import LIST_LIMIT_MAX, Turns
+from raftstore.store.transport.certs import GATEWAY, OPERATOR, READ
+from raftstore.types import Binding, OpId, Reason, Session, SessionState
 
+if TYPE_CHECKING:
+    from raftstore.store.node.node import Node
+
+TIMEOUT_MS_MAX = 600_000
 LISTINGS_PER_CLIENT_MAX = 8  # pages that one client may ask for at once; a further one is refused with OVERLOADED
 WRITTEN_AT_ONCE = 100  # so many sessions of a page are written before the node's loop does something else
+
+_ONE = "/v1/sessions/{session_id}"
+_SESSION_ID = {"session_id": Argument(values.SESSION_ID_PART, "The id, percent-encoded.", True, example="alice")}
+_NOT_FOUND = ApiAnswer(404, "There is no such session. The reason is SESSION_NOT_FOUND.", bodies.RejectedAnswer)
+_COMMITTED = ApiAnswer(200, "The operation is committed.", bodies.SessionAnswer)
+
+# -- the arguments of operations ---------------------------------------------------------------------------------------
+
+_BINDING_PARTS = {
+    part: Argument(checked(ops.Text(f"binding.{part}")), description, required=True, example=example)
+    for part, description, example in (
+        ("transport_id", "A name for the connection that you choose.", "t1"),
+        ("proto", "The protocol.", "udp"),
+        ("remote", "The client's address.", "198.51.100.7:51820"),
+    )
+}
+
+
+def _binding(name: str, value: object) -> Binding:
+    if not isinstance(value, dict):
+        raise InvalidArgument(name, 'must be an object with "transport_id", "proto" and "remote"')
+    read_object(value, _BINDING_PARTS, f"{name}.")
+    return Binding(**value)
+
+
+_BINDING = ValueKind(_binding, Parts("BindingArgument", _BINDING_PARTS))
+_KINDS = {"binding": _BINDING, "value": values.SESSION_VALUE}  # of the fields that JSON cannot hold as they are
+_MEANINGS = {
+    "value": "What the session carries for its next owner: at most 512 bytes. It needs protocol level 3.",
+    "expected_version": "The `state_version` that the session must have.",
+    "binding": "The connection over which the client can be reached now.",
+    "ttl_ms": "The session ends after so long unless it is renewed. Without it, `sessions.ttl_default_ms` applies.",
+    "policy": "What happens to the session when its owner is lost. Without it, `partition_policy` applies.",
+    "nonce": "Protects against replayed requests. It must be greater than every nonce that the session has seen.",
+    "create": "Whether to create a session that does not exist, or to begin one again that had ended before.",
+    "expected_epoch": "The epoch that the session must have when the call begins. Such a call creates nothing.",
+    "reason": "A word for the audit trail.",
+    "to": "The id of the node that shall get the session.",
+    "automatic": "Whether the audit trail says that no person has asked for this.",
+    "operator": "Whether to end the session even if another node owns it. This needs the role `operator`.",
+    "timeout_ms": "After so long the cluster no longer accepts it. Without it, `timing.op_timeout_ms` applies.",
+}
+_EXAMPLES = {
+    "expected_version": 1,
+    "binding": {part: argument.example for part, argument in _BINDING_PARTS.items()},
+    "ttl_ms": 3_600_000,
+    "to": "vpn-2",
+}
+
+
+def _body_of(op: ops.Operation) -> Arguments:
+    """What the body of a request for this operation may hold: the arguments of its method, without the session's id.
+
+    The id is in the path of the request.
+    """
+    parameters = signature(getattr(SessionOps, op.name)).parameters
+    arguments = {}
+    fields = ops.revive_with_value.fields if op is ops.create else op.fields  # `create` asks for all its forms
+    for field in (*fields[1:], ops.Number("timeout_ms", 1, TIMEOUT_MS_MAX)):
+        default = parameters[field.name].default
+        is_required = default is Parameter.empty
+        arguments[field.name] = Argument(
+            _KINDS.get(field.name) or checked(field),
+            _MEANINGS.get(field.name, ""),
+            required=is_required,
+            nullable=default is None,
+            default=None if is_required else default,
+            example=_EXAMPLES.get(field.name),
+        )
+    if op is ops.create:
+        meaning = "The version at which the session has ended, to let it begin again."
+        arguments["expected_version"] = arguments["expected_version"]._replace(description=meaning, example=None)
+    return arguments
+
+
+# -- the routes --------------------------------------------------------------------------------------------------------
 
 
 class _Selection(TypedDict, total=False):
@@ -38,7 +140,7 @@ class _ReadOptions(TypedDict, total=False):
     timeout_ms: int
 
 
-class SessionHandlers:
+class SessionHandlers(Handlers):
     """Passes requests about sessions to `Node`, and its answers back."""
 
     def __init__(self, node: Node, turns: Turns) -> None:
@@ -46,22 +148,145 @@ class SessionHandlers:
         self._listings: Counter[str] = Counter()  # how many pages each client is waiting for
         self._turns = turns
 
-    def routes(self) -> list[Served]:
-        """The requests that this class answers. Every operation of `SessionOps` has one."""
-        return [
-            *(Served(route, partial(self.op, name)) for name, route in session_routes.OPS.items()),
-            Served(session_routes.NEW, partial(self.op, "create")),
-            Served(session_routes.OUTCOME, self.outcome),
-            Served(session_routes.LIST, self.list_sessions),
-            Served(session_routes.GET, self.get),
-            Served(session_routes.OWNS, self.owns),
-            Served(session_routes.EXPLAIN, self.explain),
-        ]
+    @classmethod
+    def routes(cls) -> list[ApiRoute]:
+        """Return the routes below, and one for each operation."""
+        return [*super().routes(), *OPS.values()]
 
-    async def op(
-        self, name: str, request: web.Request, session_id: str | None = None, **arguments: object
+    @route(
+        "listSessions",
+        "GET",
+        "/v1/sessions",
+        READ,
+        ApiAnswer(200, "A page of sessions.", bodies.SessionPage),
+        description="The node answers from its own copy, in the order of the ids.",
+        takes={
+            "owner": Argument(values.NODE_ID, "Only the sessions of this node."),
+            "state": Argument(values.STATE_TEXT, "Only the sessions in this state. Lower case works too."),
+            "limit": Argument(number_text(1, LIST_LIMIT_MAX), "The page has at most so many.", default=100),
+            "after": Argument(values.ID_TEXT, "The `next` of the page before."),
+        },
+    )
+    async def list_sessions(self, request: web.Request, limit: int, **options: Unpack[_Selection]) -> web.Response:
+        """List sessions."""
+        client = caller_of(request).user.name
+        if self._listings[client] >= LISTINGS_PER_CLIENT_MAX:
+            problem = f"{LISTINGS_PER_CLIENT_MAX} listings of sessions are under way for {client}, so try again later"
+            raise Unavailable(Reason.OVERLOADED, problem)
+        self._listings[client] += 1
+        try:
+            return await self._page(limit, may_see_values(request, self._node.node_id), **options)
+        finally:
+            self._listings -= Counter([client])
+
+    async def _page(self, limit: int, shows_values: bool, **options: Unpack[_Selection]) -> web.Response:
+        """Write the page in slices, because writing all of it at once would hold up the node's loop."""
+        found = await self._node.list_sessions(limit=limit, **options)
+        written: list[bytes] = []
+        for begin in range(0, len(found), WRITTEN_AT_ONCE):
+            await self._turns.next()
+            for session in found[begin : begin + WRITTEN_AT_ONCE]:
+                written.append(orjson.dumps(self._shown(session, shows_values)))
+        following = orjson.dumps(found[-1].session_id if len(found) >= limit else None)
+        body = b'{"sessions":[%b],"next":%b}\n' % (b",".join(written), following)
+        return web.Response(body=body, content_type="application/json", charset="utf-8")
+
+    @route(
+        "getSession",
+        "GET",
+        _ONE,
+        READ,
+        ApiAnswer(200, "The session.", bodies.SessionAnswer),
+        in_path=_SESSION_ID,
+        takes={
+            "consistency": CONSISTENCY_OF_READ,
+            "timeout_ms": Argument(number_text(1, TIMEOUT_MS_MAX), "How long a linearizable read may wait."),
+        },
+        errors=(
+            _NOT_FOUND,
+            ApiAnswer(409, "The id names another sticky node. Ask the `owner`.", bodies.RejectedAnswer),
+        ),
+    )
+    async def get(self, request: web.Request, session_id: str, **options: Unpack[_ReadOptions]) -> web.Response:
+        """Read a session."""
+        return await self._told(request, session_id, self._node.get(session_id, **options))
+
+    @route(
+        "ownsSession",
+        "GET",
+        f"{_ONE}/owns",
+        READ,
+        ApiAnswer(200, "Whether it may, under which epoch, and for how long no other node does.", Ownership),
+        description="Count `valid_ms` from before the request was sent. A move of the session waits until then.",
+        in_path=_SESSION_ID,
+        takes={
+            "epoch": Argument(number_text(1), "With this, `owns` is true only under this epoch."),
+            "for_ms": Argument(
+                number_text(0, PROMISE_MAX_MS), "The longest `valid_ms` that you want.", default=PROMISE_MS
+            ),
+        },
+    )
+    async def owns(self, request: web.Request, session_id: str, for_ms: int, epoch: int | None = None) -> web.Response:
+        """Ask whether this node may act for a session."""
+        return answer(await self._node.promise(session_id, epoch, for_ms=for_ms))
+
+    @route(
+        "explainSession",
+        "GET",
+        f"{_ONE}/explain",
+        READ,
+        ApiAnswer(200, "The explanation, also for a session that does not exist.", Explanation),
+        in_path=_SESSION_ID,
+    )
+    async def explain(self, request: web.Request, session_id: str) -> web.Response:
+        """Learn who owns a session, and why a reattach here would be refused."""
+        return answer(with_preference(self._node.explain(session_id), self._node.preferred_owner(session_id)))
+
+    @route(
+        "getOutcome",
+        "GET",
+        "/v1/ops/{op_id}",
+        READ,
+        ApiAnswer(200, "What this node knows of the operation.", Outcome),
+        description="Ask the node that was asked for the operation. It forgets all outcomes when it is restarted.",
+        in_path={
+            "op_id": Argument(
+                values.OP_ID_PART,
+                "As an answer with the status 504 has named it.",
+                True,
+                example="vpn-1:0123456789abcdef:7",
+            )
+        },
+        errors=(ApiAnswer(404, "This node does not know the operation.", bodies.UnknownOperation),),
+    )
+    async def outcome(self, request: web.Request, op_id: OpId) -> web.Response:
+        """Learn what became of an operation whose outcome was unknown."""
+        found = self._node.outcome(op_id)
+        if found is None:
+            return answer(bodies.UnknownOperation(outcome="not known here", op_id=str(op_id)), 404)
+        session = found["session"]
+        if session is not None:
+            session["preferred_owner"] = self._node.preferred_owner(session["session_id"])
+        return answer({"op_id": str(op_id), **found})
+
+    @route(
+        "newSession",
+        "POST",
+        "/v1/sessions",
+        GATEWAY,
+        _COMMITTED,
+        description="The id names this node, so load balancers can read it. All else is as for `createSession`.",
+        takes=_body_of(ops.create),
+        errors=(_NOT_FOUND, REJECTED, UNKNOWN),
+    )
+    async def new(self, request: web.Request, **arguments: object) -> web.Response:
+        """Create a session whose id the node makes."""
+        return await self.carry_out("create", request, None, arguments)
+
+    async def carry_out(
+        self, name: str, request: web.Request, session_id: str | None, arguments: Mapping[str, object]
     ) -> web.Response:
-        """Carry out the operation of `SessionOps` that has this name. Without an id, `create` makes one."""
+        """Call the method of `SessionOps` that has this name."""
         if arguments.get("operator"):  # Then it may end sessions of other nodes too.
             check_role(request, self._node.node_id, OPERATOR)
         work = getattr(asked(self._node, request), name)
@@ -87,51 +312,33 @@ class SessionHandlers:
             shown["value"] = b64encode(session.value).decode()
         return shown
 
-    async def outcome(self, request: web.Request, op_id: OpId) -> web.Response:
-        """What became of an operation whose outcome was unknown."""
-        found = self._node.outcome(op_id)
-        if found is None:
-            return answer(UnknownOperation(outcome="not known here", op_id=str(op_id)), 404)
-        session = found["session"]
-        if session is not None:
-            session["preferred_owner"] = self._node.preferred_owner(session["session_id"])
-        return answer({"op_id": str(op_id), **found})
 
-    async def list_sessions(self, request: web.Request, limit: int, **options: Unpack[_Selection]) -> web.Response:
-        """A page of the sessions that this node knows. The answer's `next` is the `after` of the next page."""
-        client = caller_of(request).user.name
-        if self._listings[client] >= LISTINGS_PER_CLIENT_MAX:
-            problem = f"{LISTINGS_PER_CLIENT_MAX} listings of sessions are under way for {client}, so try again later"
-            raise Unavailable(Reason.OVERLOADED, problem)
-        self._listings[client] += 1
-        try:
-            return await self._page(limit, may_see_values(request, self._node.node_id), **options)
-        finally:
-            self._listings -= Counter([client])
+def _route_of(name: str, op: ops.Operation) -> ApiRoute:
+    """Return the route for one method of `SessionOps`.
 
-    async def _page(self, limit: int, shows_values: bool, **options: Unpack[_Selection]) -> web.Response:
-        """Write the page in slices, because writing all of it at once would hold up the node's loop."""
-        found = await self._node.list_sessions(limit=limit, **options)
-        written: list[bytes] = []
-        for begin in range(0, len(found), WRITTEN_AT_ONCE):
-            await self._turns.next()
-            for session in found[begin : begin + WRITTEN_AT_ONCE]:
-                written.append(orjson.dumps(self._shown(session, shows_values)))
-        following = orjson.dumps(found[-1].session_id if len(found) >= limit else None)
-        body = b'{"sessions":[%b],"next":%b}\n' % (b",".join(written), following)
-        return web.Response(body=body, content_type="application/json", charset="utf-8")
+    The node that is asked decides whether the session is its own. A gateway may ask its own node only.
+    """
 
-    async def get(self, request: web.Request, session_id: str, **options: Unpack[_ReadOptions]) -> web.Response:
-        """One session. The read is linearizable unless the query asks for this node's own copy."""
-        return await self._told(request, session_id, self._node.get(session_id, **options))
+    async def handler(
+        handlers: SessionHandlers, request: web.Request, session_id: str, **arguments: object
+    ) -> web.Response:
+        return await handlers.carry_out(name, request, session_id, arguments)
 
-    async def owns(self, request: web.Request, session_id: str, for_ms: int, epoch: int | None = None) -> web.Response:
-        """Whether this node may act for the session, under which epoch, and for how long no other node does.
+    method = getattr(SessionOps, name)
+    verb, *rest = name.split("_")
+    return ApiRoute(
+        f"{verb}Session{''.join(map(str.title, rest))}",  # `set_value` becomes setSessionValue
+        "POST",
+        f"{_ONE}/{name}",
+        GATEWAY,
+        _COMMITTED,
+        handler,
+        summary_of(method),
+        description=getdoc(method) or "",
+        in_path=_SESSION_ID,
+        takes=_body_of(op),
+        errors=(_NOT_FOUND, REJECTED, UNKNOWN),
+    )
 
-        Count `valid_ms` from before the request was sent. A move of the session waits until that time is over.
-        """
-        return answer(await self._node.promise(session_id, epoch, for_ms=for_ms))
 
-    async def explain(self, request: web.Request, session_id: str) -> web.Response:
-        """Who owns the session, and why a reattach here would be refused."""
-        return answer(with_preference(self._node.explain(session_id), self._node.preferred_owner(session_id)))
+OPS: Mapping[str, ApiRoute] = {name: _route_of(name, op) for name, op in SESSION_OPS.items()}

@@ -16,6 +16,7 @@ from raftstore import ops
 from raftstore.config import NODE_ID as NODE_ID_FORM
 from raftstore.errors import InvalidArgument
 from raftstore.members import ClusterMap, map_from_dict
+from raftstore.session_ops import CONSISTENCY
 from raftstore.store.admin.bodies import ClusterMapJson
 from raftstore.store.audit.lines import FILE_NAME
 from raftstore.store.node.listing import STATE, state_of
@@ -36,7 +37,7 @@ class Parts(NamedTuple):
     arguments: Arguments
 
 
-class Kind(NamedTuple):
+class ValueKind(NamedTuple):
     """What an argument may hold."""
 
     read: Callable[[str, Any], object]  # gets the name and the value; returns it checked, or raises InvalidArgument
@@ -46,7 +47,7 @@ class Kind(NamedTuple):
 class Argument(NamedTuple):
     """One argument in a path, a query or a body. If it is `nullable`, null means the same as leaving it out."""
 
-    kind: Kind
+    kind: ValueKind
     description: str
     required: bool = False
     nullable: bool = False
@@ -57,14 +58,14 @@ class Argument(NamedTuple):
 Arguments = Mapping[str, Argument]
 
 
-def checked(field: ops.Field) -> Kind:
+def checked(field: ops.Field) -> ValueKind:
     """The values that this field of an operation may hold."""
 
     def read(_name: str, value: object) -> object:
         field.validate(value)
         return value
 
-    return Kind(read, _schema_of(field))
+    return ValueKind(read, _schema_of(field))
 
 
 def _schema_of(field: Any) -> Schema:
@@ -122,14 +123,14 @@ def _session_value(name: str, value: Any) -> bytes:
         raise InvalidArgument(name, "must be a Base64 text") from None
 
 
-SESSION_VALUE = Kind(
+SESSION_VALUE = ValueKind(
     _session_value,
     {"type": "string", "format": "byte", "maxLength": len(b64encode(bytes(ops.SESSION_VALUE_BYTES_MAX)))},
 )
-NODE_ID = Kind(_node_id, _matching(NODE_ID_FORM))
-NODE_IDS = Kind(_node_ids, {"type": "array", "items": NODE_ID.shape, "maxItems": ISOLATED_PEERS_MAX})
-CLUSTER_MAP = Kind(_cluster_map, ClusterMapJson)
-TABLE_CHANGES = Kind(
+NODE_ID = ValueKind(_node_id, _matching(NODE_ID_FORM))
+NODE_IDS = ValueKind(_node_ids, {"type": "array", "items": NODE_ID.shape, "maxItems": ISOLATED_PEERS_MAX})
+CLUSTER_MAP = ValueKind(_cluster_map, ClusterMapJson)
+TABLE_CHANGES = ValueKind(
     _table_changes,
     {
         "type": "object",
@@ -138,13 +139,13 @@ TABLE_CHANGES = Kind(
         "additionalProperties": {"type": "string", "format": "byte", "nullable": True},
     },
 )
-ANYTHING = Kind(lambda _name, value: value, {"nullable": True})
+ANYTHING = ValueKind(lambda _name, value: value, {"nullable": True})
 
 
 # ---- queries, in which every value arrives as text
 
 
-def number_text(low: int, high: int = ops.NUMBER_MAX) -> Kind:
+def number_text(low: int, high: int = ops.NUMBER_MAX) -> ValueKind:
     """The integers from `low` to `high`, written in digits."""
 
     def read(name: str, value: str) -> int:
@@ -152,7 +153,7 @@ def number_text(low: int, high: int = ops.NUMBER_MAX) -> Kind:
             return int(value)
         raise InvalidArgument(name, f"must be an integer from {low} to {high}")
 
-    return Kind(read, _schema_of(ops.Number("", low, high)))
+    return ValueKind(read, _schema_of(ops.Number("", low, high)))
 
 
 def _id_text(name: str, value: str) -> str:
@@ -172,10 +173,17 @@ def _flag_text(name: str, value: str) -> bool:
     raise InvalidArgument(name, "must be 1 or 0")
 
 
-ID_TEXT = Kind(_id_text, _schema_of(ops.SESSION_ID))
-FLAG_TEXT = Kind(_flag_text, {"type": "boolean"})
-STATE_TEXT = Kind(lambda _name, value: state_of(value.upper()), _schema_of(STATE))
-ANY_TEXT = Kind(lambda _name, value: value, {"type": "string"})
+ID_TEXT = ValueKind(_id_text, _schema_of(ops.SESSION_ID))
+FLAG_TEXT = ValueKind(_flag_text, {"type": "boolean"})
+STATE_TEXT = ValueKind(lambda _name, value: state_of(value.upper()), _schema_of(STATE))
+ANY_TEXT = ValueKind(lambda _name, value: value, {"type": "string"})
+
+CONSISTENCY_OF_READ = Argument(
+    checked(CONSISTENCY),
+    'A "linearizable" read holds every change that was finished before it. With "local" the node answers from its own '
+    "copy, which may be old, and needs no other node.",
+    default="linearizable",
+)
 
 
 # ---- parts of a path, which arrive as the caller has sent them, with their percent signs
@@ -204,6 +212,6 @@ def _audit_file(name: str, quoted: str) -> str:
     return file_name
 
 
-SESSION_ID_PART = Kind(_session_id, _schema_of(ops.SESSION_ID))
-OP_ID_PART = Kind(_op_id, _matching(OP_ID_FORM))
-AUDIT_FILE_PART = Kind(_audit_file, _matching(FILE_NAME))
+SESSION_ID_PART = ValueKind(_session_id, _schema_of(ops.SESSION_ID))
+OP_ID_PART = ValueKind(_op_id, _matching(OP_ID_FORM))
+AUDIT_FILE_PART = ValueKind(_audit_file, _matching(FILE_NAME))

@@ -23,7 +23,7 @@ from raftstore.config import ClusterConfig
 from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.members import ClusterMap, plain_settings
 from raftstore.routing import Placement
-from raftstore.session_ops import PROMISE_MS, PROMISED_FOR, SessionOps
+from raftstore.session_ops import CONSISTENCY, PROMISE_MS, PROMISED_FOR, SessionOps
 from raftstore.status import DrainProgress, Explanation, FailoverResult, GatewayStatus, Outcome, Ownership, Status
 from raftstore.store.audit.lines import Line
 from raftstore.store.converted import is_converted
@@ -59,7 +59,6 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 START_TIMEOUT_MS = 30_000
-CONSISTENCY = ops.Choice("consistency", ("linearizable", "local"))
 ASKED_BY = ops.Word("asked_by")
 STOPPED_BEFORE_ANSWER = Answer(False, Reason.NODE_STOPPING)  # what a caller gets if the node's loop ends first
 

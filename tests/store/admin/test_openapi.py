@@ -17,7 +17,7 @@ from raftstore.errors import ChangeUnknown, OutcomeUnknown, Rejected, Unavailabl
 from raftstore.local import LocalNode
 from raftstore.members import ClusterMap, Member, map_as_dict
 from raftstore.store.admin import components, openapi
-from raftstore.store.admin.schema import read_object
+from raftstore.store.admin.routes import read_object
 from raftstore.store.admin.server import REQUEST_HEAD_BYTES_MAX
 from raftstore.store.audit.layouts import LEVEL_2
 from raftstore.store.node.node import Node
@@ -257,14 +257,14 @@ def test_schemathesis_finds_no_answer_that_the_document_does_not_allow():
 
 
 PLANTED = """
-from raftstore.store.admin import session_routes
+from raftstore.store.admin.sessions import SessionHandlers
 from raftstore.store.node.node import Node
 from tests.store.admin.fuzz_api import main
 
 Node.explain = lambda node, session_id: {"session": None, "owner": 7}
 Node.cluster_map = lambda node: 1 / 0
-limit = session_routes.LIST.takes["limit"]
-session_routes.LIST.takes["limit"] = limit._replace(kind=limit.kind._replace(read=lambda name, value: 1))
+limit = SessionHandlers.list_sessions.takes["limit"]
+SessionHandlers.list_sessions.takes["limit"] = limit._replace(kind=limit.kind._replace(read=lambda name, value: 1))
 operations = ["--include-operation-id-regex", "^(explainSession|getMap|listSessions)$"]
 raise SystemExit(main(["--phases", "coverage", "--seed", "1"], [operations]))
 """

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
-from raftstore.store.admin import schema
+from raftstore.store.admin import routes
 from raftstore.testing.waiting import until
 from raftstore.types import Binding, OpId, Reason
 from tests.support.fake_node import FakeNode
@@ -314,7 +314,7 @@ def test_a_body_announced_as_too_long_is_not_read(tmp_path: Path, monkeypatch: p
 
 def test_a_body_that_does_not_come_is_not_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A caller that sends only half of its body gets 408."""
-    monkeypatch.setattr(schema, "BODY_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(routes, "BODY_TIMEOUT_S", 0.01)
     monkeypatch.setattr("raftstore.store.admin.server.SHUTDOWN_TIMEOUT_S", 0.01)
 
     async def main() -> None:
