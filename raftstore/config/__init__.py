@@ -3,6 +3,8 @@
 `ClusterConfig.load` returns its content as values that never change, with defaults filled in and paths made absolute. A
 file that cannot work is refused with one line that names the file, the line, the key, the problem and what to do. The
 check reads that file and no other. It opens no socket, no certificate and no data directory, so anybody can run it.
+
+`placement.py` computes from the nodes and weights of that file where a session belongs.
 """
 
 from raftstore.config.addresses import Address, ApiEndpoint
