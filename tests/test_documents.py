@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import runpy
 import shlex
+import tomllib
 from collections.abc import Iterator, Sized
 from contextlib import suppress
 from dataclasses import MISSING, fields, is_dataclass
@@ -90,11 +91,17 @@ def test_every_planted_defect_is_described() -> None:
     assert sorted(described) == sorted(MUTANTS)
 
 
-def test_the_overview_names_every_part() -> None:
-    """Whoever looks for something begins there."""
-    page = (ROOT / "docs" / "architecture.md").read_text()
-    parts = [path.name for path in (ROOT / "raftstore").iterdir() if path.name[0] != "_" and path.name != "py.typed"]
-    assert [name for name in parts if f"`raftstore/{name}" not in page] == []
+def test_the_map_shows_each_part_on_the_floor_that_the_import_contract_gives_it() -> None:
+    """Whoever looks for something begins there. So it also names nothing that is gone, and fits on one screen."""
+    section = (ROOT / "docs" / "architecture.md").read_text().partition("## Where things are")[2].partition("\n## ")[0]
+    assert len(section.splitlines()) <= 36
+    drawn = re.split(r"\n(?=\w)", section.partition("```text\n")[2].partition("```")[0])
+    floors = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"][0]["layers"]
+    for text, floor in zip(drawn, floors, strict=True):
+        paths = re.findall(r"\b[\w/]+(?:/|\.py)", text)
+        assert [path for path in paths if not (ROOT / "raftstore" / path).exists()] == []
+        parts = {name for name in floor.split() if not name.startswith((":", "_", "compat."))}
+        assert {re.split(r"[/.]", path)[0] for path in paths} == parts
 
 
 def test_the_code_names_only_files_that_exist() -> None:

@@ -12,6 +12,10 @@ vote twice, because its votes do not count.
 
 Two sets of seats that differ by one have no majorities without a common member. So the map changes by one seat at a
 time, and then no two leaders can both commit. `why_not_change` has all rules.
+
+The map also holds the public addresses of the nodes (`public_addresses.py`) and the revoked certificates
+(`revoked_names.py`). `raftstore/store/transport/revocations.py` has the file of those, and
+`raftstore/manage/certificates/revocation.py` the procedure.
 """
 
 from __future__ import annotations

@@ -13,5 +13,6 @@ Programs use it through `raftstore.Node`, and gateways through `gateway_api.py`.
 | `ownership/` | The state machine: states, transitions and audit events. |
 
 `codec.py` has the bytes of messages, and `formats.py` the versions of what is stored. `founding.py` begins a cluster
-with a state, and `converted.py` is what a node knows if that state was of data format 1.
+with a state, and `converted.py` is what a node knows if that state was of data format 1. `table_limits.py` bounds a
+change of the shared table, and `frozen_map.py` holds its entries.
 """

@@ -5,4 +5,7 @@ at the end of one. `lines.py` defines the lines, and `layouts.py` their columns.
 follow them. `search.py` finds the events and the owners of one session. `verify.py` checks the files of one node, and
 compares those of two. `agreement.py` tells which of several nodes agree. `heads.py` signs the end of a trail. Whoever
 keeps that elsewhere can prove later that nobody has rewritten the trail.
+
+`raftstore/store/admin/audit_files.py` serves the files, and `raftstore/manage/audit/` fetches them on an auditor's
+machine.
 """
