@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from raftstore.store.ownership import Machine, to_session
+from raftstore.store.ownership import StateMachine, to_session
 from raftstore.types import Session, Table
 
 _INSTANT = re.compile(r"\b(at|since)(?: instant)? (\d{7,})\b")
@@ -40,13 +40,15 @@ def entries_told(entries: Mapping[str, bytes | None]) -> dict[str, str | None]:
     return {name: None if value is None else value.decode() for name, value in sorted(entries.items())}
 
 
-def state_told(machine: Machine) -> dict[str, Any]:
+def state_told(machine: StateMachine) -> dict[str, Any]:
     """Return what a cluster knows of its sessions and its table."""
     sessions = [session_told(to_session(record)) for record in sorted(machine.sessions.values())]
     return {"sessions": sessions, "table": table_told(machine.table), "floor": machine.floor}
 
 
-def restore_told(saved: Machine, begun: Machine, saved_from: int | None, former: Iterable[str]) -> dict[str, Any]:
+def restore_told(
+    saved: StateMachine, begun: StateMachine, saved_from: int | None, former: Iterable[str]
+) -> dict[str, Any]:
     """Return the value of the event `restore`, which `checkers/eras.py` explains.
 
     `saved` is what was restored, and `begun` is the state in the data directory that was made of it.

@@ -27,7 +27,7 @@ from jepsen_like.told import restore_told
 from raftstore.manage.backup.recovery import CONFIRMATION
 from raftstore.manage.backup.saving import load_backup, stopped_node
 from raftstore.members import Member
-from raftstore.store.ownership import Machine
+from raftstore.store.ownership import StateMachine
 from raftstore.testing.waiting import WaitFailed, until
 
 BEGINS_WAIT_S = 45.0  # how long to wait for a restored cluster, which waits for the leases of the former one
@@ -123,7 +123,7 @@ def lose(cluster: Cluster, case: Restoration) -> None:
     cluster.lost_disks.discard(case.first)  # It gets the data that the new cluster begins with.
 
 
-def state_in(directory: Path) -> Machine:
+def state_in(directory: Path) -> StateMachine:
     """Return what a stopped node knows, whichever release it runs."""
     with patched(raftstore.manage.backup.saving, "LEVEL_MAX", NEW), stopped_node(directory) as found:
         return found.machine

@@ -11,7 +11,7 @@ from raftstore.gate import Gate
 from raftstore.gateway.client_table import ClientTable
 from raftstore.gateway.engine import Engine
 from raftstore.gateway.lifecycle import Lifecycle
-from raftstore.gateway.sessions import Sessions
+from raftstore.gateway.sessions import GatewaySessions
 from raftstore.store.node.takeover import Takeovers
 
 
@@ -62,7 +62,7 @@ GATEWAY_MUTANTS: dict[str, Mutant] = {
     "goodbye-with-an-open-gate": attribute(Lifecycle, "_shut_down", lambda _: _leaves_the_gate_open),
     "living-gateway-trusted": attribute(ClientTable, "all_have_released", lambda _: _trusts_the_living),
     "nobody-takes-over": attribute(Takeovers, "tick", lambda _: lambda self: None),
-    "refused-client-stays": attribute(Sessions, "pass_on", lambda _: _keeps),
+    "refused-client-stays": attribute(GatewaySessions, "pass_on", lambda _: _keeps),
     "served-under-two-names": attribute(ClientTable, "is_settled", lambda _: lambda self, session_id: True),
-    "start-overlaps-release": attribute(Sessions, "lock", lambda _: lambda self, session_id: asyncio.Lock()),
+    "start-overlaps-release": attribute(GatewaySessions, "lock", lambda _: lambda self, session_id: asyncio.Lock()),
 }

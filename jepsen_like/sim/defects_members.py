@@ -10,7 +10,7 @@ from raftstore.store.core import membership, replica
 from raftstore.store.core.core import Core
 from raftstore.store.core.membership import BUSY, Membership
 from raftstore.store.node import cluster_changes
-from raftstore.store.ownership.machine import Machine
+from raftstore.store.ownership.machine import StateMachine
 from raftstore.store.raft import election, reads, seams
 from raftstore.store.raft.journal import NEW_MAP
 from raftstore.store.raft.replication import quorum_value
@@ -183,7 +183,7 @@ MEMBER_MUTANTS: dict[str, Mutant] = {
     ),
     "read-lease-outlives-its-map": attribute(reads.Reads, "_use_map", _keeps_read_lease),
     "promise-by-a-former-map": attribute(election.Elections, "_promise_to_leader", _promises_as_at_start),
-    "removal-ends-the-lease": attribute(Machine, "_apply_map", _ends_leases),
+    "removal-ends-the-lease": attribute(StateMachine, "_apply_map", _ends_leases),
     "lease-by-other-terms": several(
         attribute(Core, "_use_settings", _notes_newest), attribute(replica.Replica, "holder_lease_ns", _by_newest_map)
     ),

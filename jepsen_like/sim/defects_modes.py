@@ -9,8 +9,8 @@ from typing import Any
 from jepsen_like.sim.defects import Mutant, attribute, several
 from raftstore.config.tables import BALANCED, FLOATING
 from raftstore.gateway.engine import Engine
-from raftstore.gateway.health import Health
-from raftstore.gateway.installed import Installed
+from raftstore.gateway.health import GatewayHealth
+from raftstore.gateway.installed import InstalledClients
 from raftstore.gateway.modes import balanced, floating
 from raftstore.gateway.modes.balanced import Balanced
 from raftstore.gateway.modes.floating import Announcement, Floating
@@ -117,7 +117,7 @@ async def _follows_no_hint(self: Any, senders: Any) -> None:
 
 _OF_FLOATING: dict[str, Mutant] = {
     "owner-insists-on-a-client": attribute(gateway_api, "Attachment", _is_never_certain),
-    "fetched-client-installed-twice": attribute(Installed, "note_takeover", _comes_anew),
+    "fetched-client-installed-twice": attribute(InstalledClients, "note_takeover", _comes_anew),
     "silence-is-unhealthy": attribute(FetchingMode, "reaches_all", lambda _: True),
     "drain-releases-at-once": attribute(Engine, "start", _lets_go_when_leaving),
     "clients-leave-with-the-address": attribute(Drain, "_let_follow_anchor", _pushes_all),
@@ -140,7 +140,7 @@ _OF_FLOATING: dict[str, Mutant] = {
 }
 _OF_BALANCED: dict[str, Mutant] = {
     "drain-pushes-at-once": attribute(Drain, "_await_fetches", lambda _: _waits_for_nobody),
-    "drained-gateway-stays-ready": attribute(Health, "why_not_serving", _overlooks_the_drain),
+    "drained-gateway-stays-ready": attribute(GatewayHealth, "why_not_serving", _overlooks_the_drain),
     "handshake-lets-packets-pass": attribute(Reconciler, "_fetch", _carries_at_once),
     "hint-is-a-proof": attribute(Balanced, "_call", lambda _: _takes_hint_for_proof),
     "proof-used-again": attribute(Balanced, "install_with", lambda _: lambda self, session_id: None),

@@ -14,7 +14,7 @@ from raftstore.store.core.replica import Replica
 from raftstore.store.ownership import batches, nodes, transitions
 from raftstore.store.ownership import machine as machines
 from raftstore.store.ownership import sweep as sweeps
-from raftstore.store.ownership.machine import Machine
+from raftstore.store.ownership.machine import StateMachine
 from raftstore.store.ownership.nodes import change_table
 from raftstore.store.ownership.records import ATTACHED, FROZEN, RECOVERING, TERMINATED, Remembered, is_lost
 from raftstore.store.ownership.sweep import FREEZE_TIMEOUT, _sweep_one, overdue
@@ -50,14 +50,14 @@ def _any_version(authority: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _no_deadline(original: Any) -> Any:
-    def apply_op(self: Machine, step: Any, node: Any, op: Any) -> Any:
+    def apply_op(self: StateMachine, step: Any, node: Any, op: Any) -> Any:
         return original(self, step, node, [op[0], op[1], ops.NUMBER_MAX, *op[3:]])
 
     return apply_op
 
 
 def _forgets_results(original: Any) -> Any:
-    def apply_op(self: Machine, step: Any, node: Any, op: Any) -> Any:
+    def apply_op(self: StateMachine, step: Any, node: Any, op: Any) -> Any:
         result = original(self, step, node, op)
         self.remembered[node.node_id] = Remembered()
         return result
@@ -66,7 +66,7 @@ def _forgets_results(original: Any) -> Any:
 
 
 def _former_is_current(original: Any) -> Any:
-    def newcomer(self: Machine, step: Any, node: Any, low_seq: int, op: Any) -> Any:
+    def newcomer(self: StateMachine, step: Any, node: Any, low_seq: int, op: Any) -> Any:
         if node is not None and op[0] != ops.join.number:
             return self._apply_op(step, node, op)
         return original(self, step, node, low_seq, op)
@@ -187,10 +187,10 @@ OWNERSHIP_MUTANTS: dict[str, Mutant] = {
         ops.failover.number, authority=_any_version(transitions.TABLE[ops.failover.number].authority)
     ),
     "reattach-without-version": _row(ops.reattach.number, authority=_any_version(_reattach_row.authority)),
-    "deadline-not-checked": attribute(Machine, "_apply_op", _no_deadline),
-    "op-id-not-remembered": attribute(Machine, "_apply_op", _forgets_results),
+    "deadline-not-checked": attribute(StateMachine, "_apply_op", _no_deadline),
+    "op-id-not-remembered": attribute(StateMachine, "_apply_op", _forgets_results),
     "old-incarnation-accepted": several(
-        attribute(Machine, "_newcomer", _former_is_current),
+        attribute(StateMachine, "_newcomer", _former_is_current),
         attribute(leader, "is_well_formed_group", _any_sender),
         attribute(Replica, "apply", answers_of_former_processes),
     ),
@@ -204,7 +204,7 @@ OWNERSHIP_MUTANTS: dict[str, Mutant] = {
         lambda: patched(transitions, "has_stopped", lambda *_: True),
         lambda: patched(sweeps, "has_stopped", lambda *_: True),
     ),
-    "resume-ends-the-wait": attribute(Machine, "_resume_clock", _resume_as_if_counted),
+    "resume-ends-the-wait": attribute(StateMachine, "_resume_clock", _resume_as_if_counted),
     "floor-not-raised": attribute(machines.Step, "forget", _floor_stays),
     "table-without-version": lambda: replaced(machines.HANDLERS, ops.change_table.number, _any_table_version),
     "bulk-change-cut-short": lambda: replaced(machines.HANDLERS, ops.change_table_in_bulk.number, _bulk_cut_short),

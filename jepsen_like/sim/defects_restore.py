@@ -8,7 +8,7 @@ from jepsen_like.sim import faults_restore
 from jepsen_like.sim.defects import Mutant, attribute, several
 from raftstore.manage.backup import recovery
 from raftstore.store.ownership import nodes
-from raftstore.store.ownership.machine import Machine
+from raftstore.store.ownership.machine import StateMachine
 from raftstore.store.raft.hardened import HardenedSyncObj
 from raftstore.store.transport import hello
 
@@ -16,8 +16,8 @@ from raftstore.store.transport import hello
 def _no_former_leases(original: Any) -> Any:
     """Nodes of the restored cluster may own sessions at once, although former owners may still act."""
 
-    def begin_again(former: Machine, cluster_map: Any, **more: Any) -> Machine:
-        machine: Machine = original(former, cluster_map, **more)
+    def begin_again(former: StateMachine, cluster_map: Any, **more: Any) -> StateMachine:
+        machine: StateMachine = original(former, cluster_map, **more)
         for node_id, node in machine.nodes.items():
             machine.nodes[node_id] = node._replace(lease_until_ms=0)
         return machine
@@ -28,7 +28,7 @@ def _no_former_leases(original: Any) -> Any:
 def _goes_on_counting(original: Any) -> Any:
     """Epochs and versions go on from the greatest one that was saved."""
 
-    def begin_again(former: Machine, cluster_map: Any, *, wall_ms: int, **more: Any) -> Machine:
+    def begin_again(former: StateMachine, cluster_map: Any, *, wall_ms: int, **more: Any) -> StateMachine:
         return original(former, cluster_map, wall_ms=0, **more)  # type: ignore[no-any-return]
 
     return begin_again

@@ -11,7 +11,7 @@ from raftstore.errors import CorruptionError
 from raftstore.store.audit import ending
 from raftstore.store.audit.files import AuditFiles
 from raftstore.store.node.persistence import Persistence
-from raftstore.store.ownership import Machine
+from raftstore.store.ownership import StateMachine
 from raftstore.store.storage import wal, wal_reading
 from raftstore.store.storage.snapshot import SnapshotDirectory, SnapshotWriter
 from raftstore.store.storage.store import Store
@@ -99,11 +99,11 @@ def _name_is_enough(original: Any) -> Any:
 def _empty_where_damaged(original: Any) -> Any:
     """If a snapshot cannot be read, the node starts with an empty machine."""
 
-    def restore(self: Any, snapshot: Any) -> Machine:
+    def restore(self: Any, snapshot: Any) -> StateMachine:
         try:
             return original(self, snapshot)  # type: ignore[no-any-return]
         except CorruptionError:
-            return Machine()
+            return StateMachine()
 
     return restore
 

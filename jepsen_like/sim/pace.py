@@ -1,8 +1,8 @@
 """Checks that cluster time never passes faster than real time, because no lease could be relied on then.
 
 The wait for the owner of an ended session counts cluster time without what resume batches add to it
-(`Machine.jumped_ms`). So from one entry to any later one, no more of this time may pass than between the two moments in
-which their leaders made them, plus the allowed drift.
+(`StateMachine.jumped_ms`). So from one entry to any later one, no more of this time may pass than between the two
+moments in which their leaders made them, plus the allowed drift.
 """
 
 from __future__ import annotations

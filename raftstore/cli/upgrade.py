@@ -11,7 +11,7 @@ from raftstore.cli.output import show
 from raftstore.cli.target import Target, common_options, node_option, output_option
 from raftstore.config import ClusterConfig
 from raftstore.manage import upgrade as upgrading
-from raftstore.manage.upgrade import LogEnd, LogEndsMissing, Outcome
+from raftstore.manage.upgrade import LogEnd, LogEndsMissing, UpgradeOutcome
 from raftstore.manage.upgrade.exchange import KEPT
 
 
@@ -51,7 +51,7 @@ def upgrade(target: Target, log_ends: tuple[str, ...]) -> None:
     show(target.output, {"nodes": [_as_dict(outcome) for outcome in outcomes]}, *lines)
 
 
-def _as_dict(outcome: Outcome) -> dict[str, object]:
+def _as_dict(outcome: UpgradeOutcome) -> dict[str, object]:
     conversion = outcome.conversion
     return {
         "node": outcome.node_id,
@@ -61,7 +61,7 @@ def _as_dict(outcome: Outcome) -> dict[str, object]:
     }
 
 
-def _about(config: ClusterConfig, outcome: Outcome) -> Iterator[str]:
+def _about(config: ClusterConfig, outcome: UpgradeOutcome) -> Iterator[str]:
     node = config.node(outcome.node_id)
     conversion = outcome.conversion
     if conversion is None:

@@ -15,7 +15,7 @@ from raftstore.doctor.clock import check_clock
 from raftstore.doctor.deadline import run_within
 from raftstore.doctor.disk import check_disk
 from raftstore.doctor.gateway import hook_jobs, wireguard_jobs
-from raftstore.doctor.names import Names, check_names, listens_at, reached_at
+from raftstore.doctor.names import ResolvedNames, check_names, listens_at, reached_at
 from raftstore.doctor.own_nodes import find_own_nodes
 from raftstore.doctor.ports import Port, check_port, probing_context
 from raftstore.doctor.report import AS_ROOT, Check, Job, Report, Verdict
@@ -44,7 +44,7 @@ def examine(
     """
     end_s = time.monotonic() + timeout_s
     own: tuple[NodeConfig, ...] = () if node_id is None else (config.node(node_id),)
-    names = Names(config, timeout_s * NAMES_SHARE)
+    names = ResolvedNames(config, timeout_s * NAMES_SHARE)
     checks: list[Check] = []
     if not own:
         own, how_found = find_own_nodes(config, names)
@@ -74,7 +74,9 @@ def _gateway_jobs(
         yield from hook_jobs(gated_devices)
 
 
-def _ports(config: ClusterConfig, own: Sequence[NodeConfig], names: Names, *, needs_others: bool) -> Iterator[Port]:
+def _ports(
+    config: ClusterConfig, own: Sequence[NodeConfig], names: ResolvedNames, *, needs_others: bool
+) -> Iterator[Port]:
     """Return the ports that can be probed. For the others, the check of their address says why not."""
     for node in config.nodes:
         if node in own:

@@ -14,7 +14,7 @@ from raftstore.store.transport.sockets import Resolved, in_words, look_up
 NAME = "address"
 
 
-class Names:
+class ResolvedNames:
     """The IP addresses of all nodes, as this machine's resolver tells them within `timeout_s` seconds."""
 
     def __init__(self, config: ClusterConfig, timeout_s: float) -> None:
@@ -58,7 +58,7 @@ def reached_at(config: ClusterConfig, node: NodeConfig) -> dict[str, Address]:
 
 
 def check_names(
-    config: ClusterConfig, own: Sequence[NodeConfig], names: Names, *, needs_others: bool = True
+    config: ClusterConfig, own: Sequence[NodeConfig], names: ResolvedNames, *, needs_others: bool = True
 ) -> Iterator[Check]:
     """Check that this machine has the addresses of its own nodes, and that the names of the others lead elsewhere."""
     for node in config.nodes:
@@ -75,7 +75,7 @@ def check_names(
                 yield _own(what, key, address, names)
 
 
-def _loopback(config: ClusterConfig, what: str, address: Address, names: Names) -> Check:
+def _loopback(config: ClusterConfig, what: str, address: Address, names: ResolvedNames) -> Check:
     """A cluster on one machine works all the same. It has one host, whereas each of several machines has its own."""
     is_one_machine = len({node.peer.host for node in config.nodes}) == 1
     hosts = own_address.hosts_in_words(names.resolved(address))
@@ -84,7 +84,7 @@ def _loopback(config: ClusterConfig, what: str, address: Address, names: Names) 
     return Check(NAME, Verdict.WARNING if is_one_machine else Verdict.PROBLEM, detail, remedy)
 
 
-def _own(what: str, key: str, address: Address, names: Names) -> Check:
+def _own(what: str, key: str, address: Address, names: ResolvedNames) -> Check:
     if names.local(address):
         return Check(NAME, Verdict.OK, f"{what} is on this machine")
     hosts = own_address.hosts_in_words(names.resolved(address))

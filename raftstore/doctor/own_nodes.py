@@ -6,14 +6,14 @@ import os
 import socket
 
 from raftstore.config import ClusterConfig, NodeConfig
-from raftstore.doctor.names import Names
+from raftstore.doctor.names import ResolvedNames
 from raftstore.doctor.report import Check, Verdict
 from raftstore.store.transport.own_address import is_wildcard
 
 NAME = "node"
 
 
-def find_own_nodes(config: ClusterConfig, names: Names) -> tuple[tuple[NodeConfig, ...], Check]:
+def find_own_nodes(config: ClusterConfig, names: ResolvedNames) -> tuple[tuple[NodeConfig, ...], Check]:
     """Return the nodes of this machine, and a check that says how they were found. A test cluster has all on one.
 
     The address is the best sign. It may be missing, which is what somebody wants to find out, so weaker signs follow.
@@ -31,7 +31,7 @@ def find_own_nodes(config: ClusterConfig, names: Names) -> tuple[tuple[NodeConfi
     return (), Check(NAME, Verdict.PROBLEM, detail, "Say with --node which node belongs here.")
 
 
-def _has_bind(node: NodeConfig, names: Names) -> bool:
+def _has_bind(node: NodeConfig, names: ResolvedNames) -> bool:
     """Every machine has the wildcard and loopback addresses, so these tell nothing."""
     return not is_wildcard(node.bind) and not node.bind.is_loopback() and bool(names.local(node.bind))
 

@@ -27,7 +27,7 @@ class Action(Enum):
     RENEW = auto()
 
 
-class Step(NamedTuple):
+class NextAction(NamedTuple):
     """An action with what it needs beside the session."""
 
     action: Action
@@ -80,37 +80,37 @@ def may_stay(
     return session.owner == node_id and session.state in (SessionState.ATTACHED, SessionState.RECOVERING)
 
 
-def next_step(facts: Facts) -> Step | None:
+def next_step(facts: Facts) -> NextAction | None:
     """Return what to do for this client now, or None if all is well or somebody else has to act."""
     session = facts.session
     if facts.must_leave:
-        return Step(Action.RELEASE)
+        return NextAction(Action.RELEASE)
     if session is None or session.state is SessionState.TERMINATED:
         is_our_turn = facts.entry is not None and facts.creator == facts.node_id
-        return Step(Action.CREATE, facts.left_at) if is_our_turn else None
+        return NextAction(Action.CREATE, facts.left_at) if is_our_turn else None
     if session.owner != facts.node_id:
         if facts.fetch_with is None or session.state is SessionState.FROZEN:  # A move that is under way ends first.
             return None
-        return Step(Action.FETCH, facts.fetch_with)
+        return NextAction(Action.FETCH, facts.fetch_with)
     if facts.is_being_given_up:
         return None
     if facts.entry is None:
-        return Step(Action.TERMINATE)
+        return NextAction(Action.TERMINATE)
     last = session.last_binding or NOWHERE
     if session.state is SessionState.FROZEN:
-        return Step(Action.RESUME, last) if session.target == facts.node_id else None
+        return NextAction(Action.RESUME, last) if session.target == facts.node_id else None
     if not facts.is_owned:
-        return Step(Action.BIND_AGAIN, last)
+        return NextAction(Action.BIND_AGAIN, last)
     if facts.refuge is not None:
-        return Step(Action.MIGRATE, to=facts.refuge)
+        return NextAction(Action.MIGRATE, to=facts.refuge)
     if facts.installed is None and facts.may_install:
-        return Step(Action.INSTALL)
+        return NextAction(Action.INSTALL)
     # The session of a client that has to wait is renewed too, because its binding tells where to find the client.
     binding = last if facts.installed is None else _present_binding(facts.installed, last, facts.now_ns)
     if binding != last:
-        return Step(Action.RECORD_ENDPOINT, binding)
+        return NextAction(Action.RECORD_ENDPOINT, binding)
     if session.expires_at_ms < facts.renew_before_ms:
-        return Step(Action.RENEW)
+        return NextAction(Action.RENEW)
     return None
 
 

@@ -11,12 +11,12 @@ from collections.abc import Callable, Mapping
 from raftstore.gateway.client_table import ClientTable
 from raftstore.gateway.deadline import GateChoice, GateDeadline, Look
 from raftstore.gateway.health import DATA_PATH, DataPathHealth
-from raftstore.gateway.installed import DataPath, Installed
+from raftstore.gateway.installed import DataPath, InstalledClients
 from raftstore.gateway.lifecycle import Lifecycle
 from raftstore.gateway.loops import COMPARE_S, GUARD_S, Loops
 from raftstore.gateway.modes.mode import ModeContext, ModeMaker
 from raftstore.gateway.reconciler import Reconciler
-from raftstore.gateway.sessions import Sessions
+from raftstore.gateway.sessions import GatewaySessions
 from raftstore.status import ClientStatus, GatewayStatus
 from raftstore.store.gateway_api import GatewayApi, Node
 from raftstore.system.clock import SystemClock
@@ -40,12 +40,12 @@ class Engine:
         self.data_path = data_path
         self.store = store = GatewayApi(node)
         self.loops = loops = Loops(node.node_id)
-        self.sessions = sessions = Sessions(store)
+        self.sessions = sessions = GatewaySessions(store)
         self.deadline = deadline = GateDeadline(store, open_gate)
         self.lifecycle = lifecycle = Lifecycle(store, loops, deadline, empty=self._release_all, close=self._close)
         self.mode = mode = make_mode(self._mode_context())
         self.table = ClientTable(store, mode.own_entries)
-        self.installed = Installed(node, data_path, mode, sessions, lifecycle)
+        self.installed = InstalledClients(node, data_path, mode, sessions, lifecycle)
         self.health = DataPathHealth(store, data_path, mode, loops, deadline, lifecycle)
         self.reconciler = Reconciler(
             store, data_path, mode, loops, sessions, deadline, lifecycle, self.table, self.installed, self.health
@@ -183,7 +183,7 @@ class Engine:
     def _with_other_entry(self) -> list[str]:
         """Return the installed clients that have not come by their present entries.
 
-        If there were none, there can be one only after a change of the table or of `Installed.revision`.
+        If there were none, there can be one only after a change of the table or of `InstalledClients.revision`.
         """
         entries = self.table.entries
         if entries is self._matched_entries and self.installed.revision == self._matched_revision:

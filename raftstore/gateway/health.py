@@ -25,7 +25,7 @@ DATA_PATH = "the data path"  # what the reconciling of all clients is called in 
 log = logging.getLogger("raftstore.gateway")
 
 
-class Health(ABC):
+class GatewayHealth(ABC):
     """What both kinds of gateway tell the other nodes and their operators. Each kind has its own checks."""
 
     def __init__(self, store: GatewayApi, loops: Loops, deadline: GateDeadline, lifecycle: Lifecycle) -> None:
@@ -64,7 +64,7 @@ class Health(ABC):
         return None
 
 
-class DataPathHealth(Health):
+class DataPathHealth(GatewayHealth):
     """The health of a `Gateway`, judged by its data path, its disk and the answers of its clients."""
 
     def __init__(

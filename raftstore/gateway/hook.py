@@ -40,11 +40,11 @@ from typing import Any, NamedTuple
 from raftstore.errors import RaftstoreError
 from raftstore.gate import Gate
 from raftstore.gateway.deadline import GateDeadline, Look
-from raftstore.gateway.health import Health
+from raftstore.gateway.health import GatewayHealth
 from raftstore.gateway.hook_program import HookError, HookProgram
 from raftstore.gateway.lifecycle import Lifecycle
 from raftstore.gateway.loops import COMPARE_S, GUARD_S, Loops
-from raftstore.gateway.sessions import Sessions
+from raftstore.gateway.sessions import GatewaySessions
 from raftstore.status import GatewayStatus
 from raftstore.store.gateway_api import LEASE_LAPSED, GatewayApi, Node, take_up
 from raftstore.types import Session, SessionState
@@ -69,7 +69,7 @@ class GatedPlace(NamedTuple):
     protocol: str = "udp"
 
 
-class HookHealth(Health):
+class HookHealth(GatewayHealth):
     """The health of a hook. It cannot ask its VPN, so it judges by its devices and its disk."""
 
     def why_data_path_fails(self) -> str | None:
@@ -91,7 +91,7 @@ class Hook:
         self.node = node
         self._store = store = GatewayApi(node)
         self._loops = Loops(node.node_id)
-        self._sessions = Sessions(store)
+        self._sessions = GatewaySessions(store)
         self._deadline = GateDeadline(store, open_gate if places else None)
         self._lifecycle = Lifecycle(store, self._loops, self._deadline, empty=self._reset, close=self.close)
         self._health = HookHealth(store, self._loops, self._deadline, self._lifecycle)

@@ -14,7 +14,7 @@ from typing import Protocol
 
 from raftstore.gateway.lifecycle import Lifecycle
 from raftstore.gateway.modes.mode import Mode
-from raftstore.gateway.sessions import Sessions
+from raftstore.gateway.sessions import GatewaySessions
 from raftstore.gateway_names import ASLEEP, DIALLED, NOWHERE
 from raftstore.status import ClientStatus
 from raftstore.store.gateway_api import Node
@@ -76,10 +76,12 @@ class InstalledClient:
         return is_alike and remote == self.remote
 
 
-class Installed:
+class InstalledClients:
     """The clients in one data path. The sessions that the mode has of its own count as clients, and go to the mode."""
 
-    def __init__(self, node: Node, data_path: DataPath, mode: Mode, sessions: Sessions, lifecycle: Lifecycle) -> None:
+    def __init__(
+        self, node: Node, data_path: DataPath, mode: Mode, sessions: GatewaySessions, lifecycle: Lifecycle
+    ) -> None:
         self.data_path = data_path
         self._node = node
         self._sessions = sessions

@@ -34,13 +34,13 @@ from typing import Any
 from raftstore.errors import RaftstoreError
 from raftstore.gateway.client_table import ClientTable
 from raftstore.gateway.deadline import GateDeadline
-from raftstore.gateway.decision import Action, Facts, Step, is_at_rest, may_stay, next_step
+from raftstore.gateway.decision import Action, Facts, NextAction, is_at_rest, may_stay, next_step
 from raftstore.gateway.health import DATA_PATH, DataPathHealth
-from raftstore.gateway.installed import DataPath, Installed
+from raftstore.gateway.installed import DataPath, InstalledClients
 from raftstore.gateway.lifecycle import Lifecycle
 from raftstore.gateway.loops import COMPARE_S, GUARD_S, Loops, log
 from raftstore.gateway.modes.mode import Mode
-from raftstore.gateway.sessions import Sessions
+from raftstore.gateway.sessions import GatewaySessions
 from raftstore.routing import Placement
 from raftstore.store.gateway_api import HAND_OVERS_MAX, RELEASE_MAX_S, GatewayApi, take_up
 from raftstore.system.clock import SystemClock
@@ -65,11 +65,11 @@ class Reconciler:
         data_path: DataPath,
         mode: Mode,
         loops: Loops,
-        sessions: Sessions,
+        sessions: GatewaySessions,
         deadline: GateDeadline,
         lifecycle: Lifecycle,
         table: ClientTable,
-        installed: Installed,
+        installed: InstalledClients,
         health: DataPathHealth,
     ) -> None:
         self._store = store
@@ -191,7 +191,7 @@ class Reconciler:
         """Return how many rounds a sweep may take. Several must fit into the time in which a session is renewed."""
         return int(self._sessions.renew_margin_ms / 1_000 / COMPARE_S) // 4
 
-    def _next_step(self, facts: Facts, session_id: str) -> Step | None:
+    def _next_step(self, facts: Facts, session_id: str) -> NextAction | None:
         """Return the next step for a client. Without one, later rounds leave it out if it is at rest."""
         step = next_step(facts)
         if step is None and is_at_rest(facts):
@@ -305,7 +305,7 @@ class Reconciler:
                 return
             await self._take(step, session_id, facts)
 
-    async def _take(self, step: Step, session_id: str, facts: Facts) -> None:
+    async def _take(self, step: NextAction, session_id: str, facts: Facts) -> None:
         session = facts.session
         if step.action is Action.RELEASE:
             await self._installed.release(session_id)
@@ -328,7 +328,7 @@ class Reconciler:
             if step is not None and step.action is Action.FETCH:
                 await self._store.fetch(session_id, step.binding)
 
-    async def _change(self, session: Session, step: Step) -> None:
+    async def _change(self, session: Session, step: NextAction) -> None:
         """Take a step that changes a session of this node."""
         node = self._store.upkeep
         session_id = session.session_id

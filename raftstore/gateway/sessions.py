@@ -15,7 +15,7 @@ from raftstore.types import Session
 REFUSED_BY = "refused-by"  # begins the binding of a client that could not be served by the gateways named after it
 
 
-class Sessions:
+class GatewaySessions:
     """The sessions of one gateway's node."""
 
     def __init__(self, store: GatewayApi) -> None:

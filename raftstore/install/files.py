@@ -13,7 +13,7 @@ from typing import NamedTuple
 from raftstore.config import ClusterConfig
 from raftstore.install.machine import InstallError, Machine
 from raftstore.install.places import file_places
-from raftstore.install.record import Record
+from raftstore.install.record import InstallRecord
 from raftstore.manage.bundles.file_format import (
     ARCHIVE_BYTES_MAX,
     AUTHORITY,
@@ -25,7 +25,7 @@ from raftstore.manage.bundles.file_format import (
 )
 from raftstore.store.transport.revocations import REVOKED_BYTES_MAX, with_lines
 from raftstore.system.atomic_files import write_atomically
-from raftstore.system.steps import Step
+from raftstore.system.steps import PlannedStep
 from raftstore.system.text_files import decode, read_bytes
 from raftstore.wireguard.clients.keys import read_key
 
@@ -33,7 +33,7 @@ PUBLIC = 0o644  # The scripts of a VPN may run as another user, and need these f
 PRIVATE = 0o600
 
 
-class File(NamedTuple):
+class WantedFile(NamedTuple):
     """What a file should be."""
 
     path: Path
@@ -64,51 +64,51 @@ def make_directory(path: Path, mode: int = 0o755) -> None:
         path.chmod(mode)
 
 
-def steps_for(file: File, machine: Machine) -> Iterator[Step]:
+def steps_for(file: WantedFile, machine: Machine) -> Iterator[PlannedStep]:
     """Yield what it takes to make a file what it should be. A stricter mode is the operator's choice, and stays."""
     path = file.path
     try:
         present = content_of(path)
     except PermissionError:
-        yield Step(f"write {path}, unless it is the same (only root can tell)", file.write)
+        yield PlannedStep(f"write {path}, unless it is the same (only root can tell)", file.write)
         return
     if present is None:
-        yield Step(f"write {path}", file.write)
+        yield PlannedStep(f"write {path}", file.write)
     elif present != file.data:
         if path.is_symlink():
             raise InstallError(f"{path} is a link, so something else looks after it. Remove it, or update its target.")
-        yield Step(f"replace {path}", file.write)
+        yield PlannedStep(f"replace {path}", file.write)
     elif not path.is_symlink():
         about = path.stat()
         if about.st_uid != machine.owner or stat.S_IMODE(about.st_mode) & ~file.mode:
-            yield Step(f"give {path} to root, with the mode {file.mode:o}", file.write)
+            yield PlannedStep(f"give {path} to root, with the mode {file.mode:o}", file.write)
 
 
-def directory_steps(directories: list[Path]) -> Iterator[Step]:
+def directory_steps(directories: list[Path]) -> Iterator[PlannedStep]:
     """Yield the steps that make the missing ones. The sandbox can open only what exists."""
     for path in directories:
         if not os.path.exists(path):
-            yield Step(f"make the directory {path}", partial(make_directory, path, 0o700))
+            yield PlannedStep(f"make the directory {path}", partial(make_directory, path, 0o700))
 
 
-def credentials(bundle: Bundle, config: ClusterConfig, former_key: Path | None) -> Iterator[File]:
+def credentials(bundle: Bundle, config: ClusterConfig, former_key: Path | None) -> Iterator[WantedFile]:
     """Yield the authority, the certificate and the key. A running node needs the new authority first.
 
     `former_key` is where the machine's cluster.conf has the node's key. No other file is replaced by a key.
     """
     node = config.node(bundle.node_id)
     files = bundle.files
-    yield File(config.ca_path, files[AUTHORITY])
+    yield WantedFile(config.ca_path, files[AUTHORITY])
     if node.cert == node.key:
-        yield File(node.key, files[CERTIFICATE] + files[KEY], PRIVATE)
+        yield WantedFile(node.key, files[CERTIFICATE] + files[KEY], PRIVATE)
         return
     if not (node.key == former_key and node.cert.exists()) and content_of(node.key) not in (None, files[KEY]):
         raise InstallError(f"{node.key} exists, and nothing shows that it is the key of {node.id}. Move it away.")
-    yield File(node.cert, files[CERTIFICATE])
-    yield File(node.key, files[KEY], PRIVATE)
+    yield WantedFile(node.cert, files[CERTIFICATE])
+    yield WantedFile(node.key, files[KEY], PRIVATE)
 
 
-def revoked_file(bundle: Bundle, config: ClusterConfig) -> File | None:
+def revoked_file(bundle: Bundle, config: ClusterConfig) -> WantedFile | None:
     """Return the machine's list with the lines that only the bundle has, or None if neither has a list."""
     path = file_places(config, config.node(bundle.node_id))[REVOKED]
     present = content_of(path)
@@ -116,14 +116,14 @@ def revoked_file(bundle: Bundle, config: ClusterConfig) -> File | None:
     known = set(with_lines(config.ca_path, []).decode().splitlines()) if brought else set()
     missing = [line for line in brought if line.strip() and line not in known]
     if not missing:
-        return None if present is None else File(path, present)
+        return None if present is None else WantedFile(path, present)
     merged = with_lines(config.ca_path, missing)
     if len(merged) > REVOKED_BYTES_MAX:
         raise InstallError(f"{path} would have more than {REVOKED_BYTES_MAX:,} bytes. Delete the lines that are old.")
-    return File(path, merged)
+    return WantedFile(path, merged)
 
 
-def server_key_file(bundle: Bundle, config: ClusterConfig, record: Record) -> File | None:
+def server_key_file(bundle: Bundle, config: ClusterConfig, record: InstallRecord) -> WantedFile | None:
     """Return the gateways' key, or None if the node needs none. A key that no bundle has brought is never replaced."""
     path = file_places(config, config.node(bundle.node_id)).get(SERVER_KEY)
     brought = bundle.files.get(SERVER_KEY)
@@ -134,5 +134,5 @@ def server_key_file(bundle: Bundle, config: ClusterConfig, record: Record) -> Fi
         if present is not None and not record.has_brought(SERVER_KEY, present):
             if read_key(path) != brought.decode().strip():
                 raise InstallError(f"{path} is another key than the bundle's. If no client needs it, move it away.")
-            return File(path, present, PRIVATE)
-    return File(path, brought, PRIVATE)
+            return WantedFile(path, present, PRIVATE)
+    return WantedFile(path, brought, PRIVATE)

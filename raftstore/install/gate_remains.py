@@ -24,7 +24,7 @@ from raftstore.gate import FOR_GOOD, Gate
 from raftstore.install.machine import locked
 from raftstore.system import error_texts
 from raftstore.system.programs import run, which
-from raftstore.system.steps import Step
+from raftstore.system.steps import PlannedStep
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.inspection import is_port_in_use
 
@@ -69,7 +69,7 @@ class GateRemains:
                     return f"a program still listens at {protocol.upper()} port {port}"
         return None
 
-    def steps(self) -> Iterator[Step]:
+    def steps(self) -> Iterator[PlannedStep]:
         """Yield the steps that remove the gate. Take them only if `why_needed` has found nothing."""
         for device in _devices():
             ours, count = self._filters(device)
@@ -78,9 +78,11 @@ class GateRemains:
                 lines = [f"filter del {place} bpf" for place in places]
                 if len(ours) == count:  # Nobody else has a use for the qdisc, which takes its filters along.
                     lines = [f"qdisc del dev {device} clsact"]
-                yield Step(f"remove the gate from {device}", partial(run, "tc", "-batch", "-", text="\n".join(lines)))
+                yield PlannedStep(
+                    f"remove the gate from {device}", partial(run, "tc", "-batch", "-", text="\n".join(lines))
+                )
         if pins := self._pins():
-            yield Step(f"remove {self._pin}", partial(_unpin, pins))
+            yield PlannedStep(f"remove {self._pin}", partial(_unpin, pins))
 
     def _filters(self, device: str) -> tuple[list[_Filter], int]:
         """Return our filters on a device, and how many it has in all."""

@@ -13,9 +13,9 @@ from raftstore.config import ClusterConfig
 from raftstore.doctor import Report, Verdict
 from raftstore.errors import ConfigError, RaftstoreError
 from raftstore.install import files, occupant, places, unit
-from raftstore.install.files import File, content_of, steps_for
+from raftstore.install.files import WantedFile, content_of, steps_for
 from raftstore.install.machine import InstallError, Machine, no_node_running
-from raftstore.install.record import Record, checksum, read_record, record_path
+from raftstore.install.record import InstallRecord, checksum, read_record, record_path
 from raftstore.install.service import Service
 from raftstore.install.staging import config_in, examine_staged, staged
 from raftstore.manage.bundles.file_format import CONFIG, REVOKED, SERVER_KEY, Bundle
@@ -25,7 +25,7 @@ from raftstore.manage.views import Unanswered
 from raftstore.members import WITNESS
 from raftstore.service.options import RunOptions
 from raftstore.status import Status
-from raftstore.system.steps import Step, take_steps
+from raftstore.system.steps import PlannedStep, take_steps
 from raftstore.wireguard.kernel.sysctls import present_sysctls
 
 _OF_THE_BUNDLE = ("certificate", "key")  # the checks whose problems would also harm a node that runs
@@ -99,7 +99,7 @@ class _Plan:
         present = None if self._present_text is None else ClusterConfig.load(machine.config_path)
         record = read_record(machine)
         occupant.check_names(bundle, machine, record, present)
-        self._former = record or Record(bundle.cluster, bundle.node_id)
+        self._former = record or InstallRecord(bundle.cluster, bundle.node_id)
         self._options = self._former.options if options is None else options
         self._allowed = sorted({*self._former.allowed, *(str(path.absolute()) for path in allowed)})
         self._check_paths(brought, present)
@@ -142,13 +142,13 @@ class _Plan:
             )
 
     # --- files
-    def file_steps(self) -> Iterator[Step]:
+    def file_steps(self) -> Iterator[PlannedStep]:
         """Yield the steps for all files. Raises InstallError if one is in the way."""
         bundle, config, machine = self._bundle, self._config, self._machine
         writable = places.directories_outside(config, self._node, machine)
         unit_file = self._unit_file(writable)
         server_key = files.server_key_file(bundle, config, self._former)
-        config_file = File(machine.config_path, self._kept_config() or bundle.files[CONFIG])
+        config_file = WantedFile(machine.config_path, self._kept_config() or bundle.files[CONFIG])
         read_at_start = list(filter(None, (server_key, config_file, unit_file)))
         read_at_any_time = filter(
             None, (files.revoked_file(bundle, config), *files.credentials(bundle, config, self._former_key))
@@ -163,14 +163,14 @@ class _Plan:
         yield from files.directory_steps(writable)
         yield from changes
         if both != record.checksums:
-            yield Step(f"note in {record_path(machine)} that all is written", self._record_file(record).write)
+            yield PlannedStep(f"note in {record_path(machine)} that all is written", self._record_file(record).write)
         if _is_changed(unit_file) or self._state.needs_reload:
-            yield Step("let systemd read its units again", self._service.reload)
+            yield PlannedStep("let systemd read its units again", self._service.reload)
 
     def _kept_config(self) -> bytes | None:
         return self._present_text if self._is_config_edited() else None
 
-    def _offer_config(self) -> Iterator[Step]:
+    def _offer_config(self) -> Iterator[PlannedStep]:
         """Leave the bundle's cluster.conf beside an edited one, if it has news."""
         if not self._is_config_edited():
             return
@@ -182,11 +182,11 @@ class _Plan:
             note += f" That of the bundle is {offered}. Take from it what you need, and delete it."
         self.notes.append(note)
         if is_new:
-            yield from steps_for(File(offered, brought), self._machine)
+            yield from steps_for(WantedFile(offered, brought), self._machine)
 
-    def _unit_file(self, writable: list[Path]) -> File:
+    def _unit_file(self, writable: list[Path]) -> WantedFile:
         path = self._machine.unit_path
-        wanted = File(path, unit.unit_text(self._machine, self._options, writable))
+        wanted = WantedFile(path, unit.unit_text(self._machine, self._options, writable))
         own = path.with_name(f"{self._service.name}.service")  # systemd prefers it to the template.
         if os.path.lexists(own):
             raise _foreign_unit(own)
@@ -196,9 +196,9 @@ class _Plan:
         if not unit.is_written_by_install(present) or self._has_new_options:
             raise _foreign_unit(path)
         self.notes.append(f"{path} was edited on this machine, so it stays.")
-        return File(path, present)
+        return WantedFile(path, present)
 
-    def _new_record(self, *, has_new_settings: bool) -> Record:
+    def _new_record(self, *, has_new_settings: bool) -> InstallRecord:
         bundle = self._bundle
         state = self._state
         is_outdated = state.is_running and (has_new_settings or self._former.outdated_run == state.run_id != "")
@@ -224,8 +224,8 @@ class _Plan:
             return self._former.sysctls
         return dict(sorted((present_sysctls(gateways) | self._former.sysctls).items()))
 
-    def _record_file(self, record: Record) -> File:
-        return File(record_path(self._machine), record.as_bytes())
+    def _record_file(self, record: InstallRecord) -> WantedFile:
+        return WantedFile(record_path(self._machine), record.as_bytes())
 
     # --- the service
     def examine(self, stage: Path) -> Report:
@@ -248,12 +248,12 @@ class _Plan:
                 "Mend each problem, and type this again. With --no-start you get the files, and can edit them here."
             )
 
-    def service_steps(self) -> Iterator[Step]:
+    def service_steps(self) -> Iterator[PlannedStep]:
         """Yield the steps after which the node runs, now and after each boot."""
         if not self._state.is_enabled:
-            yield Step(f"enable {self._service.name}", self._service.enable)
+            yield PlannedStep(f"enable {self._service.name}", self._service.enable)
         if not self._state.is_running:
-            yield Step(f"start {self._service.name}", self._service.start)
+            yield PlannedStep(f"start {self._service.name}", self._service.start)
 
     def wait_for_node(self) -> str:
         """Return what to type next, when the node has started. Raises InstallError if it ends, or does not answer."""
@@ -276,7 +276,7 @@ class _Plan:
         return None
 
 
-def _is_changed(file: File) -> bool:
+def _is_changed(file: WantedFile) -> bool:
     with suppress(PermissionError):  # in a dry run
         return content_of(file.path) != file.data
     return False

@@ -12,7 +12,7 @@ from cryptography import x509
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.errors import StorageError
 from raftstore.install.machine import InstallError, Machine
-from raftstore.install.record import Record
+from raftstore.install.record import InstallRecord
 from raftstore.manage.bundles.file_format import AUTHORITY, CERTIFICATE, Bundle
 from raftstore.store.storage.identity import FILE_NAME, read_identity
 from raftstore.store.transport.certs import node_uri
@@ -21,7 +21,7 @@ from raftstore.store.transport.tls import own_certificates, uris_in
 from raftstore.system.disk import OsDisk
 
 
-def check_names(bundle: Bundle, machine: Machine, record: Record | None, present: ClusterConfig | None) -> None:
+def check_names(bundle: Bundle, machine: Machine, record: InstallRecord | None, present: ClusterConfig | None) -> None:
     """Raise InstallError if the record, the machine's cluster.conf or systemd names another cluster or node."""
     if record is not None and (record.cluster, record.node_id) != (bundle.cluster, bundle.node_id):
         raise _taken(bundle, machine, f"This machine is {record.node_id} of the cluster {record.cluster}")
@@ -77,7 +77,7 @@ def _taken(bundle: Bundle, machine: Machine, finding: str) -> InstallError:
     )
 
 
-def why_older(bundle: Bundle, config: ClusterConfig, record: Record) -> str | None:
+def why_older(bundle: Bundle, config: ClusterConfig, record: InstallRecord) -> str | None:
     """Return in what the bundle is older than the machine's files, or None.
 
     The certificates count too, because somebody may have copied newer ones by hand, or packed old ones anew.

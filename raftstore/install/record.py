@@ -18,7 +18,7 @@ RECORD_BYTES_MAX = 1024 * 1024
 
 
 @dataclass(frozen=True)
-class Record:
+class InstallRecord:
     """What is installed. It is written before the other files, so that an interrupted `install` knows its own."""
 
     cluster: str
@@ -50,7 +50,7 @@ def record_path(machine: Machine) -> Path:
     return machine.directory / "installed.json"
 
 
-def read_record(machine: Machine) -> Record | None:
+def read_record(machine: Machine) -> InstallRecord | None:
     """Return the record, or None if nothing was installed. Raises InstallError if it cannot be understood."""
     path = record_path(machine)
     try:
@@ -73,7 +73,7 @@ def read_record(machine: Machine) -> Record | None:
             "sysctls": dict(sysctls),
         } if NODE_ID.match(node_id) and all(map(_is_texts, (allowed, *checksums.values()))):
             if (known := _options(options)) is not None and all(type(value) is int for value in sysctls.values()):
-                return Record(cluster, node_id, made_ms, checksums, known, tuple(allowed), outdated_run, sysctls)
+                return InstallRecord(cluster, node_id, made_ms, checksums, known, tuple(allowed), outdated_run, sysctls)
     raise InstallError(f"{path} is damaged. Delete it, and type `raftstore install` again, with all its options.")
 
 

@@ -10,16 +10,16 @@ from dataclasses import dataclass, replace
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.config.file import ConfigFile
 from raftstore.install import unit
-from raftstore.install.files import File, content_of
+from raftstore.install.files import WantedFile, content_of
 from raftstore.install.gate_remains import GateRemains
 from raftstore.install.machine import InstallError, Machine, no_node_running
 from raftstore.install.places import directories_outside
-from raftstore.install.record import Record, read_record, record_path
+from raftstore.install.record import InstallRecord, read_record, record_path
 from raftstore.install.service import Service
 from raftstore.manage.bundles.file_format import SERVER_KEY
 from raftstore.manage.progress import Progress, silent
 from raftstore.members import VOTER, WITNESS
-from raftstore.system.steps import Step, take_steps
+from raftstore.system.steps import PlannedStep, take_steps
 from raftstore.wireguard.kernel.removal import removal_steps
 
 PORT_CLOSES_S = 3.0  # `wireguard-go` closes its port a moment after its device has gone.
@@ -55,11 +55,11 @@ def uninstall(machine: Machine | None = None, *, dry_run: bool = False, progress
         with nullcontext() if dry_run else no_node_running(node):
             taken += clear_kernel(config, node, machine.bpffs, record.sysctls, progress, dry_run=dry_run)
         if record.sysctls and not dry_run:  # What they have from now on is the operator's.
-            File(record_path(machine), replace(record, sysctls={}).as_bytes()).write()
+            WantedFile(record_path(machine), replace(record, sysctls={}).as_bytes()).write()
         return Uninstalled(node.id, tuple(taken), tuple(_notes(machine, config, node)))
 
 
-def _config_with_node(machine: Machine, record: Record) -> ClusterConfig:
+def _config_with_node(machine: Machine, record: InstallRecord) -> ClusterConfig:
     """Return the machine's cluster.conf. If `member remove` has deleted the node's table there, it gets a plain one."""
     config = ClusterConfig.load(machine.config_path)
     if record.node_id in config.node_ids:
@@ -72,19 +72,19 @@ def _config_with_node(machine: Machine, record: Record) -> ClusterConfig:
     return ClusterConfig.from_dict(values, base_dir=config.base_dir, source=config.source)
 
 
-def _service_steps(machine: Machine, service: Service) -> Iterator[Step]:
+def _service_steps(machine: Machine, service: Service) -> Iterator[PlannedStep]:
     """The service is disabled first, so that it stays down if the machine boots in the middle."""
     state = service.state()
     text = content_of(machine.unit_path)
     is_ours = text is not None and unit.is_replaceable(text)
     if state.is_enabled:
-        yield Step(f"disable {service.name}", service.disable)
+        yield PlannedStep(f"disable {service.name}", service.disable)
     if not state.is_down or state.active == "failed":
-        yield Step(f"stop {service.name}", service.stop)
+        yield PlannedStep(f"stop {service.name}", service.stop)
     if is_ours:
-        yield Step(f"remove {machine.unit_path}", machine.unit_path.unlink)
+        yield PlannedStep(f"remove {machine.unit_path}", machine.unit_path.unlink)
     if is_ours or state.needs_reload:
-        yield Step("let systemd read its units again", service.reload)
+        yield PlannedStep("let systemd read its units again", service.reload)
 
 
 def clear_kernel(

@@ -15,7 +15,7 @@ from raftstore.errors import RaftstoreError
 from raftstore.gateway_names import ADDRESS, NOWHERE
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.wireguard.listing import WireguardClient, list_wireguard_clients
-from raftstore.page.lanes import Standing, Trail
+from raftstore.page.lanes import Standing, TrailCache
 from raftstore.wireguard.clients.entry import printable
 
 CLIENTS_SHOWN_MAX = 100
@@ -83,7 +83,9 @@ class Clients:
             if client.epoch is not None and self.matches(name, find):
                 yield name, Standing(client.gateway, client.epoch, "ATTACHED", address=_endpoint(client))
 
-    def table(self, find: str, nodes: Collection[str], missing: Collection[str], trail: Trail) -> dict[str, object]:
+    def table(
+        self, find: str, nodes: Collection[str], missing: Collection[str], trail: TrailCache
+    ) -> dict[str, object]:
         """Return the first clients of the gateway `find`, or of those that match it. `missing` nodes cannot act."""
         found = [_brought_up_to_date(client, missing, trail) for client in self._by_name.values()]
         if find in nodes:
@@ -116,7 +118,7 @@ def _endpoint(client: WireguardClient) -> str | None:
     return None if client.endpoint == NOWHERE.remote else client.endpoint
 
 
-def _brought_up_to_date(client: WireguardClient, missing: Collection[str], trail: Trail) -> WireguardClient:
+def _brought_up_to_date(client: WireguardClient, missing: Collection[str], trail: TrailCache) -> WireguardClient:
     """The list is older than the rest of the page, and must not contradict it."""
     if client.epoch is None or client.state == "disabled":
         return client

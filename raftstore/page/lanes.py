@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from raftstore.gateway_names import NOWHERE
 from raftstore.page.history import Event, address_in, is_takeover
-from raftstore.page.leases import Lease, Leases
+from raftstore.page.leases import LeaseHistory, LeaseState
 from raftstore.types import Session
 
 EVENTS_MAX = 10_000  # the newest audit events that are kept
@@ -57,7 +57,7 @@ class Story(NamedTuple):
         return not self.waits(missing), self.standings[-1].state == ENDED, -moved_ms, self.session_id
 
 
-class Trail:
+class TrailCache:
     """The newest audit events. Each has one more field than the nodes tell, `former_owner`, which may be None."""
 
     def __init__(self) -> None:
@@ -127,7 +127,7 @@ def _standings(events: Iterable[Event]) -> list[Standing]:
     return found
 
 
-def lane(story: Story, nodes: Sequence[str], leases: Leases, sure_ms: int, now_ms: int) -> dict[str, object]:
+def lane(story: Story, nodes: Sequence[str], leases: LeaseHistory, sure_ms: int, now_ms: int) -> dict[str, object]:
     """Return the bars of a session's owners, the gaps in which none could act, and its marks.
 
     After `sure_ms` nobody could tell whether anything has changed.
@@ -136,10 +136,10 @@ def lane(story: Story, nodes: Sequence[str], leases: Leases, sure_ms: int, now_m
     gaps = []
     for standing, (lease, begin_ms, end_ms) in _pieces(story.standings, leases, now_ms):
         node = nodes.index(standing.owner) if standing.owner in nodes else -1
-        if lease is Lease.LOST:
+        if lease is LeaseState.LOST:
             gaps.append([begin_ms, end_ms, node])
             continue
-        known_ms = max(begin_ms, min(end_ms, sure_ms)) if lease is Lease.HELD else begin_ms
+        known_ms = max(begin_ms, min(end_ms, sure_ms)) if lease is LeaseState.HELD else begin_ms
         bars.append([begin_ms, known_ms, end_ms, node, standing.epoch, STATES.index(standing.state)])
     # Before each takeover there was a gap, even if nobody knows how long it was.
     ends_ms = {end_ms for _, end_ms, _ in gaps}
@@ -151,14 +151,14 @@ def lane(story: Story, nodes: Sequence[str], leases: Leases, sure_ms: int, now_m
 
 
 def _pieces(
-    standings: Sequence[Standing], leases: Leases, now_ms: int
-) -> Iterator[tuple[Standing, tuple[Lease, int, int]]]:
+    standings: Sequence[Standing], leases: LeaseHistory, now_ms: int
+) -> Iterator[tuple[Standing, tuple[LeaseState, int, int]]]:
     ends_ms = [following.since_ms for following in standings[1:]]
     for standing, end_ms in zip(standings, [*ends_ms, max(now_ms, standings[-1].since_ms)], strict=True):
         if standing.state == ENDED:
-            yield standing, (Lease.HELD, standing.since_ms, end_ms)
+            yield standing, (LeaseState.HELD, standing.since_ms, end_ms)
         elif standing.owner is None:
-            yield standing, (Lease.UNKNOWN, standing.since_ms, end_ms)
+            yield standing, (LeaseState.UNKNOWN, standing.since_ms, end_ms)
         else:
             for stretch in leases.stretches(standing.owner, standing.since_ms, end_ms):
                 yield standing, stretch

@@ -20,7 +20,7 @@ DOUBT_MIN_MS = 5_000  # A change that is known so closely counts as known. Two l
 LEASE_CHANGES_MAX = 1_000  # of each node, the newest
 
 
-class Lease(Enum):
+class LeaseState(Enum):
     """What is known about the lease of a node at some time."""
 
     HELD = "held"
@@ -28,10 +28,10 @@ class Lease(Enum):
     UNKNOWN = "unknown"
 
 
-class Stretch(NamedTuple):
+class LeaseInterval(NamedTuple):
     """A time in which that did not change."""
 
-    lease: Lease
+    lease: LeaseState
     begin_ms: int
     end_ms: int
 
@@ -40,15 +40,15 @@ class _Timeline:
     """The changes of one node's lease. Before the first one, the lease counts as held."""
 
     def __init__(self) -> None:
-        self.changes: deque[tuple[int, Lease]] = deque(maxlen=LEASE_CHANGES_MAX)
+        self.changes: deque[tuple[int, LeaseState]] = deque(maxlen=LEASE_CHANGES_MAX)
         self.known_until_ms: int | None = None  # for how long the last change is known to hold
         self.is_end_guessed = False  # whether only a takeover tells that the lease has ended
 
     @property
-    def present(self) -> Lease:
-        return self.changes[-1][1] if self.changes else Lease.HELD
+    def present(self) -> LeaseState:
+        return self.changes[-1][1] if self.changes else LeaseState.HELD
 
-    def change(self, lease: Lease, at_ms: int) -> None:
+    def change(self, lease: LeaseState, at_ms: int) -> None:
         """Note that the lease became so at this very time."""
         if lease is not self.present:
             at_ms = max(at_ms, self.changes[-1][0] if self.changes else 0)
@@ -57,7 +57,7 @@ class _Timeline:
             self.is_end_guessed = False
         self.known_until_ms = max(at_ms, self.known_until_ms or 0)
 
-    def find(self, lease: Lease, at_ms: int) -> None:
+    def find(self, lease: LeaseState, at_ms: int) -> None:
         """Note that the lease was so at this time. It may have changed at any time since it was last known."""
         if lease is not self.present:
             self.doubt(at_ms)
@@ -67,19 +67,19 @@ class _Timeline:
         """Note that the lease may have changed between the time when it was last known and this time."""
         known_until_ms = self.known_until_ms or 0
         if at_ms - known_until_ms > DOUBT_MIN_MS:
-            self.change(Lease.UNKNOWN, known_until_ms)
+            self.change(LeaseState.UNKNOWN, known_until_ms)
 
     def end(self, at_ms: int) -> None:
         """Note when the last lease has ended. That replaces what was concluded from a takeover."""
         if self.is_end_guessed:
             at_ms = min(at_ms, self.changes.pop()[0])
-            if self.present is Lease.UNKNOWN:
+            if self.present is LeaseState.UNKNOWN:
                 self.changes.pop()
             self.is_end_guessed = False
-        self.change(Lease.LOST, at_ms)
+        self.change(LeaseState.LOST, at_ms)
 
 
-class Leases:
+class LeaseHistory:
     """The leases of all nodes over time. Give it each event in turn, and then the answers that are as new as they."""
 
     def __init__(self) -> None:
@@ -90,18 +90,18 @@ class Leases:
         at_ms = event["wall_ms"]
         node = event["node"]
         if event["event"] == "NodeLeft":
-            self._timelines[node].change(Lease.LOST, at_ms)
+            self._timelines[node].change(LeaseState.LOST, at_ms)
         elif event["event"] == "NodeJoined":
             timeline = self._timelines[node]
-            if timeline.present is Lease.HELD and timeline.known_until_ms is not None:
+            if timeline.present is LeaseState.HELD and timeline.known_until_ms is not None:
                 timeline.doubt(at_ms)  # The process before this one has ended without a word.
-            timeline.change(Lease.HELD, at_ms)
+            timeline.change(LeaseState.HELD, at_ms)
         elif node and event["session_id"] and event["event"] != "Refused":
-            self._timelines[node].find(Lease.HELD, at_ms)  # Only a node with a lease can change a session.
+            self._timelines[node].find(LeaseState.HELD, at_ms)  # Only a node with a lease can change a session.
         if is_takeover(event) and former_owner is not None and former_owner != event["owner"]:
             timeline = self._timelines[former_owner]
-            was_held = timeline.present is Lease.HELD
-            timeline.find(Lease.LOST, at_ms)
+            was_held = timeline.present is LeaseState.HELD
+            timeline.find(LeaseState.LOST, at_ms)
             timeline.is_end_guessed |= was_held
 
     def look(self, views: Views, now_ms: int, events: Iterable[Event]) -> None:
@@ -114,25 +114,25 @@ class Leases:
         for node in views:
             timeline = self._timelines[node]
             if node not in answered:
-                if timeline.present is Lease.HELD:
+                if timeline.present is LeaseState.HELD:
                     timeline.doubt(now_ms)
             elif not answered[node].get("is_witness"):
-                timeline.find(Lease.HELD if answered[node]["lease_remaining_ms"] else Lease.LOST, now_ms)
+                timeline.find(LeaseState.HELD if answered[node]["lease_remaining_ms"] else LeaseState.LOST, now_ms)
 
     def _look_with_majority(self, status: Status, now_ms: int, events: Iterable[Event]) -> None:
         leases = {lease["node"]: lease for lease in status["nodes"]}
         for node in self._timelines.keys() - leases.keys():
-            self._timelines[node].change(Lease.UNKNOWN, now_ms)  # It was removed, and nobody misses it any more.
+            self._timelines[node].change(LeaseState.UNKNOWN, now_ms)  # It was removed, and nobody misses it any more.
         for node, lease in leases.items():
             timeline = self._timelines[node]
             if lease["live"]:
-                timeline.find(Lease.HELD, now_ms)
+                timeline.find(LeaseState.HELD, now_ms)
                 continue
             until_ms = lease.get("lease_until_ms")
-            if until_ms is not None and (timeline.present is not Lease.LOST or timeline.is_end_guessed):
+            if until_ms is not None and (timeline.present is not LeaseState.LOST or timeline.is_end_guessed):
                 clocks = [(event["at_ms"], event["wall_ms"]) for event in events]
                 timeline.end(_time_of_day(until_ms, [*clocks, (status["cluster_time_ms"], now_ms)]))
-            timeline.find(Lease.LOST, now_ms)
+            timeline.find(LeaseState.LOST, now_ms)
 
     def nodes(self) -> list[str]:
         """Return the nodes about which something is known."""
@@ -140,19 +140,19 @@ class Leases:
 
     def lost(self) -> set[str]:
         """Return the nodes that are known to have no lease now."""
-        return {node for node, timeline in self._timelines.items() if timeline.present is Lease.LOST}
+        return {node for node, timeline in self._timelines.items() if timeline.present is LeaseState.LOST}
 
-    def stretches(self, node: str, begin_ms: int, end_ms: int) -> Iterator[Stretch]:
+    def stretches(self, node: str, begin_ms: int, end_ms: int) -> Iterator[LeaseInterval]:
         """Divide this time at each change of the node's lease."""
-        lease = Lease.HELD
+        lease = LeaseState.HELD
         for at_ms, following in self._timelines[node].changes if node in self._timelines else ():
             if at_ms > end_ms:
                 break
             if at_ms > begin_ms:
-                yield Stretch(lease, begin_ms, at_ms)
+                yield LeaseInterval(lease, begin_ms, at_ms)
                 begin_ms = at_ms
             lease = following
-        yield Stretch(lease, begin_ms, end_ms)
+        yield LeaseInterval(lease, begin_ms, end_ms)
 
 
 def _time_of_day(cluster_ms: int, clocks: Iterable[tuple[int, int]]) -> int:

@@ -20,8 +20,8 @@ from raftstore.manage.health.verdict import verdict
 from raftstore.manage.views import GONE, Views, answers, best_of, is_sticky, lease_of, rows
 from raftstore.page import history
 from raftstore.page.clients import Clients
-from raftstore.page.lanes import ENDED, EVENTS_MAX, STATES, Standing, Story, Trail, lane
-from raftstore.page.leases import LEASE_CHANGES_MAX, Lease, Leases
+from raftstore.page.lanes import ENDED, EVENTS_MAX, STATES, Standing, Story, TrailCache, lane
+from raftstore.page.leases import LEASE_CHANGES_MAX, LeaseHistory, LeaseState
 from raftstore.status import Status
 from raftstore.types import Session, SessionState
 
@@ -44,9 +44,9 @@ class Watch:
         self._turn = asyncio.Lock()
         self._fresh_until_s = 0.0
         self._views: Views = {}
-        self._trail = Trail()
+        self._trail = TrailCache()
         self._number = 0  # of the last event that was read
-        self._leases = Leases()
+        self._leases = LeaseHistory()
         self._clients = None if cluster.config.wireguard is None else Clients(cluster)
         self._sessions: list[Session] = []  # as the nodes have listed them last
         self._sure_ms: int | None = None  # when a node with a majority has answered last
@@ -190,7 +190,7 @@ class Watch:
             [place, stretch.begin_ms, stretch.end_ms]
             for place, node in enumerate(nodes)
             for stretch in self._leases.stretches(node, now_ms - SHOWN_MS, now_ms)
-            if stretch.lease is Lease.LOST
+            if stretch.lease is LeaseState.LOST
         ]
         begin_ms = max(now_ms - SHOWN_MS, min(first_ms, now_ms - SHOWN_MIN_MS))
         sure_ms = now_ms if _has_quorum(best_of(self._views)) else self._sure_ms or 0

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 from raftstore.config import ClusterConfig
 from raftstore.members import LEARNER, VOTER, MapEntry, pack_map_entry
-from raftstore.store.ownership import Machine
+from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.snapshot import FrozenState
 from raftstore.store.raft.journal import NEW_MAP
 from raftstore.store.storage.store import Store
@@ -45,7 +45,7 @@ def write_founder(
     place: str,
     config: ClusterConfig,
     node_id: str,
-    machine: Machine,
+    machine: StateMachine,
     end: tuple[int, int],
     asked_by: str,
     wall_ms: int,

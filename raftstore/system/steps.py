@@ -6,14 +6,14 @@ from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 
-class Step(NamedTuple):
+class PlannedStep(NamedTuple):
     """One change. `text` says it as an order, such as "write /etc/raftstore/ca.pem"."""
 
     text: str
     take: Callable[[], object]
 
 
-def take_steps(steps: Iterable[Step], progress: Callable[[str], None], *, dry_run: bool) -> list[str]:
+def take_steps(steps: Iterable[PlannedStep], progress: Callable[[str], None], *, dry_run: bool) -> list[str]:
     """Tell each step and then take it, unless this is a dry run. Returns their texts."""
     texts = []
     for step in steps:

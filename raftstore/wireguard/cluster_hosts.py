@@ -9,7 +9,7 @@ from raftstore.config import Address, WireguardTable
 from raftstore.errors import Unavailable
 from raftstore.store.gateway_api import Node
 from raftstore.wireguard.kernel import state as kernel
-from raftstore.wireguard.resolver import Names
+from raftstore.wireguard.resolver import BackgroundResolver
 
 
 class ClusterHosts:
@@ -17,7 +17,7 @@ class ClusterHosts:
 
     def __init__(self, node: Node, settings: WireguardTable) -> None:
         self._node = node
-        self._names = Names()
+        self._names = BackgroundResolver()
         named = {settings.address: "the virtual IP", settings.health_address: "the host in health_address"}
         self._named = {ip_address(address): whose for address, whose in named.items() if address}
 

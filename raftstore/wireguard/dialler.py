@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from raftstore.config import Address
 from raftstore.gateway.installed import DialledEndpoint
 from raftstore.wireguard.kernel.device import Peer
-from raftstore.wireguard.resolver import Names
+from raftstore.wireguard.resolver import BackgroundResolver
 
 FIRST_ANSWER_S = 5.0  # how long a client that has arrived may take to answer at the first place
 DIAL_EVERY_S = 15.0
@@ -38,7 +38,7 @@ class Dialler:
 
     def __init__(self, source: str) -> None:
         self._version = 6 if ":" in source else 4
-        self._names = Names()
+        self._names = BackgroundResolver()
         self._clients: dict[str, _Dialled] = {}
 
     def add(self, key: str, place: Address, remote: str | None) -> str | None:

@@ -31,7 +31,7 @@ class _Name:
     is_running: bool = False
 
 
-class Names:
+class BackgroundResolver:
     """The addresses of the hosts that somebody has asked for. Call the methods in the event loop."""
 
     def __init__(self) -> None:

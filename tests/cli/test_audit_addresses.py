@@ -10,7 +10,7 @@ from raftstore.config.tables import AuditTable
 from raftstore.gateway_names import ASLEEP, NOWHERE
 from raftstore.members import CLIENT_ADDRESSES, Member
 from raftstore.store.audit.trail import AuditTrail
-from raftstore.store.ownership import Machine
+from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.events import event_as_dict
 from tests.support.fake_cluster import cli
 from tests.support.machines import encode_batch, encode_map, pack
@@ -50,7 +50,7 @@ def events(tmp_path):
     """The events that a machine makes of MINUTES. Their audit files are in `tmp_path`."""
     trail = AuditTrail(tmp_path, cluster="test", node_id="vpn-1", bounds=AuditTable(), on_trouble=print)
     trail.open(start_writer=False)
-    machine, made = Machine(), []
+    machine, made = StateMachine(), []
     for minute, (what, _) in enumerate(MINUTES):
         step = machine.apply(minute + 1, 1, entry_of(minute, *what))
         trail.append(step.index, len(made) + 1, step.events, step.head)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from raftstore.manage.views import Unanswered
-from raftstore.page.lanes import Standing, Trail, lane
-from raftstore.page.leases import Leases
+from raftstore.page.lanes import Standing, TrailCache, lane
+from raftstore.page.leases import LeaseHistory
 from tests.support.page_events import T0, event
 
 NODES = ["vpn-1", "vpn-2"]
@@ -14,8 +14,8 @@ class Past:
     """Takes events and answers as the page does. Its times are seconds, and its session is called "s"."""
 
     def __init__(self, *events):
-        self.trail = Trail()
-        self.leases = Leases()
+        self.trail = TrailCache()
+        self.leases = LeaseHistory()
         self.read(*events)
 
     def read(self, *events):

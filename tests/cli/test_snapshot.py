@@ -20,7 +20,7 @@ from raftstore.members import Member, read_map_entry
 from raftstore.store.audit.read import read_events
 from raftstore.store.audit.trail import AuditTrail
 from raftstore.store.audit.verify import verify_files
-from raftstore.store.ownership import Machine
+from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.snapshot import FrozenState
 from raftstore.store.storage.snapshot_format import SnapshotHeader, encode_file
 from raftstore.store.storage.store import Store
@@ -55,7 +55,7 @@ def conf(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 @pytest.fixture
 def saved(tmp_path: Path) -> Path:
     """A snapshot file of the cluster "test"."""
-    machine = Machine()
+    machine = StateMachine()
     for index, data in enumerate(entries(), 1):
         machine.apply(index, 1, data)
     path = tmp_path / "saved.snap"
@@ -161,7 +161,7 @@ def test_a_recovery_adds_nothing_to_a_trail_that_tells_another_history(conf):
     node = ClusterConfig.load(conf).node("vpn-1")
     trail = AuditTrail(node.audit_dir, cluster="test", node_id="vpn-1", bounds=AuditTable(), on_trouble=print)
     trail.open(start_writer=False)
-    machine = Machine()
+    machine = StateMachine()
     for index, data in enumerate(entries("carol", "dave"), 1):
         first, done = machine.event_seq + 1, machine.apply(index, 1, data)
         trail.append(index, first, done.events, done.head)

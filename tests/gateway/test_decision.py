@@ -6,7 +6,7 @@ import pytest
 
 from raftstore import Binding, Session, SessionState
 from raftstore.gateway import ASLEEP, NOWHERE
-from raftstore.gateway.decision import ASLEEP_NS, Action, Facts, Step, may_stay, next_step
+from raftstore.gateway.decision import ASLEEP_NS, Action, Facts, NextAction, may_stay, next_step
 from raftstore.gateway.installed import DialledEndpoint, InstalledClient
 from raftstore.gateway_names import DIALLED
 
@@ -31,42 +31,45 @@ NEW = Facts(ME, None, ENTRY)
 
 STEPS = {
     "served": (SERVED, None),
-    "must leave, before all else": (SERVED._replace(must_leave=True, entry=None, refuge=OTHER), Step(Action.RELEASE)),
-    "new, and our turn": (NEW._replace(creator=ME), Step(Action.CREATE, NOWHERE)),
+    "must leave, before all else": (
+        SERVED._replace(must_leave=True, entry=None, refuge=OTHER),
+        NextAction(Action.RELEASE),
+    ),
+    "new, and our turn": (NEW._replace(creator=ME), NextAction(Action.CREATE, NOWHERE)),
     "new, and another's turn": (NEW._replace(creator=OTHER), None),
     "new, and nobody's turn yet": (NEW, None),
-    "ended": (NEW._replace(session=ENDED, creator=ME, left_at=SLEEPING), Step(Action.CREATE, SLEEPING)),
+    "ended": (NEW._replace(session=ENDED, creator=ME, left_at=SLEEPING), NextAction(Action.CREATE, SLEEPING)),
     "ended and removed": (NEW._replace(session=ENDED, creator=ME, entry=None), None),
     "owned elsewhere": (NEW._replace(session=ELSEWHERE, may_install=True), None),
     "owned elsewhere and removed": (NEW._replace(session=ELSEWHERE, entry=None), None),
-    "its packets arrive here": (NEW._replace(session=ELSEWHERE, fetch_with=AWAY), Step(Action.FETCH, AWAY)),
+    "its packets arrive here": (NEW._replace(session=ELSEWHERE, fetch_with=AWAY), NextAction(Action.FETCH, AWAY)),
     "they arrive here during a move": (NEW._replace(session=FROZEN._replace(owner=OTHER), fetch_with=AWAY), None),
     "being given up": (ARRIVED._replace(is_being_given_up=True, is_owned=False), None),
-    "removed": (ARRIVED._replace(entry=None), Step(Action.TERMINATE)),
-    "moved here": (NEW._replace(session=FROZEN._replace(target=ME)), Step(Action.RESUME, HOME)),
+    "removed": (ARRIVED._replace(entry=None), NextAction(Action.TERMINATE)),
+    "moved here": (NEW._replace(session=FROZEN._replace(target=ME)), NextAction(Action.RESUME, HOME)),
     "moving away": (NEW._replace(session=FROZEN._replace(target=OTHER)), None),
-    "after an outage": (SERVED._replace(is_owned=False, refuge=OTHER), Step(Action.BIND_AGAIN, HOME)),
-    "unhealthy": (ARRIVED._replace(may_install=True, refuge=OTHER), Step(Action.MIGRATE, to=OTHER)),
-    "arrived": (ARRIVED._replace(may_install=True), Step(Action.INSTALL)),
+    "after an outage": (SERVED._replace(is_owned=False, refuge=OTHER), NextAction(Action.BIND_AGAIN, HOME)),
+    "unhealthy": (ARRIVED._replace(may_install=True, refuge=OTHER), NextAction(Action.MIGRATE, to=OTHER)),
+    "arrived": (ARRIVED._replace(may_install=True), NextAction(Action.INSTALL)),
     "arrived, but not settled": (ARRIVED, None),
-    "waits for long": (ARRIVED._replace(renew_before_ms=60_001), Step(Action.RENEW)),
+    "waits for long": (ARRIVED._replace(renew_before_ms=60_001), NextAction(Action.RENEW)),
     "roamed": (
         SERVED._replace(installed=InstalledClient(ENTRY, remote=AWAY.remote)),
-        Step(Action.RECORD_ENDPOINT, AWAY),
+        NextAction(Action.RECORD_ENDPOINT, AWAY),
     ),
     "dialled": (
         SERVED._replace(session=NEVER_HEARD, installed=InstalledClient(ENTRY, remote=DialledEndpoint(HOME.remote))),
-        Step(Action.RECORD_ENDPOINT, UNANSWERED),
+        NextAction(Action.RECORD_ENDPOINT, UNANSWERED),
     ),
     "has answered where it was dialled": (
         SERVED._replace(session=ATTACHED._replace(binding=UNANSWERED, last_binding=UNANSWERED)),
-        Step(Action.RECORD_ENDPOINT, HOME),
+        NextAction(Action.RECORD_ENDPOINT, HOME),
     ),
     "silent for a while": (SILENT._replace(now_ns=1 + ASLEEP_NS), None),
-    "silent for long": (SILENT._replace(now_ns=2 + ASLEEP_NS), Step(Action.RECORD_ENDPOINT, SLEEPING)),
+    "silent for long": (SILENT._replace(now_ns=2 + ASLEEP_NS), NextAction(Action.RECORD_ENDPOINT, SLEEPING)),
     "never heard": (SILENT._replace(session=NEVER_HEARD, now_ns=2 + ASLEEP_NS), None),
     "not yet due": (SERVED._replace(renew_before_ms=60_000), None),
-    "due": (SERVED._replace(renew_before_ms=60_001), Step(Action.RENEW)),
+    "due": (SERVED._replace(renew_before_ms=60_001), NextAction(Action.RENEW)),
 }
 
 

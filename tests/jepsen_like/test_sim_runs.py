@@ -16,7 +16,7 @@ from jepsen_like.sim.bounds import CONSTANTS, RAFT_BOUNDS, small_bounds
 from jepsen_like.sim.plan import draw
 from jepsen_like.sim.run import Options, Result, plan_of, run_plan, run_seed
 from raftstore.store.ownership import sessions
-from raftstore.store.ownership.machine import Machine, Step
+from raftstore.store.ownership.machine import StateMachine, Step
 from raftstore.store.ownership.sessions import Sessions
 from tests.support.effort import some_of
 
@@ -108,15 +108,15 @@ def test_promises_hold_with_all_bounds_small(workload: str) -> None:
 @pytest.mark.plain
 def test_a_leader_that_collects_ops_puts_several_nodes_into_one_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     """Under load, one entry may take a session from a node and also renew that node's lease."""
-    apply, shared = Machine.apply, set[int]()
+    apply, shared = StateMachine.apply, set[int]()
 
-    def counted(self: Machine, index: int, term: int, payload: bytes) -> Step:
+    def counted(self: StateMachine, index: int, term: int, payload: bytes) -> Step:
         applied = apply(self, index, term, payload)
         if len({node_id for node_id, _, _ in applied.groups}) > 1:
             shared.add(index)
         return applied
 
-    monkeypatch.setattr(Machine, "apply", counted)
+    monkeypatch.setattr(StateMachine, "apply", counted)
     plan = next(plan for seed in range(100) if (plan := draw(seed, time_limit_s=12)).gather_ms and plan.size > 1)
     assert run_plan(plan).valid is True
     assert len(shared) > 5

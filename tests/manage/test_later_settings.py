@@ -10,7 +10,7 @@ from raftstore.local import local_cluster
 from raftstore.manage.backup import recovery
 from raftstore.manage.backup.saving import stopped_node
 from raftstore.members import CLIENT_ADDRESSES, Member
-from raftstore.store.ownership import Machine
+from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.snapshot import FrozenState
 from raftstore.store.storage.snapshot_format import SnapshotHeader, encode_file
 from raftstore.store.storage.wal_format import digest16
@@ -71,7 +71,7 @@ def test_the_file_counts_for_it_at_the_moment_that_the_level_is_raised(tmp_path,
 def test_a_restored_cluster_goes_on_omitting_although_the_file_does_not_say_so(tmp_path, monkeypatch):
     monkeypatch.setattr(recovery, "_accepts_connections", lambda address: False)  # Others may use these ports.
     config = load(tmp_path / "cluster.conf")
-    machine = Machine()
+    machine = StateMachine()
     members = [Member(node_id, f"{node_id}:1") for node_id in config.node_ids]
     machine.apply(1, 1, encode_map(1, members, {CLIENT_ADDRESSES: "omit"}, level=2))
     saved = tmp_path / "saved.snap"

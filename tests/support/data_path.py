@@ -132,7 +132,7 @@ class DataPath(Gateway):
     def problem(self) -> str | None:
         return self.trouble
 
-    def next_step(self, session_id: str, session: Session | None) -> decision.Step | None:
+    def next_step(self, session_id: str, session: Session | None) -> decision.NextAction | None:
         """Return what this gateway would do for the client now."""
         return decision.next_step(self.engine.reconciler.facts(session_id, session))
 

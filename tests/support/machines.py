@@ -16,7 +16,7 @@ from raftstore.members import ClusterMap, MapEntry, Member, Setting, pack_map_en
 from raftstore.ops import Flag, Operation
 from raftstore.store.ownership import records as r
 from raftstore.store.ownership.batches import join_batch, pack_group, pack_op
-from raftstore.store.ownership.machine import Machine, Step, Tally
+from raftstore.store.ownership.machine import StateMachine, Step, Tally
 from raftstore.store.ownership.records import SessionRecord
 from raftstore.store.ownership.snapshot import FrozenState, _header
 
@@ -51,7 +51,7 @@ def encode_batch(
     return join_batch(stamp_ms, wall_ms, resume_jump_ms, [pack_group(*group) for group in groups])
 
 
-def records_of(machine: Machine) -> dict[str, SessionRecord]:
+def records_of(machine: StateMachine) -> dict[str, SessionRecord]:
     """All sessions of a machine by id, in the order of their creation."""
     return {record.session_id: record for record in machine.sessions.values()}
 
@@ -64,7 +64,7 @@ def outcome(step: Step) -> tuple[Any, ...]:
     )
 
 
-def state_digest(machine: Machine) -> bytes:
+def state_digest(machine: StateMachine) -> bytes:
     """SHA-256 of the whole state in sorted order.
 
     Two replicas have the same digest exactly if their states are equal.
@@ -83,7 +83,7 @@ def state_digest(machine: Machine) -> bytes:
         state.release()
 
 
-def check_state(machine: Machine) -> list[str]:
+def check_state(machine: StateMachine) -> list[str]:
     """All broken invariants of the state, as sentences. The list is empty if all hold."""
     problems = [
         f"session {session_id}: {problem}"
@@ -107,7 +107,7 @@ def check_state(machine: Machine) -> list[str]:
     return problems
 
 
-def _check_session(machine: Machine, session_id: str, s: SessionRecord) -> list[str]:
+def _check_session(machine: StateMachine, session_id: str, s: SessionRecord) -> list[str]:
     rules = (
         (s.session_id == session_id, "filed under another id"),
         (r.ATTACHED <= s.state <= r.TERMINATED, "unknown state"),
@@ -127,7 +127,7 @@ def _check_session(machine: Machine, session_id: str, s: SessionRecord) -> list[
     return [problem for holds, problem in rules if not holds]
 
 
-def _check_nodes(machine: Machine) -> list[str]:
+def _check_nodes(machine: StateMachine) -> list[str]:
     problems = []
     if list(machine.nodes) != list(machine.remembered):
         problems.append("nodes and remembered results differ")
@@ -144,7 +144,7 @@ def _check_nodes(machine: Machine) -> list[str]:
     return problems
 
 
-def drop_forgotten(known: dict[str, SessionRecord], machine: Machine) -> None:
+def drop_forgotten(known: dict[str, SessionRecord], machine: StateMachine) -> None:
     """Take out of `known` what the machine has forgotten since, which must be tombstones up to the floor."""
     for session_id in [session_id for session_id in known if session_id not in machine.sessions]:
         record = known.pop(session_id)

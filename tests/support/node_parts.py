@@ -14,7 +14,7 @@ from raftstore.store.core.agreement import Agreement
 from raftstore.store.core.lease import ClusterClock, Owned
 from raftstore.store.core.proposals import Answer, Proposals, Request, Requests, Ticket
 from raftstore.store.core.replica import Replica
-from raftstore.store.ownership import Machine, SessionRecord
+from raftstore.store.ownership import SessionRecord, StateMachine
 from raftstore.store.ownership.snapshot import FrozenState, restore
 from tests.store.core.asked import Asked
 from tests.support.machines import encode_batch, encode_map, pack
@@ -101,7 +101,7 @@ class ReplicaRig:
             raft=self.raft,
         )
         core.agreement = Agreement(core)
-        self.replica = Replica(core, Machine())
+        self.replica = Replica(core, StateMachine())
         self.index = 0
         self.stamp_ms = 1_000
         self._seq_of_others = 0
@@ -211,6 +211,6 @@ class Told:
         self.answers: list[Answer] = []
 
 
-def copy_of(machine: Machine) -> Machine:
+def copy_of(machine: StateMachine) -> StateMachine:
     chunks = msgpack.unpackb(msgpack.packb(list(FrozenState(machine).chunks())))
     return restore(chunks)

@@ -15,7 +15,7 @@ import msgpack
 
 from raftstore.members import ClusterMap
 from raftstore.store.core.core import Core
-from raftstore.store.ownership import Machine
+from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.snapshot import FrozenState, restore
 from raftstore.store.raft.journal import DiskState, Entry, HardenedJournal
 from raftstore.store.storage.values import HardState, SnapshotInfo
@@ -61,9 +61,9 @@ class VirtualDisk:
             base_map=self.machine().cluster_map,
         )
 
-    def machine(self) -> Machine:
+    def machine(self) -> StateMachine:
         """The machine as the snapshot describes it."""
-        return Machine() if self.snapshot is None else restore(msgpack.unpackb(self._files[self.snapshot.sha256]))
+        return StateMachine() if self.snapshot is None else restore(msgpack.unpackb(self._files[self.snapshot.sha256]))
 
     def crash(self) -> None:
         self._jobs.clear()

@@ -44,7 +44,7 @@ class Heard(NamedTuple):
     senders: Collection[str]  # from where packets have come. Their number is bounded.
 
 
-class Listener(Protocol):
+class ListeningPath(Protocol):
     """What the mode needs of a data path beyond `Gateway`."""
 
     async def listen(self) -> Heard:
@@ -77,7 +77,7 @@ class Balanced(FetchingMode):
 
     name = BALANCED
 
-    def __init__(self, context: ModeContext, listener: Listener) -> None:
+    def __init__(self, context: ModeContext, listener: ListeningPath) -> None:
         super().__init__(context)
         self._listener = listener
         self._proofs: dict[str, Proof] = {}

@@ -8,9 +8,9 @@
 
 **No mode can make two gateways serve one client.** A mode only wishes: who should ask for a session, and whether a
 client that this node owns is installed yet. All that it gets is a `ModeContext`, which leads neither to the gate nor to
-the data path nor to the node. Sessions change their owners by the ordinary operations. `Installed` alone puts a client
-into the data path, only while the node owns it, and takes it out without asking the mode. So a mode that wishes wrongly
-costs service, and nothing else.
+the data path nor to the node. Sessions change their owners by the ordinary operations. `InstalledClients` alone puts a
+client into the data path, only while the node owns it, and takes it out without asking the mode. So a mode that wishes
+wrongly costs service, and nothing else.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class ModeContext:
     is_healthy: Callable[[], bool]
     is_leaving: Callable[[], bool]  # whether it is drained or stops, so that the network is about to leave it
 
-    # Wishes. The last two are ordinary operations, as in `Sessions`.
+    # Wishes. The last two are ordinary operations, as in `GatewaySessions`.
     look_at: Callable[[str], None]  # The reconciler asks the mode about this client now, and not in its next round.
     look_at_all: Callable[[], None]
     pass_on: Callable[[Session], Awaitable[bool]]

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from raftstore.errors import ConfigError
 from raftstore.manage.audit.trails import Trails, open_trails
 from raftstore.manage.cluster import Cluster
-from raftstore.store.audit.agreement import Agreement, agreement_of
+from raftstore.store.audit.agreement import TrailAgreement, agreement_of
 from raftstore.store.audit.lines import first_of
 from raftstore.store.audit.read import Trail
 from raftstore.store.audit.verify import VerifyReport, unfilled, verify_files, verify_trail
@@ -148,7 +148,7 @@ def _authority_files(cluster: Cluster, given: Path | None) -> list[Path]:
 
 def _compare(cluster: Cluster, trails: Trails, reports: list[VerifyReport]) -> AuditCheck:
     are_separate = bool(is_sticky(cluster))
-    groups, differences, apart = Agreement([], [], []) if are_separate else agreement_of(reports)
+    groups, differences, apart = TrailAgreement([], [], []) if are_separate else agreement_of(reports)
     not_compared = [text for name, text in trails.absent.items() if name not in trails.unreadable]
     damaged = [VerifyReport([], name, problems=[trails.absent[name]]) for name in sorted(trails.unreadable)]
     (not_compared if trails.through_api else differences).extend(apart)  # Whoever brings files expects a comparison.

@@ -33,7 +33,7 @@ from raftstore.store.audit.read import read_events
 from raftstore.store.audit.trail import AuditTrail
 from raftstore.store.converted import as_converted, is_converted
 from raftstore.store.founding import write_founder
-from raftstore.store.ownership import Machine
+from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.recovery import begin_again
 from raftstore.store.storage import identity as identities
 from raftstore.store.storage.start_mark import is_unused, remove_mark
@@ -180,7 +180,7 @@ def make_directory(
     above: int = 0,
     end_sessions: bool = False,
     entropy: Callable[[int], bytes] = os.urandom,
-) -> Machine:
+) -> StateMachine:
     """Make the data directory `place` of a new cluster with the state `found`. Returns the state with which it begins.
 
     With `leads_at_once` the node does not wait for the others.

@@ -15,7 +15,7 @@ from raftstore.members import LEVEL_MAX, ClusterMap
 from raftstore.store.audit.trail import AuditTrail
 from raftstore.store.converted import read_conversion
 from raftstore.store.formats import check_level
-from raftstore.store.ownership import Machine
+from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.snapshot import restore
 from raftstore.store.raft.entries import check_entries
 from raftstore.store.raft.journal import NO_OP
@@ -37,7 +37,7 @@ class SavedState(NamedTuple):
     """The index and the term of that entry."""
     cluster: bytes
     """The digest of the cluster's name."""
-    machine: Machine
+    machine: StateMachine
     """The ownership machine, which has the sessions."""
     cluster_map: ClusterMap
     """The members and the shared settings."""
@@ -81,7 +81,7 @@ def load_backup(file: Path, disk: Disk = DISK) -> SavedState:
     return _checked_state(str(file), (header.index, header.term), header.cluster, machine)
 
 
-def _checked_state(source: str, end: tuple[int, int], cluster: bytes, machine: Machine) -> SavedState:
+def _checked_state(source: str, end: tuple[int, int], cluster: bytes, machine: StateMachine) -> SavedState:
     if machine.cluster_map is None:
         raise ProcedureError(f"{source} holds no cluster, because the cluster was not bootstrapped.")
     check_level(source, machine.cluster_map.level, LEVEL_MAX)
@@ -105,7 +105,7 @@ def stopped_node(directory: Path, disk: Disk = DISK, trail: AuditTrail | None = 
     try:
         check_entries(f"{directory}/wal", found.entries)
         info = found.snapshot
-        machine = Machine() if info is None else restore(store.snapshot_reader().chunks(info))
+        machine = StateMachine() if info is None else restore(store.snapshot_reader().chunks(info))
         index = 0 if info is None else info.index
         term = 0 if info is None else info.term
         if trail is not None:

@@ -7,7 +7,7 @@ files, and `exchange.py` puts them in the place of the former ones.
 `raftstore/store/converted.py` is what a node knows of all this afterwards.
 """
 
-from raftstore.manage.upgrade.convert import Outcome, upgrade
+from raftstore.manage.upgrade.convert import UpgradeOutcome, upgrade
 from raftstore.manage.upgrade.log_ends import LogEnd, LogEndsMissing
 
-__all__ = ["LogEnd", "LogEndsMissing", "Outcome", "upgrade"]
+__all__ = ["LogEnd", "LogEndsMissing", "UpgradeOutcome", "upgrade"]

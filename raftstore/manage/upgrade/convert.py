@@ -40,7 +40,7 @@ from raftstore.system.disk import Disk, OsDisk
 _DISK = OsDisk()
 
 
-class Outcome(NamedTuple):
+class UpgradeOutcome(NamedTuple):
     """What became of the data directory of one node."""
 
     node_id: str
@@ -66,7 +66,7 @@ class _Directory:
 
 def upgrade(
     config: ClusterConfig, node_ids: Collection[str] = (), log_ends: Iterable[LogEnd] = (), disk: Disk = _DISK
-) -> list[Outcome]:
+) -> list[UpgradeOutcome]:
     """Convert the data directories of these nodes, or of all that are on this machine. The nodes must be stopped.
 
     `log_ends` says where the logs on other machines end. Raises LogEndsMissing if some are needed, and StorageError for
@@ -90,7 +90,7 @@ def upgrade(
                 _make_new_files(disk, config, directory, founder)
             if not directory.is_present_format:
                 exchange.exchange(disk, directory.node.data_dir)
-    return [Outcome(each.node.id, not each.is_present_format, each.conversion) for each in directories]
+    return [UpgradeOutcome(each.node.id, not each.is_present_format, each.conversion) for each in directories]
 
 
 def _by_node(config: ClusterConfig, log_ends: Iterable[LogEnd]) -> dict[str, LogEnd]:

@@ -10,7 +10,7 @@ import msgpack
 
 from raftstore.errors import FormatError
 from raftstore.store.formats import FIRST_DATA_FORMAT
-from raftstore.store.ownership import Machine
+from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.records import NodeRecord, Remembered, SessionRecord
 from raftstore.store.ownership.snapshot import REASONS
 
@@ -25,7 +25,7 @@ class FormerState:
     over all sessions that it sends to this node.
     """
 
-    machine: Machine = field(default_factory=Machine)
+    machine: StateMachine = field(default_factory=StateMachine)
     mapping_epoch: int = 0
     weights: dict[str, int] = field(default_factory=dict)  # of the mapping. A node that was draining has 0.
     is_settled: bool = True
@@ -56,7 +56,7 @@ def load_state(path: str | None, chunks: Iterable[bytes]) -> FormerState:
     return state
 
 
-def _header(path: str, machine: Machine, fields: list[Any]) -> None:
+def _header(path: str, machine: StateMachine, fields: list[Any]) -> None:
     _name, version, *rest = fields
     if version != FIRST_DATA_FORMAT:
         problem = f"the snapshot has data format {version}, but its directory has data format {FIRST_DATA_FORMAT}"
@@ -74,14 +74,14 @@ def _header(path: str, machine: Machine, fields: list[Any]) -> None:
         machine.remembered[node_id] = Remembered(low_seq)
 
 
-def _sessions(machine: Machine, rows: list[list[Any]]) -> None:
+def _sessions(machine: StateMachine, rows: list[list[Any]]) -> None:
     records = [SessionRecord(*row) for row in rows]  # Today's records have more fields, with defaults.
     machine.sessions.add(records)
     for record in records:
         machine.tally.add(record, 1)
 
 
-def _results(machine: Machine, node_id: str, results: list[list[Any]]) -> None:
+def _results(machine: StateMachine, node_id: str, results: list[list[Any]]) -> None:
     """Load the remembered answers. Without them an operation that stands in the log twice would take effect twice."""
     for seq, (code, row) in results:
         machine.remembered[node_id].results[seq] = (REASONS[code], None if row is None else SessionRecord(*row))

@@ -9,7 +9,7 @@ from raftstore.manage.upgrade.former_directory import FormerDirectory
 from raftstore.members import LEVEL_MIN
 from raftstore.store.converted import as_converted
 from raftstore.store.founding import open_new_store, write_founder
-from raftstore.store.ownership import Machine
+from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.nodes import rearm
 from raftstore.store.ownership.records import TERMINATED, Remembered, acts_until_ms, lease_length_ms, params_of
 from raftstore.store.ownership.sweep import MOVE_REFUSED
@@ -25,11 +25,11 @@ def make_follower(disk: Disk, place: str, config: ClusterConfig, node: NodeConfi
 
 
 def make_founder(
-    disk: Disk, place: str, config: ClusterConfig, former: FormerDirectory, state: Machine, who: str, wall_ms: int
+    disk: Disk, place: str, config: ClusterConfig, former: FormerDirectory, state: StateMachine, who: str, wall_ms: int
 ) -> int:
     """Make the data directory of the node that begins the converted cluster with `state`. Returns its store id."""
     members = (former.node.id,) if config.is_sticky else config.node_ids
-    machine = Machine()
+    machine = StateMachine()
     machine.cluster_map = config.first_map(as_converted(os.urandom(16).hex()), LEVEL_MIN, dict.fromkeys(members, 0))
     machine.params = params_of(machine.cluster_map)
     machine.index = state.index
@@ -43,7 +43,7 @@ def make_founder(
     return write_founder(disk, place, config, former.node.id, machine, (index, term), asked_by, wall_ms)
 
 
-def _carry_time_and_nodes(state: Machine, machine: Machine, wall_ms: int) -> None:
+def _carry_time_and_nodes(state: StateMachine, machine: StateMachine, wall_ms: int) -> None:
     """Let cluster time go on as after any stop of all nodes, and let every lease that had not ended run in full."""
     stopped_ms = max(0, wall_ms - state.last_wall_ms) if state.last_wall_ms else 0
     machine.clock_ms = state.clock_ms + min(stopped_ms, int(state.params["clock_resume_max_ms"]))
@@ -53,7 +53,7 @@ def _carry_time_and_nodes(state: Machine, machine: Machine, wall_ms: int) -> Non
     rearm(machine.nodes, state.clock_ms, machine.clock_ms, lease_ms)
 
 
-def _carry_sessions(state: Machine, machine: Machine) -> None:
+def _carry_sessions(state: StateMachine, machine: StateMachine) -> None:
     forget_at_ms = machine.clock_ms + int(machine.params["tombstone_keep_ms"])
     for record in state.sessions.values():
         if record.state == TERMINATED:  # Data format 1 kept it for ever. Now its time as a tombstone begins.

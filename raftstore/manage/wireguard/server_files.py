@@ -24,7 +24,7 @@ from raftstore.wireguard.clients import entry as clients
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry, clients_in
 from raftstore.wireguard.clients.keys import PresharedKeySeal, new_key, public_key, read_key
 from raftstore.wireguard.clients.roster import LABEL_CHARS_MAX, Roster, check_level, in_usual_form
-from raftstore.wireguard.server_files.model import Peer, Server
+from raftstore.wireguard.server_files.model import Server, ServerPeer
 from raftstore.wireguard.server_files.reading import read_server_file
 from raftstore.wireguard.server_files.writing import wg_quick_file
 
@@ -138,7 +138,7 @@ class _Stored(NamedTuple):
 
 
 @dataclass
-class _Plan:
+class _ImportPlan:
     """What to do with each peer, by its name."""
 
     new: dict[str, _Stored] = field(default_factory=dict)
@@ -155,8 +155,8 @@ class _Planner:
         self._seal = PresharedKeySeal(private_key)
         self._by_key = {stored.entry.key: stored for stored in _stored_in(entries)}
 
-    def plan(self, server: Server) -> _Plan:
-        plan = _Plan()
+    def plan(self, server: Server) -> _ImportPlan:
+        plan = _ImportPlan()
         # If an enabled and a disabled peer have one address, the enabled one gets it.
         for peer in sorted(server.peers, key=lambda peer: peer.is_disabled):
             try:
@@ -173,7 +173,7 @@ class _Planner:
                 plan.left_out[peer.name] = f"line {peer.line}: {refusal}"
         return plan
 
-    def _entry(self, peer: Peer) -> ClientEntry:
+    def _entry(self, peer: ServerPeer) -> ClientEntry:
         if peer.problem:
             raise InvalidArgument("peer", peer.problem)
         addresses, networks = self._roster.split(map(str, peer.allowed_ips))
@@ -188,7 +188,7 @@ class _Planner:
             keepalive=peer.keepalive,
         )
 
-    def _check_is_same(self, peer: Peer, stored: _Stored) -> None:
+    def _check_is_same(self, peer: ServerPeer, stored: _Stored) -> None:
         client = _as_peer(stored, self._seal)
         is_same = {
             "AllowedIPs": set(client.allowed_ips) == set(peer.allowed_ips),
@@ -218,7 +218,7 @@ class _Writer:
         self._total = 0
         self.added: list[str] = []
 
-    async def write(self, server: Server, config: ClusterConfig, private_key: str) -> _Plan:
+    async def write(self, server: Server, config: ClusterConfig, private_key: str) -> _ImportPlan:
         """Return the last plan, all of which is done."""
         try:
             async with reporting(self._progress, self._tell):
@@ -231,7 +231,7 @@ class _Writer:
             if len(self.added) < self._total:
                 self._progress(f"{await self._tell()} To add the rest, import the same file again.")
 
-    async def _write_all(self, server: Server, config: ClusterConfig, private_key: str) -> _Plan:
+    async def _write_all(self, server: Server, config: ClusterConfig, private_key: str) -> _ImportPlan:
         """Go on after somebody else's change. Once clients have been added, also wait for the end of an election."""
         attempts = 0  # in a row that have added nobody
         while True:
@@ -246,7 +246,7 @@ class _Writer:
                     raise
                 await asyncio.sleep(0 if is_overtaken else INTERRUPTION_PAUSE_S)
 
-    async def _plan_and_write(self, server: Server, config: ClusterConfig, private_key: str) -> _Plan:
+    async def _plan_and_write(self, server: Server, config: ClusterConfig, private_key: str) -> _ImportPlan:
         table = await self._client.read_table()
         cluster_map = await self._client.cluster_map()
         plan = _Planner(Roster(table.entries, config), private_key, table.entries).plan(server)
@@ -259,7 +259,7 @@ class _Writer:
         await self._write(plan, table.version, bounds if fits_request else FEW_CHANGES)
         return plan
 
-    async def _write(self, plan: _Plan, version: int, bounds: TableChanges) -> None:
+    async def _write(self, plan: _ImportPlan, version: int, bounds: TableChanges) -> None:
         names = {new.place: name for name, new in plan.new.items()}
         for changes in _batches({new.place: new.entry.pack() for new in plan.new.values()}, bounds):
             version = await self._client.change_table(version, changes)
@@ -291,7 +291,7 @@ def _stored_in(entries: Mapping[str, bytes]) -> Iterator[_Stored]:
         yield from (_Stored(name, entry, prefix == DISABLED) for name, entry in clients_in(entries, prefix).items())
 
 
-def _as_peer(stored: _Stored, seal: PresharedKeySeal) -> Peer:
+def _as_peer(stored: _Stored, seal: PresharedKeySeal) -> ServerPeer:
     """Check each value again, because other programs may write into the table, and `wg-quick` runs lines as root."""
     try:
         entry = in_usual_form(stored.entry)
@@ -300,7 +300,7 @@ def _as_peer(stored: _Stored, seal: PresharedKeySeal) -> Peer:
         raise RefusedError(f"the client {clients.printable(stored.name)}: {problem}") from None
     except (AttributeError, TypeError):
         raise clients.unreadable(stored.name) from None
-    return Peer(
+    return ServerPeer(
         public_key=entry.key,
         name=stored.name,
         label=entry.label,
@@ -312,7 +312,7 @@ def _as_peer(stored: _Stored, seal: PresharedKeySeal) -> Peer:
     )
 
 
-def _differences(server: Server, gateways: WireguardTable, plan: _Plan) -> Iterator[str]:
+def _differences(server: Server, gateways: WireguardTable, plan: _ImportPlan) -> Iterator[str]:
     """Yield what the clients of this server will miss at these gateways."""
     if server.private_key is None:
         yield f"the file has no private key. Make sure that {gateways.key} is the one that its clients know."
@@ -328,7 +328,7 @@ def _differences(server: Server, gateways: WireguardTable, plan: _Plan) -> Itera
         yield f"{outside[0]}{more}: no address lies in wireguard.clients, so the inner network needs a route for it."
 
 
-def _result(server: Server, plan: _Plan, added: list[str], warnings: tuple[str, ...] = ()) -> WireguardImport:
+def _result(server: Server, plan: _ImportPlan, added: list[str], warnings: tuple[str, ...] = ()) -> WireguardImport:
     cut = [
         f"line {peer.line}: only the first {LABEL_CHARS_MAX} characters of this peer's label are kept."
         for peer in server.peers
@@ -344,7 +344,7 @@ def _result(server: Server, plan: _Plan, added: list[str], warnings: tuple[str, 
     )
 
 
-def _described(peer: Peer) -> WireguardPeer:
+def _described(peer: ServerPeer) -> WireguardPeer:
     return WireguardPeer(
         name=peer.name,
         label=peer.label,

@@ -17,7 +17,7 @@ from raftstore.store.audit.verify import VerifyReport, meet
 Pair = frozenset[int]  # the places of two trails in the list. Copied trails may bear the same name.
 
 
-class Agreement(NamedTuple):
+class TrailAgreement(NamedTuple):
     """How the trails of several nodes relate to each other."""
 
     groups: list[list[str]]  # nodes whose trails are whole, and tell the same about all events that they share
@@ -25,7 +25,7 @@ class Agreement(NamedTuple):
     apart: list[str]  # a sentence for each two trails that share nothing, not even with a third one
 
 
-def agreement_of(reports: Sequence[VerifyReport]) -> Agreement:
+def agreement_of(reports: Sequence[VerifyReport]) -> TrailAgreement:
     """Compare each verified trail with each other one."""
     same: set[Pair] = set()
     apart: dict[Pair, str] = {}
@@ -46,7 +46,7 @@ def agreement_of(reports: Sequence[VerifyReport]) -> Agreement:
     names = [report.node for report in reports]
     groups = [[names[i] for i in group] for group in _groups(len(reports), same)]
     unlinked = [text for pair, text in apart.items() if not _have_third(pair, len(reports), same)]
-    return Agreement(groups, differences + _in_words(names, differ_at, same), unlinked)
+    return TrailAgreement(groups, differences + _in_words(names, differ_at, same), unlinked)
 
 
 def _groups(count: int, same: set[Pair]) -> list[list[int]]:

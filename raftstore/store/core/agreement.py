@@ -22,7 +22,7 @@ from collections import Counter
 from collections.abc import Set
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftstore.store.ownership import Machine
+from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.sessions import ReplicaDiverged
 from raftstore.store.ownership.snapshot import state_sum
 
@@ -57,7 +57,7 @@ class Agreement:
         """Whether a majority agrees with the state of this node, so that the node may act."""
         return self._agreed >= self._needed and not self._differing
 
-    def loaded(self, machine: Machine) -> None:
+    def loaded(self, machine: StateMachine) -> None:
         """Take note that this node goes on from a state that came from a snapshot."""
         self._machine = machine
         machine.origin = machine.origin or self._core.store_id

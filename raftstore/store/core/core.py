@@ -38,7 +38,7 @@ from raftstore.store.core.membership import Membership
 from raftstore.store.core.peer_exchange import Links, PeerExchange, ReadRequests, Waiter, is_node_message
 from raftstore.store.core.proposals import Answer, Proposals, Ticket, why_refused, why_unread
 from raftstore.store.core.replica import Observer, Replica
-from raftstore.store.ownership import Machine, SessionRecord
+from raftstore.store.ownership import SessionRecord, StateMachine
 from raftstore.store.ownership.sessions import ReplicaDiverged
 from raftstore.store.raft import messages as raft_messages
 from raftstore.store.raft.entries import unknown_entry_format
@@ -91,7 +91,7 @@ class Core:
         clock: Clock,
         rng: Random,
         journal: HardenedJournal,
-        machine: Machine,
+        machine: StateMachine,
         snapshots: SnapshotStore,
         make_links: Callable[[Core], Links],
         observer: Observer,

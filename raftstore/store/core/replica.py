@@ -33,7 +33,7 @@ from raftstore.status import HistogramStatus
 from raftstore.store.core.lease import OWN_TIMEOUT_MS, AnyCore, ClusterClock, Owned
 from raftstore.store.core.proposals import Answer, Proposals, Request, Ticket, committed_or_rejected
 from raftstore.store.ownership.events import Event, RecentEvents
-from raftstore.store.ownership.machine import Machine, Step
+from raftstore.store.ownership.machine import StateMachine, Step
 from raftstore.store.ownership.records import (
     ATTACHED,
     FROZEN,
@@ -97,7 +97,7 @@ class Replica:
     Only the node's event loop uses it. Other threads may read single records in `machine.sessions`.
     """
 
-    def __init__(self, core: AnyCore, machine: Machine) -> None:
+    def __init__(self, core: AnyCore, machine: StateMachine) -> None:
         self._core = core
         self.node_id = core.node_id
         self.incarnation = core.incarnation
@@ -387,7 +387,7 @@ class Replica:
                 self._observer.assigned(record)
 
     # --- a whole new state -----------------------------------------------------------------------------------
-    def install(self, machine: Machine, due: DueIndex | None = None) -> None:
+    def install(self, machine: StateMachine, due: DueIndex | None = None) -> None:
         """Replace the whole state by that of a received snapshot.
 
         The snapshot does not tell what happened on the way to it. So every session on the list is compared with the new
@@ -417,7 +417,7 @@ class Replica:
         if lost:
             self._observer.fenced(lost, SNAPSHOT_INSTALLED)
 
-    def _settle_from(self, machine: Machine) -> None:
+    def _settle_from(self, machine: StateMachine) -> None:
         """Answer the operations whose entries the snapshot covers.
 
         The machine remembers the result of an operation until this node says that nobody waits for it. So whoever still
@@ -448,7 +448,7 @@ class Replica:
             self._lose(record.session_id, record.epoch, SNAPSHOT_INSTALLED)
         self.finish(ticket, answer, now_ns, waits)
 
-    def _closed_below(self, machine: Machine) -> int:
+    def _closed_below(self, machine: StateMachine) -> int:
         """Return the number below which no operation of this process can be applied any more."""
         node = machine.nodes.get(self.node_id)
         if node is not None and node.incarnation == self.incarnation:
@@ -457,7 +457,7 @@ class Replica:
         return self._proposals.next_seq if self.is_joined else 0
 
 
-def _last_fence_ms(machine: Machine) -> int:
+def _last_fence_ms(machine: StateMachine) -> int:
     """Return a time that no fence of a tombstone in this state exceeds, without looking at each one."""
     if not machine.tally.ended:
         return 0

@@ -38,7 +38,7 @@ from raftstore.store.core.core import Core
 from raftstore.store.core.proposals import BEFORE_PROPOSAL, Answer, Request, Ticket, error_of
 from raftstore.store.node.bridge import settle
 from raftstore.store.node.upkeep import why_not_taken
-from raftstore.store.ownership import Machine
+from raftstore.store.ownership import StateMachine
 from raftstore.types import OpId, Reason
 
 ASK_AGAIN_S = 0.02  # how long a read waits before it asks again, if the leader could not confirm it
@@ -65,7 +65,7 @@ class Admission:
         self._counting = threading.Lock()  # Callers' threads refuse and count some operations by themselves.
 
     @property
-    def machine(self) -> Machine:
+    def machine(self) -> StateMachine:
         """This node's copy of the ownership machine. A received snapshot replaces it, so do not keep it."""
         return self.core.replica.machine
 

@@ -62,7 +62,7 @@ def lease_left_ms(runtime: Runtime, owner: str) -> int:
 
 
 @dataclass
-class Tally:
+class FreezeCount:
     """How often the cluster has frozen one session for a move to this node, while somebody has watched."""
 
     freezes: int = 0
@@ -74,12 +74,12 @@ class Freezes:
     def __init__(self, node_id: str) -> None:
         self._node_id = node_id
         self._lock = threading.Lock()
-        self._watched: WeakValueDictionary[str, Tally] = WeakValueDictionary()
+        self._watched: WeakValueDictionary[str, FreezeCount] = WeakValueDictionary()
 
-    def watch(self, session_id: str) -> Tally:
+    def watch(self, session_id: str) -> FreezeCount:
         """Count for this session as long as the caller keeps the result. Any thread may call this."""
         with self._lock:
-            return self._watched.setdefault(session_id, Tally())
+            return self._watched.setdefault(session_id, FreezeCount())
 
     def note(self, events: Iterable[Event]) -> None:
         """Take the events of an entry that was applied."""

@@ -22,7 +22,7 @@ from raftstore.ops import Choice
 from raftstore.store.audit.lines import Line
 from raftstore.store.audit.trail import AuditTrail
 from raftstore.store.core.replica import Replica
-from raftstore.store.ownership import Machine, to_session
+from raftstore.store.ownership import StateMachine, to_session
 from raftstore.store.ownership.events import event_as_dict
 from raftstore.store.ownership.sessions import IdOrder, Sessions
 from raftstore.types import Reason, Session, SessionState
@@ -52,7 +52,7 @@ class Turns:
 class Listings:
     """Lists the sessions of a machine. Only the node's event loop uses it."""
 
-    def __init__(self, machine: Callable[[], Machine]) -> None:
+    def __init__(self, machine: Callable[[], StateMachine]) -> None:
         self._machine = machine
         self._turns = Turns()
         self._under_way = 0

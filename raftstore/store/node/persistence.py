@@ -27,7 +27,7 @@ from raftstore.errors import StorageError
 from raftstore.store.converted import Conversion, read_conversion
 from raftstore.store.core.replica import Histogram
 from raftstore.store.node.snapshot_keeper import SnapshotKeeper
-from raftstore.store.ownership import Machine
+from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.sessions import ReplicaDiverged
 from raftstore.store.ownership.snapshot import FrozenState, restore
 from raftstore.store.ownership.sweep import DueIndex
@@ -36,7 +36,7 @@ from raftstore.store.raft.hardened import HardenedSyncObj
 from raftstore.store.raft.journal import DiskState, HardenedJournal
 from raftstore.store.raft.seams import LEADER
 from raftstore.store.storage.store import Store
-from raftstore.store.storage.values import Entry, HardState, Limits, Recovered, SnapshotInfo
+from raftstore.store.storage.values import Entry, HardState, Limits, SnapshotInfo, StoredState
 from raftstore.store.storage.worker import CLOSE_MAX_S, Worker
 from raftstore.system.descriptors import ADVICE, RESERVE
 from raftstore.system.plurals import counted
@@ -75,7 +75,7 @@ class Persistence:
         self.snapshots_written = 0
         self.bytes_since_snapshot = 0
 
-    async def open(self) -> Machine:
+    async def open(self) -> StateMachine:
         """Recover the data directory, and return the ownership machine as the newest snapshot has it.
 
         The entries after the snapshot are applied later, when the cluster says that they are committed. Raises
@@ -117,7 +117,7 @@ class Persistence:
         self._last_snapshot_index = self.journal.base_index
         return machine
 
-    def _open_store(self) -> tuple[Store, Recovered]:
+    def _open_store(self) -> tuple[Store, StoredState]:
         store, recovered = Store.open(
             self._node.environment.disk(),
             self._directory,
@@ -137,9 +137,9 @@ class Persistence:
             self.conversion = conversion
         return store, recovered
 
-    def _restore(self, snapshot: SnapshotInfo | None) -> Machine:
+    def _restore(self, snapshot: SnapshotInfo | None) -> StateMachine:
         if snapshot is None or self._store is None:
-            return Machine()
+            return StateMachine()
         try:
             return restore(self._store.snapshot_reader().chunks(snapshot))
         except (ValueError, OSError) as problem:
@@ -297,7 +297,7 @@ class Persistence:
             self._node.core.raft.compact(base)
         self._worker.submit(lambda store: store.drop_through(previous))
 
-    def _installed(self, info: SnapshotInfo, machine: Machine, due: DueIndex) -> None:
+    def _installed(self, info: SnapshotInfo, machine: StateMachine, due: DueIndex) -> None:
         self._last_snapshot_index = info.index
         self.bytes_since_snapshot = 0
         self._node.core.replica.install(machine, due)

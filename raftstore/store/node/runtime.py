@@ -50,7 +50,7 @@ from raftstore.store.node.session_lists import living
 from raftstore.store.node.session_turns import SessionTurns
 from raftstore.store.node.takeover import Takeovers
 from raftstore.store.node.upkeep import why_not_taken
-from raftstore.store.ownership import ATTACHED, Machine, SessionRecord, to_session
+from raftstore.store.ownership import ATTACHED, SessionRecord, StateMachine, to_session
 from raftstore.store.ownership.events import Event
 from raftstore.store.ownership.records import FROZEN
 from raftstore.store.storage.worker import CLOSE_MAX_S
@@ -144,7 +144,7 @@ class Runtime(Admission):
             await self._close_files()
             raise
 
-    async def _open_core(self, machine: Machine) -> None:
+    async def _open_core(self, machine: StateMachine) -> None:
         loop = self._loop
         persistence = self.persistence
         self.core = Core(

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 
 from raftstore.errors import FormatError, StorageError
 from raftstore.members import ClusterMap
-from raftstore.store.ownership import Machine
+from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.snapshot import restore
 from raftstore.store.ownership.sweep import DueIndex
 from raftstore.store.storage.snapshot import SnapshotReceiver
@@ -28,7 +28,7 @@ class SnapshotKeeper:
         self,
         store: Store,
         worker: Worker,
-        on_installed: Callable[[SnapshotInfo, Machine, DueIndex], None],
+        on_installed: Callable[[SnapshotInfo, StateMachine, DueIndex], None],
         report: Report,
         failed: Report,
     ) -> None:
@@ -77,7 +77,7 @@ class SnapshotKeeper:
         """Check the received snapshot, make it durable, and go on from its state. `done` gets the cluster map in it."""
         receiver, self._receiver = self._receiver, None
         assert receiver is not None  # `receive` has returned the full size before.
-        loaded: list[tuple[Machine, DueIndex]] = []
+        loaded: list[tuple[StateMachine, DueIndex]] = []
 
         def finished(info: SnapshotInfo | Exception | None) -> None:
             if isinstance(info, FormatError):
@@ -103,7 +103,7 @@ class SnapshotKeeper:
 
         self._worker.finish_receiving(receiver, finished, lambda chunks: loaded.append(self._load(snapshot, chunks)))
 
-    def _load(self, snapshot: SnapshotInfo, chunks: Iterator[bytes]) -> tuple[Machine, DueIndex]:
+    def _load(self, snapshot: SnapshotInfo, chunks: Iterator[bytes]) -> tuple[StateMachine, DueIndex]:
         """Restore the state on another thread. Raises ValueError if the node could not go on from it."""
         machine = restore(self._until_closed(chunks))
         if machine.index > snapshot.index:

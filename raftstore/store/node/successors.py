@@ -7,7 +7,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from raftstore.routing import Placement
-from raftstore.store.ownership import TERMINATED, Machine
+from raftstore.store.ownership import TERMINATED, StateMachine
 from raftstore.store.ownership.gateway_reports import GatewayReport
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ def owner_of(node: Runtime, session_id: str) -> str | None:
     return None if record is None or record.state == TERMINATED else record.owner
 
 
-def _is_well(machine: Machine, node_id: str, for_ms: int) -> bool:
+def _is_well(machine: StateMachine, node_id: str, for_ms: int) -> bool:
     """Return whether the present process of that node is a gateway that has been well for so long."""
     report = GatewayReport.read(machine.table, node_id)
     return report.is_from(machine.nodes[node_id].incarnation) and 0 < report.well_since_ms <= machine.clock_ms - for_ms

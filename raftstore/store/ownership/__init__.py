@@ -3,7 +3,7 @@
 Begin with `transitions.py`, which has the rules. `machine.py` applies the entries of the log to them.
 """
 
-from raftstore.store.ownership.machine import Machine
+from raftstore.store.ownership.machine import StateMachine
 from raftstore.store.ownership.records import ATTACHED, TERMINATED, SessionRecord, to_session
 
-__all__ = ["ATTACHED", "TERMINATED", "Machine", "SessionRecord", "to_session"]
+__all__ = ["ATTACHED", "TERMINATED", "SessionRecord", "StateMachine", "to_session"]

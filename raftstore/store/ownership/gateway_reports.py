@@ -15,7 +15,7 @@ from raftstore.errors import InvalidArgument
 from raftstore.types import Table
 
 if TYPE_CHECKING:
-    from raftstore.store.ownership.machine import Machine
+    from raftstore.store.ownership.machine import StateMachine
 
 GATEWAYS = "gateway/"  # Each gateway reports about itself in the entry of the shared table with this and its node's id.
 PARSED_MAX = 256  # how many entries are kept in parsed form
@@ -83,7 +83,7 @@ def is_report(node_id: str, entry: bytes, node_ids: Container[str]) -> bool:
     return node_id in node_ids or b"has_gate" in entry
 
 
-def check_names(machine: Machine, changes: Mapping[str, bytes | None]) -> None:
+def check_names(machine: StateMachine, changes: Mapping[str, bytes | None]) -> None:
     """Raise InvalidArgument if a caller wants to write under GATEWAYS, or to delete the report of a gateway.
 
     A caller may delete an entry there that is no report, because earlier releases have accepted such names.

@@ -115,7 +115,7 @@ class Step:
     it did so, or is None if the process itself wanted it.
     """
 
-    def __init__(self, machine: Machine, index: int, wall_ms: int) -> None:
+    def __init__(self, machine: StateMachine, index: int, wall_ms: int) -> None:
         # These are declared as Any for speed. With int, the compiled module would make new integers for every event.
         self.index: Any = index
         self.now_ms: Any = machine.clock_ms
@@ -222,7 +222,7 @@ class Step:
         self.events.append(fields[: self._field_count])
 
 
-class Machine:
+class StateMachine:
     """The replicated ownership state, and `apply` to change it.
 
     It is not safe for several threads. Only the node's event loop may use it, but `sessions` allows some reading by

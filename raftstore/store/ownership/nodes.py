@@ -31,7 +31,7 @@ from raftstore.store.ownership.records import NodeRecord, Op, Result, is_lost, l
 from raftstore.types import Reason, Table
 
 if TYPE_CHECKING:
-    from raftstore.store.ownership.machine import Machine, Step
+    from raftstore.store.ownership.machine import StateMachine, Step
 
 NODES_MAX = 128  # how many nodes the machine can know at once; the join of another one is refused
 # So many older processes of each node are remembered, and get the answer NODE_FENCED. An even older one could join
@@ -120,7 +120,7 @@ def change_table(step: Step, _actor: NodeRecord, op: Op) -> Result:
     return _OK
 
 
-def removable(machine: Machine, now_ms: int) -> list[str]:
+def removable(machine: StateMachine, now_ms: int) -> list[str]:
     """Return the nodes that the machine can forget, because they left the cluster and nothing depends on them any more.
 
     To be removed from the map frees nothing. The sessions of such a node can be taken over when its lease has ended, as

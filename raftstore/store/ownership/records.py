@@ -89,7 +89,7 @@ class SessionRecord(NamedTuple):
     policy: str  # what happens when the owner is lost: with "deny" the session waits, with "terminate" it ends
     owned_since: int  # index of the log entry that gave the session its owner
     # While TERMINATED: until then its last owner may still act, because it may not know of the end. Cluster time counts
-    # without resume batches here (`Machine.jumped_ms`), because no lease runs out by what a new leader believes.
+    # without resume batches here (`StateMachine.jumped_ms`), because no lease runs out by what a new leader believes.
     fence_until_ms: int = 0
     value: bytes | None = None  # what it carries for its next owner. A packed record without one ends before this.
 

@@ -15,7 +15,7 @@ docs/decisions/0017-restored-clusters.md has the whole argument.
 from __future__ import annotations
 
 from raftstore.members import ClusterMap
-from raftstore.store.ownership.machine import Machine
+from raftstore.store.ownership.machine import StateMachine
 from raftstore.store.ownership.nodes import FORMER_CLUSTER, FORMER_INCARNATIONS_MAX
 from raftstore.store.ownership.records import (
     RECOVERING,
@@ -32,15 +32,15 @@ RESTORED = "RESTORED"  # the reason in the record of each session
 
 
 def begin_again(
-    former: Machine, cluster_map: ClusterMap, *, wall_ms: int, above: int = 0, end_sessions: bool = False
-) -> Machine:
+    former: StateMachine, cluster_map: ClusterMap, *, wall_ms: int, above: int = 0, end_sessions: bool = False
+) -> StateMachine:
     """Return the state with which a restored cluster begins. `former` must have a cluster map, and does not change.
 
     `cluster_map` is the first map of the new cluster. Every number is greater than `above` and than the wall time in
     microseconds. With `end_sessions` all sessions have ended.
     """
     assert former.cluster_map is not None
-    machine = Machine()
+    machine = StateMachine()
     machine.cluster_map = cluster_map
     machine.params = params_of(cluster_map)
     machine.index = former.index

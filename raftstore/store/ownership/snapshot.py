@@ -22,7 +22,7 @@ from raftstore.ops import NUMBER_MAX, SEQ_MAX, Value, change_table, is_id, is_nu
 from raftstore.store.formats import DATA_FORMAT, DATA_FORMAT_WITH_VALUES, SNAPSHOT_FORMATS
 from raftstore.store.ownership import records as r
 from raftstore.store.ownership.batches import INCARNATION_MAX, unpack
-from raftstore.store.ownership.machine import Machine
+from raftstore.store.ownership.machine import StateMachine
 from raftstore.store.ownership.records import (
     VALUE_AT,
     NodeRecord,
@@ -59,7 +59,7 @@ class FrozenState:
     `release` afterwards.
     """
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: StateMachine) -> None:
         # `snapshot save` of earlier releases checks what it gets, so the format changes only when it has to.
         self.data_format = DATA_FORMAT_WITH_VALUES if machine.sessions.had_values else DATA_FORMAT
         self.index = machine.index
@@ -109,13 +109,13 @@ class FrozenState:
         return CODES[reason], None if record is None else stored_fields(record)
 
 
-def _header(state: Machine | FrozenState) -> tuple[object, ...]:
+def _header(state: StateMachine | FrozenState) -> tuple[object, ...]:
     nodes = [[*node, state.remembered[node.node_id].low_seq] for node in state.nodes.values()]
     counters = (state.index, state.clock_ms, state.last_wall_ms, state.event_seq, state.floor, state.jumped_ms)
     return ((*counters, state.table.version), state.head, state.cluster_map, nodes)
 
 
-def state_sum(state: Machine | FrozenState) -> int:
+def state_sum(state: StateMachine | FrozenState) -> int:
     """Return a number that is the same for equal states, and different for others but for a chance of one in 2^32.
 
     It covers the sessions, the table, the nodes with their leases, the cluster map, cluster time and the audit chain.
@@ -136,12 +136,12 @@ def data_format(first_chunk: bytes) -> int | None:
             return None
 
 
-def restore(chunks: Iterable[bytes]) -> Machine:
+def restore(chunks: Iterable[bytes]) -> StateMachine:
     """Return a machine with the state that the pieces hold.
 
     Raises ValueError unless they are all pieces of one state, in their order.
     """
-    machine = Machine()
+    machine = StateMachine()
     reader = _Reader(machine)
     for chunk in chunks:
         reader.take(chunk)
@@ -166,7 +166,7 @@ _VALUE = Value()
 class _Reader:
     """Fills a new machine from the pieces of a snapshot, which must come in their order."""
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: StateMachine) -> None:
         self._machine = machine
         self._begun = False
         self._results = 0

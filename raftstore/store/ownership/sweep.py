@@ -8,7 +8,7 @@ A session ends exactly on time all the same, because no operation can change it 
 `transitions.py`). The sweep only writes that down.
 
 An ended session stays as a tombstone for `sessions.tombstone_keep_ms`. A sweep then forgets it, and its id may begin
-anew. `Machine.floor` makes sure that no version and no epoch of the id goes back by that.
+anew. `StateMachine.floor` makes sure that no version and no epoch of the id goes back by that.
 
 `DueIndex` finds the sessions to propose. Each node keeps one for itself, and it is no part of the replicated state. A
 mistake in it could end a session late, but never too early.
@@ -41,7 +41,7 @@ from raftstore.store.ownership.records import (
 from raftstore.store.ownership.ungated import UNGATED_LEVEL, is_held
 
 if TYPE_CHECKING:
-    from raftstore.store.ownership.machine import Machine, Step
+    from raftstore.store.ownership.machine import StateMachine, Step
 
 TTL_EXPIRED = "TTL_EXPIRED"
 FREEZE_TIMEOUT = "FREEZE_TIMEOUT"
@@ -91,7 +91,7 @@ def overdue(record: SessionRecord, nodes: dict[str, NodeRecord], now_ms: int) ->
     return None
 
 
-def is_crowded(machine: Machine) -> bool:
+def is_crowded(machine: StateMachine) -> bool:
     """Return whether tombstones fill more than half of the room that living sessions leave."""
     return len(machine.sessions) + machine.tally.ended > int(machine.params["sessions_max"])
 
@@ -260,7 +260,7 @@ class DueIndex:
     with each call of `due`. In this way a new index also finds the sessions that were there before it.
     """
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: StateMachine) -> None:
         self._machine = machine
         self._living = _Calendar()
         self._ended = _Calendar()

@@ -34,7 +34,7 @@ from raftstore.store.ownership.records import (
 from raftstore.types import Reason, Table
 
 if TYPE_CHECKING:
-    from raftstore.store.ownership.machine import Machine
+    from raftstore.store.ownership.machine import StateMachine
 
 UNGATED_LEVEL = 2  # the first protocol level at which the machine applies these rules
 # At level 1 a gateway does not report its releases. But one that cannot release a session stops well within this time.
@@ -68,7 +68,7 @@ class UngatedEntries:
             self._table = table
 
 
-def may_serve(machine: Machine, node_id: str) -> bool:
+def may_serve(machine: StateMachine, node_id: str) -> bool:
     """Return whether the data path of that node may go on without a lease. Only an operator can know better."""
     node = machine.nodes.get(node_id)  # None if an operator has removed it.
     if node is not None and node.left:
@@ -76,13 +76,13 @@ def may_serve(machine: Machine, node_id: str) -> bool:
     return not GatewayReport.read(machine.table, node_id).has_gate
 
 
-def ungated_nodes(machine: Machine) -> list[str]:
+def ungated_nodes(machine: StateMachine) -> list[str]:
     """Return all nodes whose data paths may go on without a lease."""
     found = machine.ungated.of(machine.table).items()
     return [n for n, entry in found if is_report(n, entry, machine.nodes) and may_serve(machine, n)]
 
 
-def hold_of(machine: Machine, actor: str, record: SessionRecord | None, now_ms: int) -> Hold | None:
+def hold_of(machine: StateMachine, actor: str, record: SessionRecord | None, now_ms: int) -> Hold | None:
     """Return what keeps the node `actor` from taking this session, or None. Without a record it would create one."""
     if record is None:
         for node_id in ungated_nodes(machine):
@@ -95,12 +95,12 @@ def hold_of(machine: Machine, actor: str, record: SessionRecord | None, now_ms: 
     return Hold(record.owner, Reason.OWNERSHIP_CONFLICT if is_gone else Reason.OWNER_STILL_LIVE)
 
 
-def is_held(machine: Machine, record: SessionRecord) -> bool:
+def is_held(machine: StateMachine, record: SessionRecord) -> bool:
     """Return whether the last owner of the session has no gate, and may still serve the client."""
     return may_serve(machine, record.owner) and not (record.state == TERMINATED and _is_released(machine, record))
 
 
-def _is_released(machine: Machine, ended: SessionRecord) -> bool:
+def _is_released(machine: StateMachine, ended: SessionRecord) -> bool:
     report = GatewayReport.read(machine.table, ended.owner)
     owner = machine.nodes.get(ended.owner)
     if 0 < ended.fence_until_ms < report.released_ms:
@@ -116,7 +116,7 @@ def _is_released(machine: Machine, ended: SessionRecord) -> bool:
     return machine.level < UNGATED_LEVEL and _has_had_time(machine, owner, report, ended)
 
 
-def _has_had_time(machine: Machine, owner: NodeRecord, report: GatewayReport, ended: SessionRecord) -> bool:
+def _has_had_time(machine: StateMachine, owner: NodeRecord, report: GatewayReport, ended: SessionRecord) -> bool:
     """Return whether the gateway has lived for so long without this session that it has released the client."""
     if not report.is_from(owner.incarnation):
         return False  # Its present process has not looked into the data path yet.

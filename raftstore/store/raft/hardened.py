@@ -27,7 +27,7 @@ from raftstore.status import PeerReplication
 from raftstore.store.codec import MalformedMessage
 from raftstore.store.raft.journal import NEW_MAP, NO_OP, REGULAR, HardenedJournal
 from raftstore.store.raft.messages import Message
-from raftstore.store.raft.seams import FOLLOWER, LEADER, Peer, RaftTiming
+from raftstore.store.raft.seams import FOLLOWER, LEADER, RaftPeer, RaftTiming
 from raftstore.store.raft.snapshots import Snapshots, SnapshotStore
 from raftstore.system.clock import Clock
 
@@ -115,7 +115,7 @@ class HardenedSyncObj(Snapshots):
         The caller makes sure that no message of the former connection arrives after this call. Otherwise an answer of a
         former process could count for the new one.
         """
-        peer = self.peers.setdefault(peer_id, Peer(peer_id))
+        peer = self.peers.setdefault(peer_id, RaftPeer(peer_id))
         peer.store_id = store_id
         peer.cluster_id = cluster_id
         self._SyncObj__onNodeConnected(peer)

@@ -84,7 +84,7 @@ class RaftTiming:
         return max(2 * self.append_bytes_max, 1 << 16)  # A sweep may be from before the limit was lowered.
 
 
-class Peer(PeerNode):  # type: ignore[misc]  # the library ships no type information
+class RaftPeer(PeerNode):  # type: ignore[misc]  # the library ships no type information
     """Another node, as PySyncObj wants to see it, and what its latest hello said.
 
     There is one object for each node. So Python may compare objects by identity, which is faster than the comparison of
@@ -138,7 +138,7 @@ class Seams(SyncObj, RaftState):  # type: ignore[misc]  # the library ships no t
     _is_made = False  # whether the constructor of PySyncObj has returned
 
     def __init__(self, transport: Transport, timing_of: Callable[[ClusterMap | None], RaftTiming]) -> None:
-        self.peers: dict[str, Peer] = {}  # the other members, and every other node that is connected
+        self.peers: dict[str, RaftPeer] = {}  # the other members, and every other node that is connected
         self.received_ns = self.clock.now_ns()  # All entries of the log that are not empty were made before this time.
         self._timing_of = timing_of
         self.role = FOLLOWER
@@ -172,7 +172,7 @@ class Seams(SyncObj, RaftState):  # type: ignore[misc]  # the library ships no t
         members = () if cluster_map is None else cluster_map.node_ids
         self.peer_ids = tuple(member for member in members if member != self.self_id)
         for peer_id in self.peer_ids:
-            self.peers.setdefault(peer_id, Peer(peer_id))
+            self.peers.setdefault(peer_id, RaftPeer(peer_id))
 
     @property
     def has_seat(self) -> bool:

@@ -37,7 +37,7 @@ from zlib import crc32
 import msgpack
 
 from raftstore.store.formats import FIRST_DATA_FORMAT, other_data_format, other_format, unknown_format
-from raftstore.store.storage.values import PARTIAL_WRITE, HardState, SecurityEvent
+from raftstore.store.storage.values import PARTIAL_WRITE, HardState, StorageAlert
 from raftstore.store.storage.wal_reading import corrupt
 from raftstore.system.disk import Disk, File, replace_file
 
@@ -62,7 +62,7 @@ class HardStateFile:
         self._seq = 0
         self.current: HardState | None = None
 
-    def open(self) -> list[SecurityEvent]:
+    def open(self) -> list[StorageAlert]:
         """Read the file, set `current`, and return a security event if one of the copies was damaged.
 
         `current` stays None if the file was never created. Raises CorruptionError if the state cannot be trusted.
@@ -108,7 +108,7 @@ class HardStateFile:
             file.datasync()
 
 
-def read_copies(disk: Disk, directory: str) -> tuple[int, HardState, list[SecurityEvent]]:
+def read_copies(disk: Disk, directory: str) -> tuple[int, HardState, list[StorageAlert]]:
     """Return the number of the state that counts, the state, and an event if one copy was damaged.
 
     The table at the top of this file says which state counts. Nothing on the disk is changed. Raises CorruptionError,
@@ -131,7 +131,7 @@ def read_copies(disk: Disk, directory: str) -> tuple[int, HardState, list[Securi
         return *found, []
     bad = 0 if first is None else 1
     detail = f"copy {bad} of term and vote was damaged or half written, so copy {1 - bad} counts (term {found[1].term})"
-    return *found, [SecurityEvent(PARTIAL_WRITE, path, bad * SLOT_BYTES, detail)]
+    return *found, [StorageAlert(PARTIAL_WRITE, path, bad * SLOT_BYTES, detail)]
 
 
 def _encode(seq: int, state: HardState) -> bytes:

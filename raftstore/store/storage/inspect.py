@@ -44,7 +44,7 @@ BAD = "bad"  # a node may refuse to start because of this
 CheckEntries = Callable[[str, list[Entry]], None]  # gets the path of a log and its entries, and may raise FormatError
 
 
-class Finding(NamedTuple):
+class StorageFinding(NamedTuple):
     """One thing that `verify` found out. `level` is OK, NOTE or BAD. `offset` is the place in the file, in bytes."""
 
     level: str
@@ -65,7 +65,9 @@ class RecordView(NamedTuple):
     payload: bytes
 
 
-def verify(disk: Disk, directory: str, check_entries: CheckEntries = lambda path, entries: None) -> Iterator[Finding]:
+def verify(
+    disk: Disk, directory: str, check_entries: CheckEntries = lambda path, entries: None
+) -> Iterator[StorageFinding]:
     """Check the identity, the hard state, the snapshots and the log, and whether they fit each other.
 
     Yields at least one finding for each file. A file of another release ends the check with a finding that says so,
@@ -77,7 +79,7 @@ def verify(disk: Disk, directory: str, check_entries: CheckEntries = lambda path
         snapshot_index = yield from _verify_snapshots(disk, directory)
         yield from _verify_log(disk, directory, state, snapshot_index, check_entries)
     except FormatError as error:
-        yield Finding(BAD, error.path, 0, str(error))
+        yield StorageFinding(BAD, error.path, 0, str(error))
 
 
 def dump(disk: Disk, directory: str, *, first: int = 0, last: int | None = None) -> Iterator[RecordView]:
@@ -121,39 +123,39 @@ def _view(path: str, group: Group, record: Record) -> RecordView:
     return RecordView(path, group.offset, group.seq, kind, record.at, record.term, record.payload)
 
 
-def _verify_identity(disk: Disk, directory: str) -> Iterator[Finding]:
+def _verify_identity(disk: Disk, directory: str) -> Iterator[StorageFinding]:
     path = f"{directory}/identity"
     try:
         identity = identities.read_identity(disk, directory)
     except CorruptionError as error:
-        yield Finding(BAD, path, 0, str(error))
+        yield StorageFinding(BAD, path, 0, str(error))
         return
     if identity is None:
         problem = "the file is missing: this is not a node's data directory, or its setup was interrupted"
-        yield Finding(BAD, path, 0, problem)
+        yield StorageFinding(BAD, path, 0, problem)
     else:
         whose = f"node {identity.node_id!r} of cluster {identity.cluster!r}, {identity.strategy}"
-        yield Finding(OK, path, 0, f"{whose}, store {identity.store_id:016x}")
+        yield StorageFinding(OK, path, 0, f"{whose}, store {identity.store_id:016x}")
 
 
-def _verify_hard_state(disk: Disk, directory: str) -> Generator[Finding, None, HardState | None]:
+def _verify_hard_state(disk: Disk, directory: str) -> Generator[StorageFinding, None, HardState | None]:
     """Yield findings, and return the hard state if it could be read."""
     path = f"{directory}/{hard_states.FILE_NAME}"
     if not disk.exists(path):
-        yield Finding(NOTE, path, 0, "the file is missing: this node has never voted, or the file was lost")
+        yield StorageFinding(NOTE, path, 0, "the file is missing: this node has never voted, or the file was lost")
         return None
     try:
         _, state, events = hard_states.read_copies(disk, directory)
     except CorruptionError as error:
-        yield Finding(BAD, path, 0, str(error))
+        yield StorageFinding(BAD, path, 0, str(error))
         return None
     for event in events:
-        yield Finding(NOTE, path, event.offset, event.detail)
-    yield Finding(OK, path, 0, f"term {state.term}, voted for {state.voted_for}")
+        yield StorageFinding(NOTE, path, event.offset, event.detail)
+    yield StorageFinding(OK, path, 0, f"term {state.term}, voted for {state.voted_for}")
     return state
 
 
-def _verify_snapshots(disk: Disk, directory: str) -> Generator[Finding, None, int]:
+def _verify_snapshots(disk: Disk, directory: str) -> Generator[StorageFinding, None, int]:
     """Yield findings, and return the index of the newest intact snapshot, or 0 if there is none."""
     newest = 0
     folder = f"{directory}/snapshots"
@@ -164,7 +166,7 @@ def _verify_snapshots(disk: Disk, directory: str) -> Generator[Finding, None, in
             if is_temporary(name):
                 with suppress(CorruptionError, FileNotFoundError), closing(disk.open(path, read_only=True)) as file:
                     check_format(file, path)
-            yield Finding(NOTE, path, 0, "this is no complete snapshot: it is left over, or being written")
+            yield StorageFinding(NOTE, path, 0, "this is no complete snapshot: it is left over, or being written")
             continue
         file = disk.open(path, read_only=True)
         try:
@@ -174,11 +176,11 @@ def _verify_snapshots(disk: Disk, directory: str) -> Generator[Finding, None, in
                 problem = f"its header says that it covers entry {header.index} of term {header.term}"
                 raise corrupt(path, 0, problem)
         except CorruptionError as error:
-            yield Finding(BAD, path, 0, str(error))
+            yield StorageFinding(BAD, path, 0, str(error))
         else:
             newest = max(newest, header.index)
             detail = f"covers entry {header.index} of term {header.term}, {file.size()} bytes, sha256 {sha256.hex()}"
-            yield Finding(OK, path, 0, detail)
+            yield StorageFinding(OK, path, 0, detail)
         finally:
             file.close()
     return newest
@@ -186,37 +188,39 @@ def _verify_snapshots(disk: Disk, directory: str) -> Generator[Finding, None, in
 
 def _verify_log(
     disk: Disk, directory: str, state: HardState | None, snapshot_index: int, check_entries: CheckEntries
-) -> Iterator[Finding]:
+) -> Iterator[StorageFinding]:
     folder = f"{directory}/wal"
     try:
         contents = read_log(disk, folder, None)
         if not contents.segments:
             raise corrupt(folder, 0, "the log has no segment file")
     except (CorruptionError, FileNotFoundError) as error:
-        yield Finding(BAD, folder, 0, str(error))
+        yield StorageFinding(BAD, folder, 0, str(error))
         return
     check_entries(folder, contents.entries)
     for segment in contents.segments:
         header = segment.header
         detail = f"segment {header.seq}, after entry {header.last_index} of term {header.last_term}"
-        yield Finding(OK, segment.path, 0, detail)
+        yield StorageFinding(OK, segment.path, 0, detail)
     yield from _verify_tail(contents)
     runs = contents.runs
     if runs.base_index > snapshot_index:
         detail = f"the log begins after entry {runs.base_index}, but no snapshot reaches beyond entry {snapshot_index}"
-        yield Finding(BAD, folder, 0, detail)
+        yield StorageFinding(BAD, folder, 0, detail)
     if runs.last_index > 0 and (state is None or state.term < runs.last_term):
         detail = f"the log has entries of term {runs.last_term}, but the file hard_state does not know that term"
-        yield Finding(BAD, folder, 0, detail)
-    yield Finding(OK, folder, 0, f"entries {runs.base_index + 1} to {runs.last_index}, last term {runs.last_term}")
+        yield StorageFinding(BAD, folder, 0, detail)
+    yield StorageFinding(
+        OK, folder, 0, f"entries {runs.base_index + 1} to {runs.last_index}, last term {runs.last_term}"
+    )
 
 
-def _verify_tail(contents: LogContents) -> Iterator[Finding]:
+def _verify_tail(contents: LogContents) -> Iterator[StorageFinding]:
     segment = contents.segments[-1]
     tail = contents.tail
     for path in contents.unfinished:
-        yield Finding(NOTE, path, 0, "this segment was being created, and nothing was written to it")
+        yield StorageFinding(NOTE, path, 0, "this segment was being created, and nothing was written to it")
     excess = tail.dirty_end - tail.offset - (GROUP_HEADER_BYTES if tail.marked else 0)
     if excess > 0:
         detail = f"{excess} bytes belong to a write that was never acknowledged, or that is under way"
-        yield Finding(NOTE, segment.path, tail.offset, detail)
+        yield StorageFinding(NOTE, segment.path, tail.offset, detail)

@@ -43,9 +43,9 @@ from raftstore.store.storage.values import (
     Entry,
     HardState,
     Limits,
-    Recovered,
-    SecurityEvent,
     SnapshotInfo,
+    StorageAlert,
+    StoredState,
 )
 from raftstore.store.storage.wal import Wal
 from raftstore.store.storage.wal_format import HEADER_BYTES, content_end, decode_segment_header, digest16
@@ -99,7 +99,7 @@ class Store:
         limits: Limits = DEFAULT_LIMITS,
         entropy: Callable[[int], bytes] = os.urandom,
         wall_ms: int = 0,
-    ) -> tuple[Store, Recovered]:
+    ) -> tuple[Store, StoredState]:
         """Lock the data directory, set it up or recover it, and return the store and what it holds.
 
         Everything that is returned is durable. `entropy` returns random bytes, which tell data directories and files of
@@ -119,7 +119,7 @@ class Store:
         return store, recovered
 
     # --- opening -------------------------------------------------------------------------------------
-    def _open(self, wanted: identities.Identity) -> Recovered:
+    def _open(self, wanted: identities.Identity) -> StoredState:
         disk = self._disk
         directory = self.directory
         identities.check_format(disk, directory)  # before the lock, because taking it writes to the directory
@@ -172,7 +172,7 @@ class Store:
         for path in list_unfinished(self._disk, self._wal_directory):
             check_unfinished(self._disk, path)
 
-    def _recover(self, events: list[SecurityEvent], store_id: int) -> Recovered:
+    def _recover(self, events: list[StorageAlert], store_id: int) -> StoredState:
         snapshot, damage = self._choose_snapshot()
         keep_after = snapshot.index if snapshot else 0
         contents = read_log(self._disk, self._wal_directory, self._owner, keep_after=keep_after)
@@ -186,7 +186,7 @@ class Store:
         state = self._check_hard_state(snapshot)
         entries = self._reconcile(snapshot, contents.entries)
         is_marked = read_mark(self._disk, self.directory) is not None
-        return Recovered(state, snapshot, entries, events, store_id, is_marked)
+        return StoredState(state, snapshot, entries, events, store_id, is_marked)
 
     def _choose_snapshot(self) -> tuple[SnapshotInfo | None, CorruptionError | None]:
         """Return the newest snapshot. If it is damaged, return the one before it and the damage."""
@@ -200,7 +200,7 @@ class Store:
                 raise
             return self._snapshots.check(*names[1]), damage
 
-    def _replace_newest(self, older: SnapshotInfo | None, damage: CorruptionError) -> SecurityEvent:
+    def _replace_newest(self, older: SnapshotInfo | None, damage: CorruptionError) -> StorageAlert:
         """Use the older snapshot and the log instead of the newest snapshot, which is damaged.
 
         They can replace it if the log reaches from the older snapshot to the last entry that the newest one covers, and
@@ -216,7 +216,7 @@ class Store:
         self._snapshots.set_aside(index, term)
         found = str(damage).removesuffix(f"; {REMEDY}")  # the node goes on, so there is nothing to remedy
         detail = f"it was renamed to .bad, and the snapshot of entry {older.index} and the log replace it: {found}"
-        return SecurityEvent(SNAPSHOT_CORRUPT, self._snapshots.path_of(index, term), 0, detail)
+        return StorageAlert(SNAPSHOT_CORRUPT, self._snapshots.path_of(index, term), 0, detail)
 
     def _reconcile(self, snapshot: SnapshotInfo | None, entries: list[Entry]) -> list[Entry]:
         """Return the log's entries behind the snapshot, after making the log fit the snapshot.

@@ -13,7 +13,7 @@ from raftstore.store.codec import FRAME_BYTES_MAX
 Entry = tuple[bytes, int, int]
 """One entry of the log: its payload, its index and its term. `raftstore.store.raft` keeps entries in this form."""
 
-# The kinds of SecurityEvent. docs/trouble.md tells the operator what each one means.
+# The kinds of StorageAlert. docs/trouble.md tells the operator what each one means.
 PARTIAL_WRITE = "PARTIAL_WRITE"  # a write was interrupted before it was acknowledged, and has been undone
 SNAPSHOT_CORRUPT = "SNAPSHOT_CORRUPT"  # the newest snapshot is damaged; the older one and the log have replaced it
 
@@ -46,7 +46,7 @@ class SnapshotInfo:
     path: str = field(default="", compare=False)
 
 
-class SecurityEvent(NamedTuple):
+class StorageAlert(NamedTuple):
     """Something about the disk that the operator must hear of, although the node goes on.
 
     `kind` is one of the constants above. Programs may look for it, so it never changes.
@@ -59,7 +59,7 @@ class SecurityEvent(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Recovered:
+class StoredState:
     """What a data directory contained when the node started.
 
     `hard_state` is None if the node has never promised anything to anybody from this directory. `entries` have no gaps.
@@ -70,7 +70,7 @@ class Recovered:
     hard_state: HardState | None
     snapshot: SnapshotInfo | None
     entries: list[Entry]
-    events: list[SecurityEvent]
+    events: list[StorageAlert]
     store_id: int
     has_start_mark: bool = False
 

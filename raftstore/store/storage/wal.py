@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from raftstore.store.storage.values import PARTIAL_WRITE, Entry, Limits, SecurityEvent
+from raftstore.store.storage.values import PARTIAL_WRITE, Entry, Limits, StorageAlert
 from raftstore.store.storage.wal_format import (
     GROUP_HEADER_BYTES,
     HEADER_BYTES,
@@ -77,7 +77,7 @@ class Wal:
         self._written = (contents.runs.last_index, contents.runs.last_term)  # the last entry without what is pending
 
     # --- recovery ------------------------------------------------------------------------------------
-    def repair(self, contents: LogContents) -> list[SecurityEvent]:
+    def repair(self, contents: LogContents) -> list[StorageAlert]:
         """Remove what was never acknowledged, and make durable what was read. Returns an event for each removal.
 
         This process may have read bytes that are only in the kernel's memory, because the process before was killed
@@ -85,10 +85,10 @@ class Wal:
         durable before it was written. So the last group is written again and synced before anybody relies on it.
         Writing the same bytes again cannot harm them.
         """
-        events: list[SecurityEvent] = []
+        events: list[StorageAlert] = []
         for path in contents.unfinished:
             detail = "this segment was being created when the node stopped; it was empty and has been removed"
-            events.append(SecurityEvent(PARTIAL_WRITE, path, 0, detail))
+            events.append(StorageAlert(PARTIAL_WRITE, path, 0, detail))
             self._disk.unlink(path)
         self._disk.sync_dir(self._directory)
         segment = self._segments[-1]
@@ -96,7 +96,7 @@ class Wal:
         mark_end = tail.offset + (GROUP_HEADER_BYTES if tail.marked else 0)
         if tail.dirty_end > mark_end:
             detail = f"{tail.dirty_end - mark_end} bytes were removed; their write had never been acknowledged"
-            events.append(SecurityEvent(PARTIAL_WRITE, segment.path, tail.offset, detail))
+            events.append(StorageAlert(PARTIAL_WRITE, segment.path, tail.offset, detail))
         self._file = file = self._disk.open(segment.path)
         start = tail.last_group if tail.last_group is not None else 0
         file.pwrite(file.pread(tail.offset - start, start), start)

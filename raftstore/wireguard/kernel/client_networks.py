@@ -15,7 +15,7 @@ from raftstore.config.tables import IPV6_MTU_MIN
 from raftstore.system import error_texts
 from raftstore.system.programs import run
 from raftstore.wireguard.kernel import state as kernel
-from raftstore.wireguard.kernel.state import MAIN_TABLE, MARK, Address, Network, Route
+from raftstore.wireguard.kernel.state import MAIN_TABLE, MARK, Address, KernelRoute, Network
 
 # A larger network, such as half of the Internet, would take the place of the default route.
 IPV4_PREFIX_MIN = 8
@@ -87,7 +87,7 @@ class Surroundings:
         routers = {ip_address(hop.router) for route in self._routes for hop in route.next_hops if hop.router}
         self._hosts = {**dict.fromkeys(routers, "a router of this machine"), **hosts}
 
-    def _leads_to_gateways(self, route: Route) -> bool:
+    def _leads_to_gateways(self, route: KernelRoute) -> bool:
         """Such a route is for the time in which another gateway serves the client. So is one that leads nowhere."""
         return self._is_for_clients(route.destination) or all(
             hop.router is not None and (hop.router == self._virtual_ip or self._is_for_clients(ip_network(hop.router)))

@@ -44,7 +44,7 @@ class OuterAddress(Protocol):
     def restore(self) -> list[str]: ...
 
 
-class DataPath:
+class KernelPath:
     """The device, the addresses on the inside and the outside, and the forwarding between them."""
 
     def __init__(self, settings: WireguardTable, node_id: str, make_virtual_ip: Callable[[], OuterAddress]) -> None:

@@ -21,7 +21,7 @@ from raftstore.wireguard.kernel.device import NO_PRESHARED_KEY, Peer
 _DAMAGE = (InvalidArgument, AttributeError, KeyError, TypeError, ValueError)  # what a field of a wrong kind causes
 
 
-class Client(NamedTuple):
+class ClientSetup(NamedTuple):
     """What an entry asks of a gateway."""
 
     peer: Peer  # without an endpoint
@@ -36,7 +36,7 @@ class EntryReader:
         self._public_key = public_key(private_key)
         self._seal = PresharedKeySeal(private_key)
 
-    def read(self, value: bytes) -> Client:
+    def read(self, value: bytes) -> ClientSetup:
         """Return the client. Raises CommandError with the reason if it cannot be served."""
         try:
             client = self._read(ClientEntry.read(value))
@@ -48,7 +48,7 @@ class EntryReader:
             raise CommandError(f"{problem}; add the client again with another one")
         return client
 
-    def read_if_among(self, value: bytes, peers: Mapping[str, Peer]) -> Client | None:
+    def read_if_among(self, value: bytes, peers: Mapping[str, Peer]) -> ClientSetup | None:
         """Return the client if it can be served, and one of these peers is set exactly as its entry says."""
         with contextlib.suppress(CommandError, *_DAMAGE):
             if (peer := peers.get(ClientEntry.read(value).key)) is not None:
@@ -56,7 +56,7 @@ class EntryReader:
                 return client if client.peer.is_set_like(peer) else None
         return None
 
-    def _read(self, entry: ClientEntry) -> Client:
+    def _read(self, entry: ClientEntry) -> ClientSetup:
         if entry.server_key != self._public_key:  # WireGuard would ignore the client without a word.
             advice = "copy it from where the client was added and restart this gateway, or add the client again"
             raise CommandError(f"{self._settings.key} is not the key that this client expects; {advice}")
@@ -67,7 +67,7 @@ class EntryReader:
             preshared_key=self._preshared_key(entry),
             keepalive=_keepalive(entry.keepalive),
         )
-        return Client(peer, _dialled(entry.endpoint) if entry.endpoint else None)
+        return ClientSetup(peer, _dialled(entry.endpoint) if entry.endpoint else None)
 
     def _preshared_key(self, entry: ClientEntry) -> str | None:
         if entry.sealed_key is None:

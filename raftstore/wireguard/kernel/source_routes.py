@@ -18,7 +18,7 @@ from raftstore.system import error_texts
 from raftstore.system.programs import run
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.findings import Finding, Severity
-from raftstore.wireguard.kernel.state import KEPT, LOCAL_TABLE, MAIN_TABLE, Network, NextHop, Route, Rule
+from raftstore.wireguard.kernel.state import KEPT, LOCAL_TABLE, MAIN_TABLE, KernelRoute, Network, NextHop, Rule
 
 SOURCE_TABLES = range(5182, 5198)  # The gateway takes the first one that nobody else uses.
 RULE_PRIORITY = 5182
@@ -83,21 +83,21 @@ class SourceRoutes:
         return f"handshake initiations do not leave from {self._source}, and clients behind NAT do not hear them"
 
     # --- the table ----------------------------------------------------------------------------------------------------
-    def _is_our_route(self, route: Route) -> bool:
+    def _is_our_route(self, route: KernelRoute) -> bool:
         return route.table in SOURCE_TABLES and route.source == self._source
 
-    def _free_table(self, routes: list[Route], rules: list[Rule]) -> int | None:
+    def _free_table(self, routes: list[KernelRoute], rules: list[Rule]) -> int | None:
         taken = {route.table for route in routes if not self._is_our_route(route)}
         taken |= {int(rule.fields.get("table", 0)) for rule in rules if not self._is_our_rule(rule)}
         return next((table for table in SOURCE_TABLES if table not in taken), None)
 
-    def _copies(self, routes: list[Route], table: int) -> list[Route]:
+    def _copies(self, routes: list[KernelRoute], table: int) -> list[KernelRoute]:
         """Return the routes that our table should have, one for each destination.
 
         Clients are behind `outer`, so its routes win, in whichever table they are. Those of other devices count only
         where `outer` has none, as on a machine whose default route leads through the inner network.
         """
-        best: dict[Network, Route] = {}
+        best: dict[Network, KernelRoute] = {}
         usable = [r for r in routes if r.table != LOCAL_TABLE and not self._is_our_route(r)]
         usable.sort(key=lambda route: (route.table != MAIN_TABLE, route.metric))
         for route in usable:
@@ -110,10 +110,10 @@ class SourceRoutes:
                 best.setdefault(route.destination, self._copy(route, hops[0], table))
         return sorted(best.values(), key=lambda route: route.destination.prefixlen)[:COPIED_ROUTES_MAX]
 
-    def _copy(self, route: Route, hop: NextHop, table: int) -> Route:
+    def _copy(self, route: KernelRoute, hop: NextHop, table: int) -> KernelRoute:
         return route._replace(table=table, source=self._source, next_hops=(hop,), is_kept=True)
 
-    def _set_routes(self, wanted: list[Route], routes: list[Route]) -> list[str]:
+    def _set_routes(self, wanted: list[KernelRoute], routes: list[KernelRoute]) -> list[str]:
         """Add before removing, so that no packet finds the table empty."""
         present = {route for route in routes if self._is_our_route(route)}
         places = {_place(route) for route in wanted}
@@ -137,7 +137,7 @@ class SourceRoutes:
         return ["the rule for handshake initiations"] if lines else []
 
     # --- what the kernel makes of it ----------------------------------------------------------------------------------
-    def _misrouted(self, copies: Iterable[Route]) -> str | None:
+    def _misrouted(self, copies: Iterable[KernelRoute]) -> str | None:
         """Ask the kernel, and return an address to which WireGuard's packets would not go from the virtual IP."""
         places = [self._sample(c.destination) for c in copies if not c.destination.is_link_local][:PROBES_MAX]
         questions = "\n".join(f"route get {place} {_selector(self._port)}" for place in places)
@@ -220,12 +220,12 @@ def _rule_words(port: int, priority: int, table: int) -> str:
     return f"priority {priority} iif lo {_selector(port)} lookup {table}"
 
 
-def _place(route: Route) -> str:
+def _place(route: KernelRoute) -> str:
     """Return the words by which `ip` finds a route."""
     return f"{route.destination} table {route.table} metric {route.metric}"
 
 
-def _way(route: Route) -> str:
+def _way(route: KernelRoute) -> str:
     [(device, router)] = route.next_hops
     via = "" if router is None else f"via {'inet6' if ':' in router else 'inet'} {router} onlink "
     return f"{via}dev {device} src {route.source}"

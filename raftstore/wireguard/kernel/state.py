@@ -63,7 +63,7 @@ class NextHop(NamedTuple):
     router: str | None
 
 
-class Route(NamedTuple):
+class KernelRoute(NamedTuple):
     """An entry of a routing table."""
 
     table: int
@@ -109,7 +109,7 @@ def has_link(device: str) -> bool:
     return ~flags & (_IFF_UP | _IFF_RUNNING) == 0
 
 
-def routes(version: int, *, without: str = "") -> list[Route]:
+def routes(version: int, *, without: str = "") -> list[KernelRoute]:
     """Return the routes of all tables for this IP version, except those through the device `without`.
 
     `ip route show dev` would leave out those with several next hops, or their routers.
@@ -120,7 +120,7 @@ def routes(version: int, *, without: str = "") -> list[Route]:
             continue
         hops = [] if "type" in entry else entry.get("nexthops", [entry])
         found.append(
-            Route(
+            KernelRoute(
                 table=int(entry.get("table", MAIN_TABLE)),
                 destination=EVERYWHERE[version] if entry["dst"] == "default" else ip_network(entry["dst"]),
                 metric=entry.get("metric", 0),

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from functools import partial
 
 from raftstore.config import WireguardTable
-from raftstore.system.steps import Step
+from raftstore.system.steps import PlannedStep
 from raftstore.wireguard.kernel import state as kernel
 
 # What a gateway writes, by the last part of the name.
@@ -24,9 +24,11 @@ def present_sysctls(settings: WireguardTable) -> dict[str, int]:
     return {name: value for name in names if (value := kernel.setting(name)) is not None}
 
 
-def restoring_steps(former: Mapping[str, int]) -> Iterator[Step]:
+def restoring_steps(former: Mapping[str, int]) -> Iterator[PlannedStep]:
     """Yield the steps that give sysctls their former values. One that somebody else has changed since stays."""
     for name, value in former.items():
         now = kernel.setting(name)
         if now is not None and now == _SET_TO.get(name.rpartition("/")[2]) != value:
-            yield Step(f"set {kernel.SETTINGS / name} back to {value}", partial(kernel.ensure_setting, name, value))
+            yield PlannedStep(
+                f"set {kernel.SETTINGS / name} back to {value}", partial(kernel.ensure_setting, name, value)
+            )

@@ -15,7 +15,7 @@ from raftstore.config import WireguardTable
 from raftstore.gate import Gate, GateError
 from raftstore.gateway.modes.balanced import Heard
 from raftstore.system.programs import CommandError, NotReadyYet
-from raftstore.wireguard.kernel.data_path import DataPath, OuterAddress
+from raftstore.wireguard.kernel.data_path import KernelPath, OuterAddress
 from raftstore.wireguard.kernel.device import Peer, usable_endpoint
 from raftstore.wireguard.kernel.findings import Finding
 from raftstore.wireguard.kernel.senders import AGAIN_MS, SenderWatch, without_senders
@@ -28,8 +28,8 @@ ASK_UNHEARD_EVERY_S = 0.25  # if nothing can be heard, because there is no eBPF
 EXPECT_S = 1.5 * AGAIN_MS / 1_000  # After a stranger's packet, the one that completes a handshake may not be shown.
 
 
-class BalancedPath(DataPath):
-    """A data path whose device has standby peers. All methods block, as those of `DataPath` do."""
+class BalancedPath(KernelPath):
+    """A data path whose device has standby peers. All methods block, as those of `KernelPath` do."""
 
     device: StandbyDevice
 

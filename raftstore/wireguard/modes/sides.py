@@ -18,7 +18,7 @@ from raftstore.gateway.modes.balanced import Balanced, Heard
 from raftstore.gateway.modes.floating import Floating
 from raftstore.gateway.modes.mode import Mode, ModeContext
 from raftstore.wireguard.kernel.batches import Batches
-from raftstore.wireguard.kernel.data_path import DataPath, OuterAddress
+from raftstore.wireguard.kernel.data_path import KernelPath, OuterAddress
 from raftstore.wireguard.kernel.virtual_ip import FloatingIp, SharedIp, VirtualIp
 from raftstore.wireguard.modes.announce import run_announce_program
 from raftstore.wireguard.modes.balanced_path import BalancedPath
@@ -38,9 +38,9 @@ class SharedSide:
         """Return the rules of the mode. This is called once."""
         return Mode(context)
 
-    def make_data_path(self, node_id: str, thread: Executor) -> DataPath:
+    def make_data_path(self, node_id: str, thread: Executor) -> KernelPath:
         """Return the data path, all of whose methods run in this thread. This is called once."""
-        return DataPath(self._settings, node_id, self.make_virtual_ip)
+        return KernelPath(self._settings, node_id, self.make_virtual_ip)
 
     def make_virtual_ip(self) -> OuterAddress:
         """Return the virtual IP. This is called in the data path's thread, whenever that is set up."""
@@ -77,7 +77,7 @@ class FloatingSide(SharedSide):
 
 
 class BalancedSide(SharedSide):
-    """WireGuard's side of the mode `balanced`. It is the `Listener` that the rules need."""
+    """WireGuard's side of the mode `balanced`. It is the `ListeningPath` that the rules need."""
 
     # A dialled client answers to the virtual IP, and so perhaps to another gateway. That one takes the answer as a hint
     # only if the cluster knows the endpoint.
@@ -95,7 +95,7 @@ class BalancedSide(SharedSide):
         self._context = context
         return Balanced(context, self)
 
-    def make_data_path(self, node_id: str, thread: Executor) -> DataPath:
+    def make_data_path(self, node_id: str, thread: Executor) -> KernelPath:
         """Return a data path with standby peers."""
         self._path = BalancedPath(self._settings, node_id, self.make_virtual_ip)
         self._thread = thread

@@ -38,7 +38,7 @@ class Note(NamedTuple):
 
 
 @dataclass
-class Peer:
+class ServerPeer:
     """One peer of a server."""
 
     public_key: str
@@ -66,7 +66,7 @@ class Server:
     endpoint: str | None = None  # the host to which clients send, perhaps with a port
     has_nat: bool = False
     nat_device: str | None = None  # through which translated packets leave
-    peers: list[Peer] = field(default_factory=list)
+    peers: list[ServerPeer] = field(default_factory=list)
     notes: list[Note] = field(default_factory=list)
     _address_count: int = field(default=0, init=False, repr=False, compare=False)
 

@@ -16,7 +16,7 @@ from raftstore.errors import InvalidArgument
 from raftstore.system.text_files import DOUBLE_QUOTES
 from raftstore.wireguard.clients.entry import check_name
 from raftstore.wireguard.server_files.hiding import holds_key
-from raftstore.wireguard.server_files.model import Peer
+from raftstore.wireguard.server_files.model import ServerPeer
 from raftstore.wireguard.server_files.sections import Comments
 
 COMMENT_CHARS_MAX = 4_000  # A longer comment names nobody.
@@ -57,7 +57,7 @@ _LETTERS = str.maketrans(
 )
 
 
-def own_comment(peer: Peer) -> str:
+def own_comment(peer: ServerPeer) -> str:
     """Return the comment from which `read_comments` gets name and label back. It is one line, whatever they hold."""
     name = _escaped(peer.name)
     return f"# raftstore client {name}" + ("" if peer.label is None else f' "{_escaped(peer.label)}"')
@@ -85,7 +85,7 @@ def as_label(text: str) -> str | None:
     return None if holds_key(text) else text.encode(errors="replace").decode() or None
 
 
-def give_names(peers: Sequence[Peer]) -> None:
+def give_names(peers: Sequence[ServerPeer]) -> None:
     """Give each peer a valid name that no other has.
 
     A label that is a valid name stays as it is. If two peers want one name, the later gets a piece of its public key as
@@ -132,7 +132,7 @@ def _is_name(text: str) -> bool:
     return True
 
 
-def _choices(peer: Peer) -> Iterator[str]:
+def _choices(peer: ServerPeer) -> Iterator[str]:
     wanted = peer.name or _as_name(peer.label or "")
     if wanted:
         yield wanted

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 
 from raftstore.wireguard.clients.keys import public_key
 from raftstore.wireguard.server_files import values
-from raftstore.wireguard.server_files.model import LineError, Network, Peer, Server
+from raftstore.wireguard.server_files.model import LineError, Network, Server, ServerPeer
 from raftstore.wireguard.server_files.names import read_comments
 from raftstore.wireguard.server_files.sections import Section
 from raftstore.wireguard.server_files.values import Setting
@@ -19,14 +19,14 @@ PEER_KEYS = ("PublicKey", "PresharedKey", "AllowedIPs", "Endpoint", "PersistentK
 class Draft:
     """A peer as one section describes it. A later section with the same key changes only what it names."""
 
-    peer: Peer
+    peer: ServerPeer
     given: dict[str, int] = field(default_factory=dict)  # the line of each setting, by its name
 
     @classmethod
     def of(cls, section: Section) -> Draft:
         """Begin with what the comments of the section say."""
         name, label = read_comments(section.comments)
-        return cls(Peer("", section.line, name, label, is_disabled=section.is_disabled))
+        return cls(ServerPeer("", section.line, name, label, is_disabled=section.is_disabled))
 
     def set(self, server: Server, setting: Setting) -> None:
         """Take one of PEER_KEYS other than AllowedIPs."""
@@ -65,11 +65,11 @@ def note_repetition(server: Server, given: dict[str, int], setting: Setting) -> 
     given[setting.name] = setting.line
 
 
-def resolve(server: Server, drafts: Sequence[Draft]) -> list[Peer]:
+def resolve(server: Server, drafts: Sequence[Draft]) -> list[ServerPeer]:
     """Return the peers that a WireGuard device has after it got these in their order, and the disabled ones."""
     own_key = server.private_key and public_key(server.private_key)
     enabled = _Device(server)
-    disabled: dict[str, Peer] = {}
+    disabled: dict[str, ServerPeer] = {}
     for draft in drafts:
         peer = draft.peer
         if peer.public_key == own_key:
@@ -95,8 +95,8 @@ class _Device:
 
     def __init__(self, server: Server) -> None:
         self._server = server
-        self._peers: dict[str, Peer] = {}
-        self._owners: dict[Network, Peer] = {}
+        self._peers: dict[str, ServerPeer] = {}
+        self._owners: dict[Network, ServerPeer] = {}
 
     def configure(self, draft: Draft) -> None:
         peer = self._peers.setdefault(draft.peer.public_key, draft.peer)
@@ -109,13 +109,13 @@ class _Device:
                 self._server.note(draft.peer.line, text)
             self._owners[network] = peer
 
-    def peers(self) -> dict[str, Peer]:
+    def peers(self) -> dict[str, ServerPeer]:
         return {key: replace(peer, allowed_ips=self._networks_of(peer)) for key, peer in self._peers.items()}
 
-    def _networks_of(self, peer: Peer) -> list[Network]:
+    def _networks_of(self, peer: ServerPeer) -> list[Network]:
         return [network for network in dict.fromkeys(peer.allowed_ips) if self._owners.get(network) is peer]
 
-    def _update(self, peer: Peer, draft: Draft) -> None:
+    def _update(self, peer: ServerPeer, draft: Draft) -> None:
         later = draft.peer
         text = f"the peer in line {peer.line} has this key too. They are one peer, which has only the later AllowedIPs."
         self._server.note(later.line, text)

@@ -10,7 +10,7 @@ from typing import Any
 from raftstore.system.text_files import character_name
 from raftstore.wireguard.server_files import values
 from raftstore.wireguard.server_files.hiding import shown
-from raftstore.wireguard.server_files.model import SERVER_SECTIONS_MAX, LineError, Peer, Server, too_many
+from raftstore.wireguard.server_files.model import SERVER_SECTIONS_MAX, LineError, Server, ServerPeer, too_many
 from raftstore.wireguard.server_files.names import as_label
 from raftstore.wireguard.server_files.peers import Draft, resolve
 from raftstore.wireguard.server_files.values import Setting
@@ -71,7 +71,7 @@ def _read_client(server: Server, client: _Object) -> Draft:
     is_enabled = client.fields.get("enabled")
     if not isinstance(is_enabled, bool):
         raise LineError(client.line_of("enabled"), "enabled: it must be true or false.")
-    draft = Draft(Peer(values.key(client.setting("publicKey")), client.line, is_disabled=not is_enabled))
+    draft = Draft(ServerPeer(values.key(client.setting("publicKey")), client.line, is_disabled=not is_enabled))
     if client.fields.get("name"):
         draft.peer.label = as_label(client.setting("name").value.strip())
     if client.fields.get("preSharedKey"):

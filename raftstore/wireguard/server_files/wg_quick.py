@@ -25,7 +25,7 @@ _NOT_TAKEN_OVER = {  # the values that mean the default, and what replaces the o
 
 def read_wg_quick(text: str) -> Server:
     """Return what the file says. Raises LineError where `wg-quick up` would fail."""
-    reader = _Reader()
+    reader = _WgQuickReader()
     reader.read_comments(text)
     sections = split_sections(numbered(text))
     if not sections:
@@ -35,7 +35,7 @@ def read_wg_quick(text: str) -> Server:
     return reader.finish()
 
 
-class _Reader:
+class _WgQuickReader:
     def __init__(self) -> None:
         self._server = Server()
         self._drafts: list[Draft] = []

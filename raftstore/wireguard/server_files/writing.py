@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from ipaddress import ip_address, ip_network
 
 from raftstore.config import Address, WireguardTable
-from raftstore.wireguard.server_files.model import Peer
+from raftstore.wireguard.server_files.model import ServerPeer
 from raftstore.wireguard.server_files.names import own_comment
 from raftstore.wireguard.server_files.sections import DISABLED_MARK
 
@@ -14,7 +14,7 @@ _NAT_TABLE = "inet nat-%i"  # wg-quick puts the name of the device for %i.
 _FORWARDING = {4: "ipv4/ip_forward", 6: "ipv6/conf/all/forwarding"}
 
 
-def wg_quick_file(gateways: WireguardTable, private_key: str, peers: Sequence[Peer]) -> str:
+def wg_quick_file(gateways: WireguardTable, private_key: str, peers: Sequence[ServerPeer]) -> str:
     """Return the text of the file. Of the peers, only name and label may be free text."""
     parts = [_head(gateways), _interface(gateways, private_key, peers), *map(_peer, peers)]
     return "\n\n".join("\n".join(lines) for lines in parts) + "\n"
@@ -28,7 +28,7 @@ def _head(gateways: WireguardTable) -> Iterator[str]:
         yield f"# ENDPOINT {endpoint.host if endpoint.port == gateways.port else endpoint}"
 
 
-def _interface(gateways: WireguardTable, private_key: str, peers: Sequence[Peer]) -> Iterator[str]:
+def _interface(gateways: WireguardTable, private_key: str, peers: Sequence[ServerPeer]) -> Iterator[str]:
     yield "[Interface]"
     yield f"PrivateKey = {private_key}"
     yield f"ListenPort = {gateways.port}"
@@ -63,7 +63,7 @@ def _nat() -> Iterator[str]:
     yield f"PostDown = nft delete table {_NAT_TABLE}"
 
 
-def _neighbour_proxy(gateways: WireguardTable, peers: Sequence[Peer]) -> Iterator[str]:
+def _neighbour_proxy(gateways: WireguardTable, peers: Sequence[ServerPeer]) -> Iterator[str]:
     """Without NAT, hosts of the inner network look for clients by ARP and NDP, and the gateways answer."""
     ranges = [ip_network(text) for text in gateways.clients]
     networks = (network for peer in peers if not peer.is_disabled for network in peer.allowed_ips)
@@ -80,7 +80,7 @@ def _neighbour_proxy(gateways: WireguardTable, peers: Sequence[Peer]) -> Iterato
         yield f"{hook} = printf 'neigh {verb} proxy %s dev {gateways.inner}\\n' {listed} | ip -force -batch - || true"
 
 
-def _peer(peer: Peer) -> list[str]:
+def _peer(peer: ServerPeer) -> list[str]:
     settings = {
         "PublicKey": peer.public_key,
         "PresharedKey": peer.preshared_key,

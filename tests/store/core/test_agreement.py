@@ -11,7 +11,7 @@ from raftstore import ops
 from raftstore.store.core import agreement as module
 from raftstore.store.core.agreement import Agreement, StateSum
 from raftstore.store.core.proposals import Request, Ticket
-from raftstore.store.ownership import Machine
+from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.sessions import ReplicaDiverged
 from raftstore.store.ownership.snapshot import state_sum
 from raftstore.types import Reason
@@ -25,7 +25,7 @@ class Rig:
     """The agreement of node a, which has applied entry 5."""
 
     def __init__(self) -> None:
-        self.machine = Machine()
+        self.machine = StateMachine()
         self.told: list[StateSum] = []
         self.reports: list[str] = []
         core: Any = SimpleNamespace(

@@ -13,7 +13,7 @@ from raftstore.errors import Unavailable
 from raftstore.store.core import peer_exchange as node_messages
 from raftstore.store.core.core import Core, StepTimer
 from raftstore.store.core.peer_exchange import is_node_message
-from raftstore.store.ownership import Machine
+from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.batches import pack_group, pack_op
 from raftstore.store.raft.messages import decode
 from raftstore.store.raft.seams import LEADER
@@ -236,7 +236,7 @@ def test_a_frame_that_is_no_message_costs_its_sender_the_link() -> None:
 class Buggy:
     """A machine that works except for `apply`."""
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: StateMachine) -> None:
         self._machine = machine
 
     def __getattr__(self, name: str) -> Any:

@@ -13,7 +13,7 @@ import pytest
 from pysyncobj import syncobj as stock_module
 
 from raftstore.store.codec import MalformedMessage
-from raftstore.store.ownership import Machine
+from raftstore.store.ownership import StateMachine
 from raftstore.store.raft.messages import decode, encode
 from raftstore.store.raft.seams import InvariantViolation
 from tests.store.hazards.harness import Driver
@@ -91,7 +91,7 @@ def test_h8_each_entry_is_applied_once_whatever_happens():
 )
 def test_h8_our_machine_refuses_what_it_does_not_understand(payload):
     """Whatever bytes an entry holds, every replica gives the same answer and none raises."""
-    one, two = Machine(), Machine()
+    one, two = StateMachine(), StateMachine()
     assert outcome(one.apply(1, 1, payload)) == outcome(two.apply(1, 1, payload))
 
 

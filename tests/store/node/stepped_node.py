@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 from raftstore.store.core.proposals import Answer, Request, error_of
 from raftstore.store.node.attached_gateway import AttachedGateway
-from raftstore.store.ownership import Machine
+from raftstore.store.ownership import StateMachine
 from raftstore.types import OpId
 from tests.support.node_parts import INCARNATION, ME, REQUESTS, ReplicaRig
 from tests.support.virtual_cluster import BINDING
@@ -27,7 +27,7 @@ class SteppedNode:
         self.before: dict[str, list[tuple[object, ...]]] = {}
 
     @property
-    def machine(self) -> Machine:
+    def machine(self) -> StateMachine:
         return self.rig.replica.machine
 
     async def execute(self, request: Request, *, begun: bool = False) -> Answer:

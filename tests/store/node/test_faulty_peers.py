@@ -18,7 +18,7 @@ from raftstore.local import LocalNode
 from raftstore.members import MapEntry, Member, Setting, pack_map_entry
 from raftstore.store.codec import is_bool, is_bytes, is_entries
 from raftstore.store.node.snapshot_keeper import SnapshotKeeper
-from raftstore.store.ownership import Machine
+from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.snapshot import FrozenState, restore
 from raftstore.store.raft import messages
 from raftstore.store.raft.hardened import TERM_LEAP_MAX
@@ -111,7 +111,7 @@ def opened(directory: Path, disk: OsDisk | None = None) -> Store:
 
 def machine_at(index: int) -> Iterator[bytes]:
     """The chunks of a machine that has applied entries up to that index."""
-    machine = Machine()
+    machine = StateMachine()
     machine.apply(index, 1, encode_map(1, [Member("n", "127.0.0.1:1", store_id=1)], {}))
     return FrozenState(machine).chunks()
 

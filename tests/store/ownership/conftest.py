@@ -9,7 +9,7 @@ import pytest
 
 from raftstore import ops
 from raftstore.members import Member, Setting
-from raftstore.store.ownership.machine import Machine, Step
+from raftstore.store.ownership.machine import StateMachine, Step
 from raftstore.store.ownership.records import SessionRecord
 from tests.support.machines import check_change, check_state, drop_forgotten, encode_batch, encode_map, pack, records_of
 
@@ -25,7 +25,7 @@ class Driver:
     """
 
     def __init__(self, nodes: str = "abc") -> None:
-        self.machine = Machine()
+        self.machine = StateMachine()
         self.now_ms = 1_000
         self.index = 0
         self.seq = 0

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftstore import ops
-from raftstore.store.ownership import Machine, records
+from raftstore.store.ownership import StateMachine, records
 from raftstore.types import Reason
 from tests.support.machines import pack, state_digest
 
@@ -130,7 +130,7 @@ def test_remembered_results_are_bounded_and_what_is_dropped_stays_closed(driver,
 
 def test_the_index_must_grow():
     """Applying an entry twice is a bug of the caller, so the machine raises."""
-    machine = Machine()
+    machine = StateMachine()
     machine.apply(5, 1, b"")
     for index in (5, 4):
         try:

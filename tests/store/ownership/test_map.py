@@ -11,7 +11,7 @@ from raftstore import ops
 from raftstore.config import ClusterConfig
 from raftstore.members import LEARNER, WITNESS, Member
 from raftstore.store.ownership.events import EVENT_CODES
-from raftstore.store.ownership.machine import HANDLERS, STAMP_LEAP_MAX_MS, Machine
+from raftstore.store.ownership.machine import HANDLERS, STAMP_LEAP_MAX_MS, StateMachine
 from raftstore.store.ownership.records import DEFAULTS
 from raftstore.store.ownership.snapshot import FrozenState, restore
 from raftstore.types import Reason
@@ -142,7 +142,7 @@ def test_the_machine_takes_its_parameters_from_the_settings_of_cluster_conf():
             "tombstone_keep_ms": 12,
         },
     }
-    machine = Machine()
+    machine = StateMachine()
     machine.apply(1, 1, encode_map(1, [A], ClusterConfig.from_dict(config).settings()))
     assert machine.params == {
         "client_addresses": "record",

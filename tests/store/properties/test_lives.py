@@ -14,7 +14,7 @@ import pytest
 
 from raftstore import ops
 from raftstore.members import Member
-from raftstore.store.ownership import Machine
+from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.records import ATTACHED, SessionRecord
 from raftstore.store.ownership.snapshot import FrozenState, restore
 from raftstore.store.ownership.sweep import DueIndex
@@ -35,7 +35,7 @@ class Lives:
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
-        self.machine = Machine()
+        self.machine = StateMachine()
         self.due = DueIndex(self.machine)
         self.true_ms = self.index = self.seq = 0
         self.incarnation = dict.fromkeys("abc", 1)

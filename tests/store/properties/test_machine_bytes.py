@@ -15,7 +15,7 @@ import raftstore
 from raftstore import ops
 from raftstore.members import LEARNER, VOTER, WITNESS, Member
 from raftstore.store.ownership.events import EVENT_NAMES
-from raftstore.store.ownership.machine import Machine, Step
+from raftstore.store.ownership.machine import StateMachine, Step
 from raftstore.store.ownership.records import TERMINATED, SessionRecord
 from raftstore.store.ownership.transitions import TABLE
 from raftstore.types import POLICIES, Reason
@@ -58,7 +58,7 @@ FOREIGN = (
 )
 
 
-def random_op(rng: random.Random, node: str, seq: int, machine: Machine) -> bytes:
+def random_op(rng: random.Random, node: str, seq: int, machine: StateMachine) -> bytes:
     """A random operation of `node`. Most of them could be granted."""
     sid = f"s{rng.randrange(len(machine.sessions) + 5)}"
     record = machine.sessions.get(sid)
@@ -96,7 +96,7 @@ def random_op(rng: random.Random, node: str, seq: int, machine: Machine) -> byte
 class Maker:
     """Makes random entries that fit the current state of the machine, so that many operations are granted."""
 
-    def __init__(self, rng: random.Random, machine: Machine) -> None:
+    def __init__(self, rng: random.Random, machine: StateMachine) -> None:
         self.rng, self.machine, self.stamp_ms = rng, machine, 1_000
         self.incs, self.seqs, self.ops = dict.fromkeys("abc", 1), dict.fromkeys("abc", 0), 0
         self.maps = 0
@@ -139,7 +139,7 @@ class Maker:
         return random_op(self.rng, node, seq, self.machine)
 
 
-def entries(seed: int, count: int, machine: Machine) -> list[bytes]:
+def entries(seed: int, count: int, machine: StateMachine) -> list[bytes]:
     """A random history of `count` operations. Making it changes `machine`."""
     maker, history = Maker(random.Random(seed), machine), []
     while maker.ops < count:
@@ -150,7 +150,7 @@ def entries(seed: int, count: int, machine: Machine) -> list[bytes]:
 
 def transcript(seed: int) -> str:
     """Digests of the state, the results and the audit events of one random history, and how much was granted."""
-    maker, machine, told = Machine(), Machine(), hashlib.sha256()
+    maker, machine, told = StateMachine(), StateMachine(), hashlib.sha256()
     for index, data in enumerate(entries(seed, OPS, maker), 1):
         applied = machine.apply(index, 1, data)
         told.update(repr(outcome(applied)).encode())
@@ -179,8 +179,8 @@ def test_equal_input_gives_equal_bytes_in_every_process():
 
 def test_a_random_history_meets_every_outcome():
     """Proves that the random histories of this file reach every answer of the machine."""
-    machine, seen = Machine(), set()
-    for index, data in enumerate(entries(2, OPS, Machine()), 1):
+    machine, seen = StateMachine(), set()
+    for index, data in enumerate(entries(2, OPS, StateMachine()), 1):
         applied = machine.apply(index, 1, data)
         seen |= {code for _, _, results in applied.groups for _, (code, _) in results}
     assert check_state(machine) == []
@@ -212,7 +212,7 @@ def test_whatever_the_bytes_apply_answers_and_the_table_alone_changes_sessions()
     understood = transitions = 0
     rounds = some_of(range(FUZZ_STRINGS // FUZZ_ROUND))
     for round_ in rounds:
-        machine, rng = Machine(), random.Random(round_)
+        machine, rng = StateMachine(), random.Random(round_)
         maker = Maker(rng, machine)
         for index in range(1, 30):
             machine.apply(index, 1, maker.entry())
@@ -232,7 +232,7 @@ def test_whatever_the_bytes_apply_answers_and_the_table_alone_changes_sessions()
     assert transitions > len(rounds) * FUZZ_ROUND // 20
 
 
-def apply_checked(machine: Machine, index: int, data: bytes, known: dict[str, SessionRecord]) -> Step:
+def apply_checked(machine: StateMachine, index: int, data: bytes, known: dict[str, SessionRecord]) -> Step:
     """Apply an entry and check that each change follows the rules for one step."""
     clock_ms, event_seq, floor = machine.clock_ms, machine.event_seq, machine.floor
     applied = machine.apply(index, 1, data)

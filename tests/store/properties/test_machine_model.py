@@ -14,7 +14,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from raftstore import ops
 from raftstore.members import ClusterMap, Member
-from raftstore.store.ownership import Machine
+from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.records import SessionRecord, params_of, to_session
 from raftstore.store.ownership.recovery import begin_again
 from raftstore.store.ownership.snapshot import FrozenState, restore
@@ -261,7 +261,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.machine, self.model, self.index, self.seq = Machine(), Model(), 0, 0
+        self.machine, self.model, self.index, self.seq = StateMachine(), Model(), 0, 0
         self.machine.cluster_map, self.machine.params = FIRST_MAP, params_of(FIRST_MAP)
         self.due = DueIndex(self.machine)
         self.inc = dict.fromkeys(NODES, 1)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 
 from raftstore.store.storage.store import Store
-from raftstore.store.storage.values import Entry, HardState, Recovered, SnapshotInfo
+from raftstore.store.storage.values import Entry, HardState, SnapshotInfo, StoredState
 from tests.store.storage.fake_disk import FakeDisk, PowerLoss
 from tests.store.storage.storage_scenes import entry, open_store
 
@@ -20,7 +20,7 @@ class Expected:
     snapshot: tuple[int, int] = (0, 0)
     hard_state: HardState | None = None
 
-    def matches(self, found: Recovered) -> bool:
+    def matches(self, found: StoredState) -> bool:
         snapshot = (found.snapshot.index, found.snapshot.term) if found.snapshot else (0, 0)
         beyond = [item for item in self.log if item[1] > self.snapshot[0]]
         return (snapshot, found.entries, found.hard_state) == (self.snapshot, beyond, self.hard_state)
@@ -86,7 +86,7 @@ def count_calls(operations: Iterable[Operation]) -> int:
     return disk.calls
 
 
-def check(found: Recovered, allowed: list[Expected]) -> None:
+def check(found: StoredState, allowed: list[Expected]) -> None:
     """Fail unless the directory holds a state that the power loss may have left."""
     assert any(state.matches(found) for state in [*allowed, *steps_between(*allowed)]), (
         f"recovered {[item[1:] for item in found.entries]}, {found.snapshot}, {found.hard_state}; "
@@ -109,7 +109,7 @@ def steps_between(before: Expected, after: Expected | None = None) -> Iterator[E
             yield replace(before, log=after.log[:count])
 
 
-def go_on(disk: FakeDisk, found: Recovered, rng: random.Random) -> None:
+def go_on(disk: FakeDisk, found: StoredState, rng: random.Random) -> None:
     """Check that what was recovered survives another start and another power loss, and that the log can grow."""
     store, again = open_store(disk, seed=rng.randrange(1 << 30))
     assert (again.entries, again.snapshot, again.hard_state) == (found.entries, found.snapshot, found.hard_state)

@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable
 
 from raftstore.store.storage.store import Store
-from raftstore.store.storage.values import Entry, HardState, Limits, Recovered
+from raftstore.store.storage.values import Entry, HardState, Limits, StoredState
 from raftstore.system.disk import Disk
 
 DATA = "/data"
@@ -33,7 +33,7 @@ def open_store(
     strategy: str = "shared",
     limits: Limits = SMALL,
     seed: int = 1,
-) -> tuple[Store, Recovered]:
+) -> tuple[Store, StoredState]:
     """Open the data directory as the node would."""
     return Store.open(
         disk,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftstore.store.storage.inspect import BAD, NOTE, OK, Finding, dump, verify
+from raftstore.store.storage.inspect import BAD, NOTE, OK, StorageFinding, dump, verify
 from raftstore.store.storage.values import HardState
 from tests.store.storage.fake_disk import FakeDisk
 from tests.store.storage.storage_scenes import DATA, append, entries, open_store, ready_store
@@ -72,7 +72,7 @@ def test_an_unfinished_tail_is_a_note() -> None:
     end = len(bytes(disk.names[path].current).rstrip(b"\0"))
     disk.open(path).pwrite(b"half a group", end + 30)
     (finding,) = [finding for finding in verify(disk, DATA) if finding.level != OK]
-    assert isinstance(finding, Finding)
+    assert isinstance(finding, StorageFinding)
     assert (finding.level, finding.file) == (NOTE, path)
     assert open_store(disk.copy())[1].entries[-1] == entries(21, 21, term=2)[0]
 

@@ -10,7 +10,7 @@ import pytest
 
 from raftstore.errors import CorruptionError, StorageError
 from raftstore.store.storage.store import Store
-from raftstore.store.storage.values import REMEDY, HardState, Recovered, SnapshotInfo
+from raftstore.store.storage.values import REMEDY, HardState, SnapshotInfo, StoredState
 from raftstore.system.disk import OsDisk
 from tests.store.storage.fake_disk import FakeDisk
 from tests.store.storage.storage_scenes import DATA, append, entries, open_store, ready_store
@@ -21,7 +21,7 @@ def test_a_new_directory_holds_nothing_until_something_is_promised() -> None:
     disk = FakeDisk()
     store, first = open_store(disk)
     store.close()
-    assert first == Recovered(None, None, [], [], first.store_id)
+    assert first == StoredState(None, None, [], [], first.store_id)
     for seed in range(3):
         store, found = open_store(disk, seed=seed)
         assert found == first
@@ -29,7 +29,7 @@ def test_a_new_directory_holds_nothing_until_something_is_promised() -> None:
     store, _ = open_store(disk)
     store.set_hard_state(HardState(0, None))
     store.close()
-    assert open_store(disk)[1] == Recovered(HardState(0, None), None, [], [], first.store_id)
+    assert open_store(disk)[1] == StoredState(HardState(0, None), None, [], [], first.store_id)
 
 
 def test_the_real_disk_keeps_it_all(tmp_path: Path) -> None:

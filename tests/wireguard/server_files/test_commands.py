@@ -17,7 +17,7 @@ from raftstore.types import Reason
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry, clients_in
 from raftstore.wireguard.clients.keys import PresharedKeySeal, public_key
 from raftstore.wireguard.clients.roster import Roster
-from raftstore.wireguard.server_files.model import Peer
+from raftstore.wireguard.server_files.model import ServerPeer
 from raftstore.wireguard.server_files.reading import read_server_file
 from tests.support.fake_cluster import FakeCluster, cli
 from tests.support.fake_node import first_map
@@ -254,7 +254,7 @@ def random_peer(chance, number):
         return value if chance.random() < 0.5 else None
 
     networks = [f"10.8.0.{number}/32", f"2001:db8::{number}/128", f"172.16.{number}.0/24", f"172.17.0.{number}/32"]
-    return Peer(
+    return ServerPeer(
         public_key=key(chance.random()),
         name=f"{chance.choice(['a', 'B.', '7_'])}{number}",
         label=sometimes("".join(chance.choices(PIECES, k=chance.randint(1, 8)))),

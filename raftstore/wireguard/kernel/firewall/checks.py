@@ -11,7 +11,7 @@ from raftstore.config import WireguardTable
 from raftstore.system.programs import CommandError
 from raftstore.wireguard.kernel.findings import Finding, Severity
 from raftstore.wireguard.kernel.firewall import iptables, nftables
-from raftstore.wireguard.kernel.firewall.model import Packet, Table
+from raftstore.wireguard.kernel.firewall.model import Packet, RuleTable
 from raftstore.wireguard.kernel.state import EVERYWHERE, Network, ip_versions, links
 
 _DNS_PORT = 53
@@ -23,7 +23,7 @@ _UNREADABLE = (CommandError, ValueError, LookupError, TypeError, AttributeError)
 class Drop(NamedTuple):
     """Where packets are dropped."""
 
-    table: Table
+    table: RuleTable
     chain: str
 
     def __str__(self) -> str:
@@ -32,10 +32,10 @@ class Drop(NamedTuple):
 
 def firewall_findings(settings: WireguardTable, exits: Collection[str]) -> list[Finding]:
     """Return what the firewall certainly drops. `exits` are the devices by which clients' packets may leave."""
-    tables: list[Table] = []
+    tables: list[RuleTable] = []
     unread: list[Finding] = []
     # iptables comes first. `nft` also lists its tables, but does not understand all of them and must not change them.
-    readers: list[Callable[[], list[Table]]] = [partial(iptables.read_tables, version) for version in ip_versions()]
+    readers: list[Callable[[], list[RuleTable]]] = [partial(iptables.read_tables, version) for version in ip_versions()]
     for read in (*readers, nftables.read_tables):
         try:
             tables += read()
@@ -59,7 +59,7 @@ def _unread(problem: Exception) -> Finding:
 
 
 def findings_in(
-    tables: Sequence[Table], settings: WireguardTable, exits: Collection[str], own_addresses: Sequence[Network] = ()
+    tables: Sequence[RuleTable], settings: WireguardTable, exits: Collection[str], own_addresses: Sequence[Network] = ()
 ) -> list[Finding]:
     """Return what these tables certainly drop. Without a virtual IP, clients' packets come to `own_addresses`."""
     receivers = [ip_network(settings.address)] if settings.address else own_addresses
@@ -75,7 +75,7 @@ def findings_in(
 
 
 def _port_findings(
-    tables: Sequence[Table], settings: WireguardTable, receivers: Sequence[Network]
+    tables: Sequence[RuleTable], settings: WireguardTable, receivers: Sequence[Network]
 ) -> Iterator[Finding]:
     port = settings.port
     packets = [Packet("input", settings.outer, "", EVERYWHERE[to.version], to, "udp", "new", port) for to in receivers]
@@ -93,7 +93,7 @@ def _port_findings(
         yield Finding(Severity.WARNS, problem, f"run {_port_rule(drop, 'tcp', port)}; {_GUIDE}")
 
 
-def _dns_findings(tables: Sequence[Table], settings: WireguardTable) -> Iterator[Finding]:
+def _dns_findings(tables: Sequence[RuleTable], settings: WireguardTable) -> Iterator[Finding]:
     """Look whether queries reach a DNS server that clients expect on the gateway itself."""
     ranges = [ip_network(text) for text in settings.clients]
     for server in (ip_network(text) for text in settings.tunnel_addresses if text in settings.dns):
@@ -106,7 +106,7 @@ def _dns_findings(tables: Sequence[Table], settings: WireguardTable) -> Iterator
 
 
 def _forward_findings(
-    tables: Sequence[Table], settings: WireguardTable, exits: Collection[str], clients: Network
+    tables: Sequence[RuleTable], settings: WireguardTable, exits: Collection[str], clients: Network
 ) -> Iterator[Finding]:
     tunnel = settings.device
     anybody = EVERYWHERE[clients.version]
@@ -137,7 +137,7 @@ def _forward_findings(
     yield Finding(severity, f"{drop} {problem}", f"run {_forward_rules(drop, settings)}; {_GUIDE}")
 
 
-def _drop(tables: Sequence[Table], packets: Sequence[Packet]) -> Drop | None:
+def _drop(tables: Sequence[RuleTable], packets: Sequence[Packet]) -> Drop | None:
     """Return where the first of these packets is dropped, if all of them are."""
     drops = [
         next((Drop(table, chain) for table in tables if (chain := table.dropping_chain(packet))), None)
@@ -146,7 +146,7 @@ def _drop(tables: Sequence[Table], packets: Sequence[Packet]) -> Drop | None:
     return drops[0] if drops and all(drops) else None
 
 
-def _is_ufw(table: Table) -> bool:
+def _is_ufw(table: RuleTable) -> bool:
     return any(name.startswith(("ufw-", "ufw6-")) for name in table.chains)
 
 

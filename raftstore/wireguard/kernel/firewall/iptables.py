@@ -12,9 +12,9 @@ from raftstore.wireguard.kernel.firewall.model import (
     Chain,
     FilterRule,
     Packet,
-    Table,
+    RuleTable,
+    RuleVerdict,
     Test,
-    Verdict,
     any_of,
     is_device,
     is_within,
@@ -23,19 +23,19 @@ from raftstore.wireguard.kernel.firewall.model import (
 
 _HOOKS = {"INPUT": "input", "FORWARD": "forward"}
 _VERDICTS = {
-    "ACCEPT": Verdict.ACCEPT,
-    "QUEUE": Verdict.ACCEPT,  # A program decides.
-    "NFQUEUE": Verdict.ACCEPT,
-    "DROP": Verdict.DROP,
-    "REJECT": Verdict.DROP,
-    "RETURN": Verdict.RETURN,
+    "ACCEPT": RuleVerdict.ACCEPT,
+    "QUEUE": RuleVerdict.ACCEPT,  # A program decides.
+    "NFQUEUE": RuleVerdict.ACCEPT,
+    "DROP": RuleVerdict.DROP,
+    "REJECT": RuleVerdict.DROP,
+    "RETURN": RuleVerdict.RETURN,
 }
 _PLAIN_MODULES = {"tcp", "udp", "multiport", "conntrack", "state", "comment"}  # Only their options test something.
 _PROTOCOLS = {"6": "tcp", "17": "udp"}
 _WORD = re.compile(r'"(?:\\.|[^"\\])*"|\S+')
 
 
-def read_tables(version: int) -> list[Table]:
+def read_tables(version: int) -> list[RuleTable]:
     """Return the table "filter" for this IP version, or none if iptables is not installed or has none."""
     program = "iptables" if version == 4 else "ip6tables"
     if which(f"{program}-save") is None:
@@ -45,24 +45,24 @@ def read_tables(version: int) -> list[Table]:
     return [] if found is None else [parse_table(program, version, found[1])]
 
 
-def parse_table(program: str, version: int, text: str) -> Table:
+def parse_table(program: str, version: int, text: str) -> RuleTable:
     """Return the table that these lines of `iptables-save` describe."""
-    table = Table(program, "filter", (version,))
+    table = RuleTable(program, "filter", (version,))
     for line in text.splitlines():
         match _WORD.findall(line):
             case [name, policy, *_] if name.startswith(":"):
-                table.chains[name[1:]] = Chain(_HOOKS.get(name[1:], ""), _VERDICTS.get(policy, Verdict.ACCEPT))
+                table.chains[name[1:]] = Chain(_HOOKS.get(name[1:], ""), _VERDICTS.get(policy, RuleVerdict.ACCEPT))
             case ["-A", name, *words] if rule := _rule(words, table):
                 table.chains[name].rules.append(rule)
     return table
 
 
-def _rule(words: list[str], table: Table) -> FilterRule | None:
+def _rule(words: list[str], table: RuleTable) -> FilterRule | None:
     tests: list[Test] = []
     for before, option, value in zip(["", *words], words, words[1:] + [""], strict=False):
         if option in ("-j", "-g"):
             if value in table.chains:
-                return FilterRule(tuple(tests), Verdict.JUMP if option == "-j" else Verdict.GOTO, value)
+                return FilterRule(tuple(tests), RuleVerdict.JUMP if option == "-j" else RuleVerdict.GOTO, value)
             return FilterRule(tuple(tests), _VERDICTS[value]) if value in _VERDICTS else None
         if option.startswith("-"):
             test = partial(_matches, option, value)

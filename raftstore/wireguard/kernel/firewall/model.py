@@ -31,7 +31,7 @@ Answer = bool | None  # None means that it depends on something that is not know
 Test = Callable[[Packet], Answer]
 
 
-class Verdict(enum.Enum):
+class RuleVerdict(enum.Enum):
     """What a rule does with a packet that matches."""
 
     ACCEPT = enum.auto()
@@ -45,7 +45,7 @@ class FilterRule(NamedTuple):
     """A rule with a verdict. The others do not matter here."""
 
     tests: tuple[Test, ...]
-    verdict: Verdict
+    verdict: RuleVerdict
     target: str = ""  # the chain of JUMP and GOTO
 
 
@@ -54,12 +54,12 @@ class Chain:
     """A list of rules. Packets enter a table at the chains that have a hook."""
 
     hook: str = ""
-    policy: Verdict = Verdict.ACCEPT
+    policy: RuleVerdict = RuleVerdict.ACCEPT
     rules: list[FilterRule] = field(default_factory=list)
 
 
 @dataclass(slots=True)
-class Table:
+class RuleTable:
     """Chains that can jump to each other."""
 
     program: str  # the command that changes it, such as "nft" or "ip6tables"
@@ -71,32 +71,32 @@ class Table:
         """Return the chain with a hook that certainly drops this packet, or None."""
         if packet.source.version not in self.versions:
             return None
-        known: dict[str, set[Verdict]] = {}
+        known: dict[str, set[RuleVerdict]] = {}
         for name, chain in self.chains.items():
             if chain.hook == packet.hook:
                 ends = self._ends(name, packet, known)
-                if {chain.policy if end is Verdict.RETURN else end for end in ends} == {Verdict.DROP}:
+                if {chain.policy if end is RuleVerdict.RETURN else end for end in ends} == {RuleVerdict.DROP}:
                     return name
         return None
 
-    def _ends(self, name: str, packet: Packet, known: dict[str, set[Verdict]]) -> set[Verdict]:
+    def _ends(self, name: str, packet: Packet, known: dict[str, set[RuleVerdict]]) -> set[RuleVerdict]:
         """Return which of ACCEPT, DROP and RETURN can become of the packet in a chain. The kernel allows no loops."""
         if name not in known:
-            known[name] = self._walk(self.chains[name], packet, known) if name in self.chains else {Verdict.ACCEPT}
+            known[name] = self._walk(self.chains[name], packet, known) if name in self.chains else {RuleVerdict.ACCEPT}
         return known[name]
 
-    def _walk(self, chain: Chain, packet: Packet, known: dict[str, set[Verdict]]) -> set[Verdict]:
-        ends: set[Verdict] = set()
+    def _walk(self, chain: Chain, packet: Packet, known: dict[str, set[RuleVerdict]]) -> set[RuleVerdict]:
+        ends: set[RuleVerdict] = set()
         for rule in chain.rules:
             answers = {test(packet) for test in rule.tests}
             if False in answers:
                 continue
             found = self._ends(rule.target, packet, known) if rule.target else {rule.verdict}
-            comes_back = rule.verdict is Verdict.JUMP and Verdict.RETURN in found
-            ends |= found - {Verdict.RETURN} if comes_back else found
+            comes_back = rule.verdict is RuleVerdict.JUMP and RuleVerdict.RETURN in found
+            ends |= found - {RuleVerdict.RETURN} if comes_back else found
             if None not in answers and not comes_back:
                 return ends
-        return ends | {Verdict.RETURN}
+        return ends | {RuleVerdict.RETURN}
 
 
 def unknown(_packet: Packet) -> Answer:

@@ -14,9 +14,9 @@ from raftstore.wireguard.kernel.firewall.model import (
     Chain,
     FilterRule,
     Packet,
-    Table,
+    RuleTable,
+    RuleVerdict,
     Test,
-    Verdict,
     any_of,
     is_device,
     is_within,
@@ -26,28 +26,28 @@ from raftstore.wireguard.kernel.firewall.model import (
 
 _VERSIONS = {"ip": (4,), "ip6": (6,), "inet": (4, 6)}
 _VERDICTS = {
-    "accept": Verdict.ACCEPT,
-    "queue": Verdict.ACCEPT,  # A program decides.
-    "drop": Verdict.DROP,
-    "reject": Verdict.DROP,
-    "return": Verdict.RETURN,
-    "jump": Verdict.JUMP,
-    "goto": Verdict.GOTO,
+    "accept": RuleVerdict.ACCEPT,
+    "queue": RuleVerdict.ACCEPT,  # A program decides.
+    "drop": RuleVerdict.DROP,
+    "reject": RuleVerdict.DROP,
+    "return": RuleVerdict.RETURN,
+    "jump": RuleVerdict.JUMP,
+    "goto": RuleVerdict.GOTO,
 }
 _WITHOUT_EFFECT = {"counter", "log", "comment"}
 _PROTOCOLS: dict[int | str, str] = {6: "tcp", 17: "udp"}  # `nft` prints numbers if there is no /etc/protocols.
 
 
-def read_tables() -> list[Table]:
+def read_tables() -> list[RuleTable]:
     """Return the tables of nftables, or none if `nft` is not installed."""
     if which("nft") is None:
         return []
-    tables: dict[tuple[str, str], Table] = {}
+    tables: dict[tuple[str, str], RuleTable] = {}
     for entry in json.loads(run("nft", "--json", "--terse", "list", "ruleset"))["nftables"]:
         [(kind, item)] = entry.items()
         family = item.get("family")
         if kind == "table" and family in _VERSIONS and "dormant" not in item.get("flags", ()):
-            tables[family, item["name"]] = Table("nft", f"{family} {item['name']}", _VERSIONS[family])
+            tables[family, item["name"]] = RuleTable("nft", f"{family} {item['name']}", _VERSIONS[family])
         elif (table := tables.get((family, item.get("table")))) is None:
             continue
         elif kind == "chain":
@@ -70,12 +70,12 @@ def _rules(statements: list[Any]) -> Iterator[FilterRule]:
                     key = value["key"]
                     yield _rule([*tests, partial(_has_header, key), partial(_equals, key, element)], verdict)
         elif kind == "vmap":  # The map has a name, and its elements are not listed.
-            yield FilterRule((*tests, unknown), Verdict.ACCEPT)
+            yield FilterRule((*tests, unknown), RuleVerdict.ACCEPT)
         elif kind == "match" and value["op"] in ("==", "in", "!="):
             test = partial(_equals, value["left"], value["right"])
             tests += [partial(_has_header, value["left"]), negated(test) if value["op"] == "!=" else test]
         elif kind == "xt" and statement is statements[-1]:  # a target of iptables, which may do anything
-            yield FilterRule((*tests, unknown), Verdict.ACCEPT)
+            yield FilterRule((*tests, unknown), RuleVerdict.ACCEPT)
         elif kind not in _WITHOUT_EFFECT:
             tests.append(unknown)
 
