@@ -23,7 +23,6 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from cryptography import x509
@@ -37,6 +36,7 @@ from raftstore.store.transport.pem import certificates_in, foreign_key, key_bloc
 from raftstore.store.transport.revocations import read_revocations, with_lines
 from raftstore.store.transport.revocations import revoked_path as revoked_path
 from raftstore.store.transport.signatures import SigningKey, belongs_to, sign_certificate
+from raftstore.system.atomic_files import write_atomically
 from raftstore.system.text_files import expanded
 
 CA_LIFE = timedelta(days=3_650)
@@ -271,15 +271,5 @@ def _host_name(host: str) -> x509.GeneralName:
 
 
 def _write(path: Path, data: bytes, mode: int) -> None:
-    """Write a new file beside the old one, and then replace the old one in a single step.
-
-    So nobody ever reads half a certificate. The new file has its final mode from the beginning, so other users cannot
-    read a private key even for a moment.
-    """
-    with TemporaryDirectory(prefix=".new-", dir=path.parent) as aside:
-        new = Path(aside, path.name)
-        with open(os.open(new, os.O_WRONLY | os.O_CREAT, mode), "wb") as file:
-            file.write(data)
-            file.flush()
-            os.fsync(file.fileno())
-        new.replace(path)
+    """Replace a file in one step. These are files of whoever types the command, so their umask applies."""
+    write_atomically(path, data, mode, apply_umask=True, sync_directory=False)
