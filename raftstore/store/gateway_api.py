@@ -36,7 +36,7 @@ from raftstore.store.node.node import Node
 from raftstore.store.node.runtime import Runtime
 from raftstore.store.node.successors import owner_of
 from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport, entries_without_gate
-from raftstore.store.ownership.records import acts_until_ms
+from raftstore.store.ownership.records import may_act_ms
 from raftstore.store.ownership.ungated import UNGATED_LEVEL
 from raftstore.types import Binding, Session
 
@@ -198,7 +198,7 @@ def _read_leases(runtime: Runtime) -> Leases:
         node_id: Lease(
             is_live=not node.left and node.lease_until_ms > now_ms,
             has_left=node.left,
-            may_act_ms=max(0, acts_until_ms(node) - now_ms),
+            may_act_ms=may_act_ms(node, now_ms),
         )
         for node_id, node in runtime.machine.nodes.items()
     }

@@ -31,7 +31,7 @@ from raftstore.store.core.peer_exchange import (
 from raftstore.store.core.proposals import BEFORE_PROPOSAL, Request
 from raftstore.store.ownership import TERMINATED, SessionRecord
 from raftstore.store.ownership.events import EVENT_CODES, FIELDS, Event
-from raftstore.store.ownership.records import acts_until_ms
+from raftstore.store.ownership.records import may_act_ms
 from raftstore.types import Reason, Session
 
 if TYPE_CHECKING:
@@ -58,7 +58,7 @@ _KIND_AT, _SESSION_AT, _TARGET_AT = (FIELDS.index(name) for name in ("event", "s
 
 def lease_left_ms(runtime: Runtime, owner: str) -> int:
     """Return how long that node may still act for its sessions, by this node's estimate of cluster time."""
-    return max(0, acts_until_ms(runtime.machine.nodes.get(owner)) - runtime.core.cluster_clock.now_ms())
+    return may_act_ms(runtime.machine.nodes.get(owner), runtime.core.cluster_clock.now_ms())
 
 
 @dataclass

@@ -15,7 +15,7 @@ from raftstore.status import Explanation, LeaseStatus, Outcome, OutcomeKind, Pee
 from raftstore.store.core.proposals import BEFORE_PROPOSAL
 from raftstore.store.node.session_lists import living
 from raftstore.store.ownership import ATTACHED, SessionRecord, to_session
-from raftstore.store.ownership.records import acts_until_ms, is_lost
+from raftstore.store.ownership.records import is_lost, may_act_ms
 from raftstore.store.raft.seams import CANDIDATE, LEADER
 from raftstore.store.transport.revocations import Revocations, told_names
 from raftstore.system.plurals import counted
@@ -163,7 +163,7 @@ def _nodes(runtime: Runtime) -> list[LeaseStatus]:
             "left": node.left,
             "lease_until_ms": node.lease_until_ms,  # cluster time
             "lease_remaining_ms": max(0, node.lease_until_ms - now_ms),
-            "may_act_ms": max(0, acts_until_ms(node) - now_ms),  # counts former processes of the node, too
+            "may_act_ms": may_act_ms(node, now_ms),
             "sessions": tally.owned.get(node_id, 0),
             "attached": tally.attached.get(node_id, 0),
         }

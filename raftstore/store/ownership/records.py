@@ -188,6 +188,11 @@ def acts_until_ms(node: NodeRecord | None) -> int:
     return 0 if node is None else max(node.lease_until_ms, node.fence_until_ms)
 
 
+def may_act_ms(node: NodeRecord | None, now_ms: int) -> int:
+    """Return for how long the node, or a former process of it, may still act as an owner."""
+    return max(0, acts_until_ms(node) - now_ms)
+
+
 def is_lost(node: NodeRecord | None, now_ms: int) -> bool:
     """Return whether no process of the node can act as an owner any more, because all their leases have ended."""
     return acts_until_ms(node) <= now_ms
