@@ -248,6 +248,16 @@ def test_only_the_given_tcp_port_is_gated(site: Site, host: int) -> None:
     site.socket(site.far, gated.family, socket.SOCK_STREAM).connect(gated.getsockname())
 
 
+def test_nothing_leaves_through_a_gated_tunnel(site: Site) -> None:
+    """Otherwise what inside hosts send would still reach the clients from here."""
+    site.attach(site.gate.attach_tunnel, "cable")
+    near, far = site.udp(site.near, NEAR[0]), site.udp(site.far, FAR[0])
+    near.sendto(b"gated", far.getsockname())
+    site.gate.open_until(now() + MINUTE_NS)
+    near.sendto(b"open", far.getsockname())
+    assert far.recv(100) == b"open"
+
+
 def test_a_device_without_link_headers_can_be_gated(site: Site) -> None:
     """On a tun device the packet begins with its IP header."""
     if not os.path.exists("/dev/net/tun"):
@@ -354,6 +364,14 @@ except GateError as problem:
     command = [*wrapper, sys.executable, "-c", program]
     done = subprocess.run(command, env=python_environment(), capture_output=True, text=True, check=False)
     return done.stdout + done.stderr
+
+
+@pytest.mark.parametrize("direction", ["ingress", "egress"])
+def test_the_loss_of_one_filter_is_noticed(site: Site, direction: str) -> None:
+    """Another program may clear the filters of one direction."""
+    site.attach(site.gate.attach_tunnel, "cable")
+    site.near.run("tc", "filter", "del", "dev", "cable", direction)
+    assert not site.near.inside(site.gate.is_attached)
 
 
 def test_two_processes_cannot_use_one_gate(site: Site) -> None:

@@ -7,10 +7,10 @@ from unittest.mock import MagicMock
 import pytest
 
 from raftstore import Gateway, InvalidArgument, local_cluster
-from raftstore.gate import GateError
-from raftstore.gateway import UserSpaceGate
+from raftstore.gate import OPEN_MAX_NS, GateError
+from raftstore.gateway import NOWHERE, UserSpaceGate
 from raftstore.testing.waiting import until
-from tests.support.data_path import TIMING, change, cut_off
+from tests.support.data_path import TIMING, change, cut_off, now
 
 
 class InProcess(Gateway):
@@ -94,6 +94,21 @@ def test_it_begins_shut_and_refuses_a_device():
     assert not gate.allows("alice")
     with pytest.raises(GateError, match="cannot stop the packets of wg0"):
         gate.attach_tunnel("wg0")
+
+
+def test_it_allows_no_packet_of_another_epoch():
+    """A thread may still hold a packet from before the session has left and come back."""
+
+    async def main():
+        async with local_cluster(1) as nodes:
+            node = nodes["vpn-1"]
+            epoch = (await node.create("alice", binding=NOWHERE)).epoch
+            gate = UserSpaceGate(node)
+            gate.open_until(now() + OPEN_MAX_NS)
+            assert gate.allows("alice", epoch)
+            assert not gate.allows("alice", epoch - 1)
+
+    asyncio.run(main())
 
 
 def test_the_gate_of_another_node_is_refused():

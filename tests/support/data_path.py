@@ -51,6 +51,23 @@ class FakeGate:
         return self.attached
 
 
+class GivenLease:
+    """Stands in for a node towards the part of a gateway that reads the lease, which only the test renews."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self.lease_until_ns = 0
+        self.renew()
+
+    def renew(self) -> int:
+        """Let the lease end later than any before, and return when."""
+        self.lease_until_ns = max(self.lease_until_ns + 1, now() + 600 * 10**9)
+        return self.lease_until_ns
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._node, name)
+
+
 class DataPath(Gateway):
     """Sessions and endpoints in a dictionary, which stays when the gateway's process has ended."""
 

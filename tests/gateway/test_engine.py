@@ -1,0 +1,222 @@
+"""What one look at the data path may conclude. The gateway's loops do not run, so the test says what happens when."""
+
+import asyncio
+import contextlib
+
+import pytest
+
+from raftstore import local_cluster
+from raftstore.gate import FOR_GOOD
+from raftstore.gateway import NOWHERE
+from raftstore.testing.waiting import until
+from tests.support.data_path import DataPath, FakeGate, GivenLease, change, end
+
+
+@contextlib.asynccontextmanager
+async def restarted(size=1, *, has_gate=True):
+    """Yield a gateway that has yet to find alice in its data path, its lease, and the last node of the cluster."""
+    async with local_cluster(size) as nodes:
+        node, *_ = nodes.values()
+        await change(node, {"client/alice": b"key"})
+        await node.create("alice", binding=NOWHERE)
+        path = DataPath(node, [], has_gate=has_gate)
+        path.kernel["alice"] = None
+        path.wall.version = node.table().version
+        await path.start()
+        path.engine.loops.cancel()
+        lease = path.engine.node = GivenLease(node)
+        try:
+            yield path, lease, nodes[f"vpn-{size}"]
+        finally:
+            path.may_carry.set()
+            path.may_release.set()
+            await path.stop()
+
+
+async def follows_a_renewal(path, lease):
+    """Renew the lease, let the gateway look, and return whether its gate is open until the new end."""
+    lease.renew()
+    await path.engine.look()
+    return path.wall.deadline_ns == lease.lease_until_ns
+
+
+@contextlib.asynccontextmanager
+async def serving_alice(size=1):
+    """Yield what `restarted` does, when the gate is open and a look has found nothing wrong. All releases hang."""
+    async with restarted(size) as (path, lease, other):
+        await path.engine.reconciler.reconcile_all()
+        for _ in range(2):  # The first look after a start takes no shortcut.
+            assert await follows_a_renewal(path, lease)
+        path.may_release.clear()
+        yield path, lease, other
+
+
+async def assert_alice_holds_the_gate_back(path, lease):
+    """Check that the deadline stays while alice is in the data path, and moves when she has left."""
+    deadline_ns = path.wall.deadline_ns
+    for _ in range(3):
+        await follows_a_renewal(path, lease)
+        assert path.wall.deadline_ns == deadline_ns
+    path.may_carry.clear()  # She may begin anew at once.
+    path.may_release.set()
+    await until(lambda: "alice" not in path.kernel)
+    assert await follows_a_renewal(path, lease)
+
+
+def test_the_gate_stays_shut_until_the_data_path_has_been_asked():
+    """The process before this one may have left clients there, whom others serve by now."""
+
+    async def main():
+        async with restarted() as (path, lease, _):
+            await path.engine.look()
+            assert path.wall.deadline_ns == 0
+            await path.engine.reconciler.reconcile_all()
+            assert await follows_a_renewal(path, lease)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    "changes", [{"client/alice": None, "client/alicia": b"key"}, {"client/alice": b"new key"}], ids=["name", "key"]
+)
+def test_a_client_whose_entry_has_changed_holds_the_gate_back(changes):
+    """The node still owns the session. But another gateway may serve the same key when the present lease has ended."""
+
+    async def main():
+        async with serving_alice() as (path, lease, _):
+            await change(path.node, changes)
+            assert path.node.owns("alice")
+            await assert_alice_holds_the_gate_back(path, lease)
+
+    asyncio.run(main())
+
+
+def test_a_client_whose_session_another_node_has_ended_holds_the_gate_back():
+    """Its entry is the same as before."""
+
+    async def main():
+        async with serving_alice(3) as (path, lease, other):
+            await end(other, "alice")
+            await until(lambda: not path.node.owns("alice"))
+            await assert_alice_holds_the_gate_back(path, lease)
+
+    asyncio.run(main())
+
+
+def test_a_client_that_others_have_served_meanwhile_holds_the_gate_back():
+    """The node owns the session, and the table has not changed. But the client has to come anew."""
+
+    async def main():
+        async with serving_alice() as (path, lease, _):
+            path.engine.installed.note_takeover(await path.node.get("alice"), silent_ns=0)
+            await assert_alice_holds_the_gate_back(path, lease)
+
+    asyncio.run(main())
+
+
+def test_a_lease_that_is_renewed_during_a_look_waits_for_the_next_look():
+    """This look has not seen what stands before the renewal in the log."""
+
+    async def main():
+        async with serving_alice() as (path, lease, _):
+            checked_ns = lease.renew()
+
+            def table():
+                read = path.node.table()
+                lease.renew()
+                return read
+
+            lease.table = table
+            await path.engine.look()
+            assert path.wall.deadline_ns == checked_ns < lease.lease_until_ns
+
+    asyncio.run(main())
+
+
+def test_an_old_gate_stays_shut_while_the_node_has_no_lease():
+    """Without a lease, the node may not have heard yet that others have taken its clients over."""
+
+    async def main():
+        async with restarted(has_gate=False) as (path, lease, _):
+            old = path.old_gate = FakeGate()
+            await path.engine.reconciler.reconcile_all()
+            await until(lambda: not path.kernel and path.engine.health.is_reported())
+            lease.lease_until_ns = 0
+            await path.engine.look()
+            assert old.deadline_ns == 0
+            lease.renew()
+            await path.engine.look()
+            assert old.deadline_ns == FOR_GOOD
+
+    asyncio.run(main())
+
+
+# --- which clients count as installed ---------------------------------------------------------------------------------
+
+
+def test_a_release_waits_until_the_data_path_has_been_asked():
+    """Otherwise the session could move while the client of an earlier process is still served here."""
+
+    async def main():
+        async with restarted() as (path, _, _):
+            release = asyncio.create_task(path.engine.installed.release("alice"))
+            await asyncio.sleep(0)
+            await path.engine.installed.poll({"alice": b"key"})
+            await release
+            assert not path.kernel
+
+    asyncio.run(main())
+
+
+def test_a_client_whose_release_has_failed_holds_the_gate_back():
+    async def fail(session_id):
+        raise OSError("the device is busy")
+
+    async def main():
+        async with serving_alice() as (path, lease, _):
+            path.release = fail
+            await change(path.node, {"client/alice": None})
+            await until(lambda: "alice" in path.engine.loops.last_errors)
+            del path.release
+            await assert_alice_holds_the_gate_back(path, lease)
+
+    asyncio.run(main())
+
+
+def test_a_client_is_not_installed_if_its_session_has_left_while_it_waited_for_the_lock():
+    async def main():
+        async with serving_alice() as (path, _, _):
+            path.may_release.set()
+            session = await path.node.get("alice")
+            async with path.engine.sessions.lock("alice"):
+                install = asyncio.create_task(path.engine.installed.install(session, b"key"))
+                await asyncio.sleep(0)
+                ending = asyncio.create_task(end(path.node, "alice"))
+                await until(lambda: not path.node.owns("alice"))
+            await install
+            assert path.places == []
+            await ending
+
+    asyncio.run(main())
+
+
+def test_a_client_that_comes_during_a_poll_is_released_although_the_answer_lacks_it():
+    async def main():
+        async with serving_alice() as (path, _, _):
+            installed = path.engine.installed
+            path.may_release.set()
+            await installed.release("alice")
+
+            async def endpoints():
+                found = dict(path.kernel)
+                await installed.install(await path.node.get("alice"), b"key")
+                return found
+
+            path.endpoints = endpoints
+            await installed.poll({})
+            del path.endpoints
+            assert "alice" in path.kernel
+            await installed.release("alice")
+            assert not path.kernel
+
+    asyncio.run(main())

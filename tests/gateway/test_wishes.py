@@ -1,0 +1,71 @@
+"""When a mode wishes to fetch a client. There is no gateway here, and the test says what the mode learns."""
+
+import asyncio
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
+
+from raftstore.gateway import NOWHERE
+from raftstore.gateway.modes.balanced import Balanced, Heard
+from raftstore.gateway.modes.floating import Floating
+from raftstore.gateway_names import ADDRESS
+
+AWAY = NOWHERE._replace(remote="198.51.100.8:1")
+ALICE = SimpleNamespace(session_id="alice", last_binding=AWAY)
+
+
+def context_of_healthy_gateway(**more):
+    return SimpleNamespace(node_id="vpn-1", is_healthy=lambda: True, is_leaving=lambda: False, **more)
+
+
+async def balanced_with_proof():
+    """Return the mode and its context, after alice has completed a handshake here."""
+    loops = []
+    context = context_of_healthy_gateway(
+        lease_ns=lambda: 3_600 * 10**9,
+        clients=lambda: {"alice": b"key"},
+        is_installed=lambda session_id: False,
+        look_at=lambda session_id: None,
+        repeat=lambda name, work, pause_s: loops.append(work),
+    )
+    mode = Balanced(context, SimpleNamespace(listen=AsyncMock(return_value=Heard({"alice": AWAY.remote}, ()))))
+    mode.start()
+    [listen] = loops
+    await listen()
+    assert mode.fetch_with(ALICE) == AWAY
+    return mode, context
+
+
+def test_a_proof_does_not_outlive_the_key_with_which_it_was_made():
+    """Otherwise whoever has stolen the former key could draw the client away from its gateway."""
+
+    async def main():
+        mode, _ = await balanced_with_proof()
+        mode.forget("alice")
+        assert mode.fetch_with(ALICE) is None
+        assert mode.install_with("alice") is None
+
+    asyncio.run(main())
+
+
+def test_a_drained_gateway_fetches_no_client_that_the_balancer_still_sends():
+    async def main():
+        mode, context = await balanced_with_proof()
+        context.is_leaving = lambda: True
+        assert mode.fetch_with(ALICE) is None
+
+    asyncio.run(main())
+
+
+def test_a_drained_holder_of_the_virtual_ip_fetches_no_client():
+    async def main():
+        announced = asyncio.Event()
+        context = context_of_healthy_gateway(owned_epoch=lambda session_id: 1, look_at_all=announced.set)
+        mode = Floating(context, announce=AsyncMock())
+        mode.carry_own(ADDRESS)
+        await announced.wait()
+        assert mode.fetch_with(ALICE) == AWAY
+        context.is_leaving = lambda: True
+        assert mode.fetch_with(ALICE) is None
+        mode.close()
+
+    asyncio.run(main())
