@@ -98,7 +98,7 @@ class Load:
         process = self.new_process()
         try:
             while await self._pause(rng.expovariate(rate)):
-                op = self._workload.next_op(rng, node, self._cluster.nodes, self.book)
+                op = self._workload.next_op(rng, node, self._cluster.node_ids, self.book)
                 process = await self.do(caller, process, node, op)
         finally:
             await caller.close()
@@ -168,7 +168,7 @@ class Load:
             try:
                 while await self._pause(every_s):
                     for key in list(self.book.keys):
-                        for node in self._cluster.nodes:
+                        for node in self._cluster.node_ids:
                             packet = resource.ask(key)
                             transport.sendto(packet, self._cluster.hosts.udp(node))
             finally:

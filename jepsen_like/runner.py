@@ -19,7 +19,8 @@ from typing import Any
 from jepsen_like import store
 from jepsen_like.checkers.verdict import Errors, Verdict
 from jepsen_like.cluster import hosts as host_kinds
-from jepsen_like.cluster.cluster import Cluster, ClusterError
+from jepsen_like.cluster.cluster import ClusterError
+from jepsen_like.cluster.faulty import FaultyCluster
 from jepsen_like.cluster.programs import TIMING_MS, Raftstore
 from jepsen_like.cluster.stock_cluster import CHECKERS as STOCK_CHECKERS
 from jepsen_like.cluster.stock_cluster import StockCaller, StockCluster, StockProgram
@@ -170,19 +171,19 @@ class Run:
         finally:
             await cluster.close()
 
-    def _cluster_for(self, workload: Workload, hosts: host_kinds.Hosts, directory: Path) -> Cluster:
+    def _cluster_for(self, workload: Workload, hosts: host_kinds.Hosts, directory: Path) -> FaultyCluster:
         if self.plan.stock:
             return StockCluster(StockProgram(), self.plan.node_ids, hosts, directory)
         timing = {**TIMING_MS, **({"lease_ttl_ms": LONG_LEASE_MS} if Restore.name in self.plan.nemeses else {})}
         program = Raftstore(self.plan.policy, gateway=workload.packets_per_s > 0, timing_ms=timing)
-        return Cluster(program, self.plan.node_ids, hosts, directory)
+        return FaultyCluster(program, self.plan.node_ids, hosts, directory)
 
-    def _caller_for(self, cluster: Cluster) -> Caller:
+    def _caller_for(self, cluster: FaultyCluster) -> Caller:
         if self.plan.stock:
             return StockCaller(cluster.endpoint)
         return RaftstoreCaller(cluster.endpoint)
 
-    def _offered(self, cluster: Cluster) -> list[str]:
+    def _offered(self, cluster: FaultyCluster) -> list[str]:
         """Return the faults that this machine can do, and say why the others are not possible."""
         self.say(f"hosts: {cluster.hosts.kind}")
         offered = []
@@ -198,7 +199,7 @@ class Run:
                 self.say(f"unavailable: {what}: {why}")
         return offered
 
-    def _write_test(self, cluster: Cluster, lanes: Sequence[Sequence[schedule.Planned]]) -> None:
+    def _write_test(self, cluster: FaultyCluster, lanes: Sequence[Sequence[schedule.Planned]]) -> None:
         plan = self.plan
         test = {
             "name": plan.name,
@@ -225,7 +226,7 @@ class Run:
     # -- load and faults ---------------------------------------------------------------------------------------------
 
     async def _with_load(
-        self, cluster: Cluster, workload: Workload, lanes: Sequence[Sequence[schedule.Planned]]
+        self, cluster: FaultyCluster, workload: Workload, lanes: Sequence[Sequence[schedule.Planned]]
     ) -> None:
         assert self.recorder is not None
         recorder = self.recorder
@@ -263,9 +264,9 @@ class Run:
         except RuntimeError as problem:
             self.problems.append(f"healing: {problem}")
 
-    def _works(self, load: Load, cluster: Cluster, workload: Workload) -> list[Any]:
+    def _works(self, load: Load, cluster: FaultyCluster, workload: Workload) -> list[Any]:
         plan = self.plan
-        nodes = cluster.nodes
+        nodes = cluster.node_ids
         rate = plan.rate / plan.workers
         works: list[Any] = [load.work(i, nodes[i % len(nodes)], rate) for i in range(plan.workers)]
         works += [load.watch(node) for node in nodes]
@@ -277,13 +278,13 @@ class Run:
 
     # -- afterwards --------------------------------------------------------------------------------------------------
 
-    async def _last_words(self, cluster: Cluster, load: Load) -> None:
+    async def _last_words(self, cluster: FaultyCluster, load: Load) -> None:
         """Read every session from every node, and store the last state of each node.
 
         All faults are healed by now, so the cluster must serve again.
         """
         self.phase = "reading"
-        await cluster.wait_ready(cluster.nodes)
+        await cluster.wait_ready(cluster.node_ids)
         cluster.note_ends()
         self.problems += cluster.surprises
         keys = load.book.all_keys[-FINAL_KEYS_MAX:]
@@ -295,15 +296,16 @@ class Run:
                 process = await load.do(caller, process, node, Op("get", key, {}))
             await caller.close()
 
-        await asyncio.gather(*(read(node) for node in cluster.nodes))
+        await asyncio.gather(*(read(node) for node in cluster.node_ids))
         for node, final in (await self._finals(cluster)).items():
             store.write_json(self.directory / "final" / f"{node}.json", final)
 
-    async def _finals(self, cluster: Cluster) -> dict[str, dict[str, Any]]:
+    async def _finals(self, cluster: FaultyCluster) -> dict[str, dict[str, Any]]:
         """Return the last state of all nodes. Asks again until nothing has happened between their answers."""
         for _ in range(FINAL_TRIES):
             await cluster.settled()
-            finals = dict(zip(cluster.nodes, await asyncio.gather(*map(cluster.final, cluster.nodes)), strict=True))
+            states = await asyncio.gather(*map(cluster.final, cluster.node_ids))
+            finals = dict(zip(cluster.node_ids, states, strict=True))
             if cluster.agree(finals):
                 return finals
             await asyncio.sleep(0.1)
@@ -330,7 +332,7 @@ async def _ended(tasks: Sequence[asyncio.Task[Any]], wait_s: float) -> None:
             raise result
 
 
-def _tell_quorum(cluster: Cluster, recorder: Recorder) -> None:
+def _tell_quorum(cluster: FaultyCluster, recorder: Recorder) -> None:
     """Write into the history whether each node can reach a majority, now and whenever that changes."""
     known: dict[str, bool] = {}
 

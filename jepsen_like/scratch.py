@@ -12,7 +12,7 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
-from raftstore.local import temporary_directory
+from raftstore.testing.files import temporary_directory
 
 LOCK = "jepsen_like.lock"
 

@@ -167,7 +167,7 @@ def pytest_collection_finish() -> None:
 @pytest.fixture(scope="session", autouse=True)
 def fast_starts() -> Iterator[None]:
     """Let the nodes of local clusters start faster."""
-    from raftstore.local import SMALL_DISK  # not at the top, because aiohttp needs the settings above
+    from raftstore.testing.files import SMALL_DISK  # not at the top, because aiohttp needs the settings above
     from tests.support.effort import SMALL_LOG
     from tests.support.prepared import PreparedProcess
 
@@ -175,7 +175,7 @@ def fast_starts() -> Iterator[None]:
     # tests change where temporary files go, and remove that place afterwards.
     multiprocessing.util.get_temp_dir()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("raftstore.local.ChildProcess", PreparedProcess)
+        patch.setattr("raftstore.testing.processes.ChildProcess", PreparedProcess)
         patch.setitem(SMALL_DISK, "wal_segment_bytes", SMALL_LOG.segment_bytes)
         yield
 

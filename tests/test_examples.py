@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftstore.local import python_environment
+from raftstore.testing.child import python_environment
 
 EXAMPLES = Path(__file__).parents[1] / "examples"
 SAID = {  # Each is a regular expression.

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from raftstore.local import LocalProcesses
 from raftstore.system.clock import SystemClock
+from raftstore.testing.processes import LocalProcesses
 from raftstore.testing.waiting import PATIENCE_S
 
 GUIDE = Path(__file__).parents[1] / "docs" / "other-languages.md"

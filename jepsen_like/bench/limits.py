@@ -27,9 +27,10 @@ import msgpack
 
 from raftstore import ops
 from raftstore.config import ClusterConfig
-from raftstore.local import EXIT_WAIT_S, dies_with_parent, loopback_nodes, write_cluster
 from raftstore.store.ownership.batches import pack_op
 from raftstore.store.transport.tls import TlsFiles, client_context, server_context
+from raftstore.testing.child import EXIT_WAIT_S, dies_with_parent
+from raftstore.testing.files import loopback_nodes, write_cluster
 
 PACKS = 2_000
 SYNC_SAMPLES = 40

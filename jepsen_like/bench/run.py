@@ -69,13 +69,13 @@ async def _turn(plan: Plan, peer: Peer, number: int, directory: Path, say: Say) 
                 rows.append({"round": number + 1, "peer": peer.name, **await measure(cluster, case, plan.seconds)})
         return rows
     finally:
-        await cluster.stop()
+        cluster.close()
 
 
 async def measure(cluster: BenchCluster, case: Case, seconds: float) -> dict[str, Any]:
     """Do one measurement: let the callers of the chosen nodes work, and see what all processes use meanwhile."""
     leader = await cluster.leader()
-    nodes = chosen(case.place, list(cluster.hosts), leader)
+    nodes = chosen(case.place, cluster.callers.node_ids, leader)
     await asyncio.gather(*(cluster.ask(node, "prepare", callers=case.callers) for node in nodes))
     before = await usage(cluster)
     asked = {"kind": case.kind, "callers": case.callers, "seconds": seconds}

@@ -76,12 +76,12 @@ class Faults:
         async with self._turn:
             if self._gateways.is_running(node):
                 self._begin(PAUSE, node)
-                self._gateways.pause(node)
+                self._gateways.freeze(node)
 
     async def resume(self, node: str) -> None:
         """Let a paused process go on."""
-        if self._gateways.is_paused(node):
-            self._gateways.resume(node)
+        if self._gateways.is_frozen(node):
+            self._gateways.thaw(node)
         self._end(node, PAUSE)
 
     async def cut_off(self, node: str) -> None:
@@ -103,12 +103,12 @@ class Faults:
             await self.restart(node)
 
     async def end_all(self) -> None:
-        for node in self._gateways.nodes:
+        for node in self._gateways.node_ids:
             await self.end(node)
 
     async def _cut(self) -> None:
         alone = [fault.node for fault in self.done if fault.kind == CUT_OFF and fault.end_ns is None]
-        await self._gateways.cut({(a, b) for a, b in both_ways(alone, self._gateways.nodes) if a != b})
+        await self._gateways.cut({(a, b) for a, b in both_ways(alone, self._gateways.node_ids) if a != b})
 
     def _begin(self, kind: str, node: str) -> None:
         self.done.append(Fault(kind, node, now_ns()))

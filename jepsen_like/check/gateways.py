@@ -16,7 +16,9 @@ from jepsen_like.check.subject import DIRECTORY_VARIABLE, Subject
 from jepsen_like.cluster.cluster import Cluster
 from jepsen_like.cluster.hosts import Hosts, LoopbackHosts
 from raftstore.client import Client
-from raftstore.local import CALL_TIMEOUT_S, CONFIG_NAME, EXIT_WAIT_S, POLL_S, default_ids, write_cluster
+from raftstore.testing.child import EXIT_WAIT_S
+from raftstore.testing.files import CONFIG_NAME, default_ids, write_cluster
+from raftstore.testing.processes import CALL_TIMEOUT_S, POLL_S
 
 NODES = tuple(default_ids(3))
 SESSIONS = {"freeze_timeout_ms": 2_000}  # A move to a gateway that dies ends soon.
@@ -69,12 +71,12 @@ class Gateways(Cluster):
 
     async def launch(self) -> None:
         """Write the files, and start all processes. `begin` bootstraps them."""
-        homes = [home_of(self.directory, node) for node in self.nodes]
-        for place in (self.directory / "run", self.directory / "data", *homes):
-            place.mkdir(mode=0o700)
-        self.program.write(self.directory, self.nodes, self.hosts)
+        for node in self.node_ids:
+            home_of(self.directory, node).mkdir(mode=0o700)
+        self.write_files()
         await self.hosts.start(self.pids)
-        self.start_all()
+        for node in self.node_ids:
+            self.start(node)
 
     def client(self, node: str) -> Client:
         """Return a new client of this node's API. The caller must close it."""

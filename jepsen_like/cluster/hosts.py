@@ -19,8 +19,8 @@ from jepsen_like.cluster import namespaces, proxy
 from jepsen_like.cluster.namespaces import why_no_namespaces
 from jepsen_like.cluster.proxy import Shape
 from jepsen_like.cluster.switch_process import SwitchProcess
-from raftstore.local import free_ports
 from raftstore.system.programs import CommandError
+from raftstore.testing.files import free_ports
 
 KINDS = ("auto", "namespaces", "loopback")
 PEER_PORT = 7400

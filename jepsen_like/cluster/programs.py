@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Protocol
 
 from jepsen_like.cluster.hosts import Hosts
-from raftstore.local import write_cluster, write_config
+from raftstore.testing.files import write_cluster, write_config
 
 TIMING_MS = {
     "election_timeout_min_ms": 300,

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, cast
 
-from jepsen_like.cluster.cluster import POLL_S, Cluster
+from jepsen_like.cluster.faulty import FaultyCluster
 from jepsen_like.cluster.hosts import Hosts
 from jepsen_like.workloads.base import Op, Outcome
 from raftstore.status import Status
@@ -48,7 +48,7 @@ class StockProgram:
         return {"policy": "deny", "remarks": remarks, **timing}
 
 
-class StockCluster(Cluster):
+class StockCluster(FaultyCluster):
     """A cluster whose nodes run plain PySyncObj. They report less about themselves than raftstore nodes."""
 
     async def begin(self) -> None:
@@ -56,7 +56,7 @@ class StockCluster(Cluster):
 
     async def ask(self, node: str, asked: Mapping[str, Any]) -> dict[str, Any] | None:
         """Ask a node something. Returns None if it does not answer."""
-        if not self.is_running(node) or self.is_paused(node):
+        if not self.is_running(node) or self.is_frozen(node):
             return None
         lines = Lines(self.endpoint(node))
         try:
@@ -74,13 +74,8 @@ class StockCluster(Cluster):
     async def owned_epoch(self, node: str, key: str) -> int | None:
         return (await self.ask(node, {"f": "owns", "key": key}) or {}).get("epoch")
 
-    async def settled(self) -> None:
-        with self.patience("the nodes to agree") as goes_on:
-            while goes_on():
-                statuses = await asyncio.gather(*(self.status(node) for node in self.nodes))
-                if None not in statuses and len({s["applied_index"] for s in statuses if s is not None}) == 1:
-                    return
-                await asyncio.sleep(POLL_S)
+    def _are_alike(self, statuses: Sequence[Status]) -> bool:
+        return len({status["applied_index"] for status in statuses}) == 1
 
     async def final(self, node: str) -> dict[str, Any]:
         return {"sessions": (await self.ask(node, {"f": "sessions"}) or {}).get("sessions", [])}

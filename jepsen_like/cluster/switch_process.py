@@ -12,8 +12,8 @@ from typing import Any
 
 from jepsen_like.cluster.namespaces import in_namespace, mac
 from jepsen_like.cluster.proxy import Shape
-from raftstore.local import ChildProcess, python_environment
 from raftstore.system.programs import CommandError
+from raftstore.testing.child import ChildProcess, python_environment
 from raftstore.testing.waiting import until
 
 START_WAIT_S = 10.0

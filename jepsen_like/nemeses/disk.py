@@ -14,7 +14,7 @@ import random
 from collections.abc import Sequence
 from pathlib import Path
 
-from jepsen_like.cluster.cluster import Cluster
+from jepsen_like.cluster.faulty import FaultyCluster
 from jepsen_like.nemeses.fault import Detail, Done, NotNow, check_whole, minority, named, one_or_leader
 from raftstore.testing.waiting import WaitFailed, until
 
@@ -33,7 +33,7 @@ class Disk:
 
     name = "disk"
 
-    def why_not(self, cluster: Cluster) -> str:
+    def why_not(self, cluster: FaultyCluster) -> str:
         return cluster.unavailable.get("disk errors", "")
 
     def plan(self, rng: random.Random, nodes: Sequence[str]) -> Detail:
@@ -49,7 +49,7 @@ class Disk:
             "place": rng.random(),
         }
 
-    async def start(self, cluster: Cluster, detail: Detail) -> Done:
+    async def start(self, cluster: FaultyCluster, detail: Detail) -> Done:
         nodes = [await named(cluster, target) for target in detail["targets"]]
         form = detail["form"]
         if form in DAMAGES:
@@ -66,7 +66,7 @@ class Disk:
                 shim.fail_syncs(ERRORS[form][1])
         return Done(nodes, {"form": form, **({"delay_ms": detail["delay_ms"]} if form == "slow" else {})})
 
-    async def _damage(self, cluster: Cluster, node: str, detail: Detail) -> Done:
+    async def _damage(self, cluster: FaultyCluster, node: str, detail: Detail) -> Done:
         check_whole(cluster)
         cluster.changing.add(node)
         cluster.may_end.add(node)
@@ -76,7 +76,7 @@ class Disk:
             if what is None:
                 raise NotNow(f"{node} has no file yet that could be damaged")
             cluster.damaged.add(node)
-            cluster.lost_disks.add(node)  # `Cluster.note_serving` removes it
+            cluster.lost_disks.add(node)  # `FaultyCluster.note_serving` removes it
             cluster.start(node)
             await judged_its_files(cluster, node)
             refused = cluster.refuses(node) is not None
@@ -86,12 +86,12 @@ class Disk:
             cluster.changing.discard(node)
         return Done([node], {"form": detail["form"], "file": what, "refused_to_start": refused})
 
-    async def stop(self, cluster: Cluster, detail: Detail) -> None:
+    async def stop(self, cluster: FaultyCluster, detail: Detail) -> None:
         await self.heal(cluster)
         await rebuild_refusing(cluster)
         await back(cluster)
 
-    async def heal(self, cluster: Cluster) -> None:
+    async def heal(self, cluster: FaultyCluster) -> None:
         for shim in cluster.shims.values():
             shim.heal_disk()
         ailing = set(cluster.may_end)
@@ -101,7 +101,7 @@ class Disk:
         cluster.may_end -= ailing
 
 
-async def judged_its_files(cluster: Cluster, node: str) -> None:
+async def judged_its_files(cluster: FaultyCluster, node: str) -> None:
     """Wait until a node that was started answers or ends, but not for ever."""
 
     async def answers_or_has_ended() -> bool:
@@ -111,7 +111,7 @@ async def judged_its_files(cluster: Cluster, node: str) -> None:
         await until(answers_or_has_ended, within_s=START_LOOK_S, poll_s=POLL_S)
 
 
-async def rebuild_refusing(cluster: Cluster) -> None:
+async def rebuild_refusing(cluster: FaultyCluster) -> None:
     """Rebuild every node that refuses its damaged files, one after the other.
 
     A node stays down until the next call if another node still lacks its data after the time that `back` waits.
@@ -125,7 +125,7 @@ async def rebuild_refusing(cluster: Cluster) -> None:
             cluster.rebuild(node)
 
 
-async def back(cluster: Cluster, besides: str | None = None) -> None:
+async def back(cluster: FaultyCluster, besides: str | None = None) -> None:
     """Wait a while until all nodes that lost their disks serve again. Until then no other disk may be lost."""
 
     async def are_back() -> bool:
@@ -174,22 +174,22 @@ class Wipe:
 
     name = "wipe"
 
-    def why_not(self, cluster: Cluster) -> str:
-        return "" if len(cluster.nodes) > 2 else "the cluster has no other majority that could restore the data"
+    def why_not(self, cluster: FaultyCluster) -> str:
+        return "" if len(cluster.node_ids) > 2 else "the cluster has no other majority that could restore the data"
 
     def plan(self, rng: random.Random, nodes: Sequence[str]) -> Detail:
         return {"target": one_or_leader(rng, nodes)}
 
-    async def start(self, cluster: Cluster, detail: Detail) -> Done:
+    async def start(self, cluster: FaultyCluster, detail: Detail) -> Done:
         node = await named(cluster, detail["target"])
         check_whole(cluster)
         cluster.kill(node)
         cluster.wipe(node)
         return Done([node], {})
 
-    async def stop(self, cluster: Cluster, detail: Detail) -> None:
+    async def stop(self, cluster: FaultyCluster, detail: Detail) -> None:
         await self.heal(cluster)
         await back(cluster)
 
-    async def heal(self, cluster: Cluster) -> None:
+    async def heal(self, cluster: FaultyCluster) -> None:
         cluster.start_all()

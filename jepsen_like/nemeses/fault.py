@@ -12,7 +12,7 @@ import random
 from collections.abc import Sequence
 from typing import Any, NamedTuple, Protocol
 
-from jepsen_like.cluster.cluster import Cluster
+from jepsen_like.cluster.faulty import FaultyCluster
 
 Detail = dict[str, Any]  # plain JSON
 
@@ -38,32 +38,32 @@ class Nemesis(Protocol):
 
     name: str
 
-    def why_not(self, cluster: Cluster) -> str:
+    def why_not(self, cluster: FaultyCluster) -> str:
         """Return why this machine cannot inflict these faults, or an empty text if it can."""
 
     def plan(self, rng: random.Random, nodes: Sequence[str]) -> Detail:
         """Plan one fault. The same state of `rng` gives the same fault."""
 
-    async def start(self, cluster: Cluster, detail: Detail) -> Done:
+    async def start(self, cluster: FaultyCluster, detail: Detail) -> Done:
         """Inflict the fault, and return when it has taken effect."""
 
-    async def stop(self, cluster: Cluster, detail: Detail) -> None:
+    async def stop(self, cluster: FaultyCluster, detail: Detail) -> None:
         """Undo the fault. The cluster may still need time to recover afterwards.
 
         Raises NotNow if other faults prevent that. Then this is called again.
         """
 
-    async def heal(self, cluster: Cluster) -> None:
+    async def heal(self, cluster: FaultyCluster) -> None:
         """Undo whatever is left of all faults of this family."""
 
 
-def check_whole(cluster: Cluster) -> None:
+def check_whole(cluster: FaultyCluster) -> None:
     """Raise NotNow unless all disks are there, and no other fault is changing a node."""
     if cluster.lost_disks or cluster.changing or cluster.without_power:
         raise NotNow("another disk has been lost and is not replaced yet, or another fault is changing a node")
 
 
-async def named(cluster: Cluster, target: str) -> str:
+async def named(cluster: FaultyCluster, target: str) -> str:
     """Return the id of the node that a plan means. Raises NotNow if that is the leader and nobody leads."""
     if target != LEADER:
         return target
@@ -92,7 +92,7 @@ def minority(rng: random.Random, nodes: Sequence[str]) -> list[str]:
     return sorted(rng.sample(list(nodes), rng.randint(1, most)))
 
 
-async def started_to_be_refused(cluster: Cluster, node: str, words: str) -> str:
+async def started_to_be_refused(cluster: FaultyCluster, node: str, words: str) -> str:
     """Start a node that must not serve, and return the line of its log that says so. These words stand in it.
 
     It is a surprise if the node says nothing although it reaches the others. The line is empty in that case, and if the

@@ -7,7 +7,8 @@ import contextlib
 import random
 from collections.abc import Sequence
 
-from jepsen_like.cluster.cluster import CALL_TIMEOUT_S, Cluster
+from jepsen_like.cluster.cluster import CALL_TIMEOUT_S
+from jepsen_like.cluster.faulty import FaultyCluster
 from jepsen_like.cluster.programs import MAX_CLOCK_DRIFT_PPM
 from jepsen_like.nemeses.fault import Detail, Done, NotNow, chosen, named
 from raftstore.client import Client
@@ -24,13 +25,13 @@ class Kill:
 
     name = "kill"
 
-    def why_not(self, cluster: Cluster) -> str:
+    def why_not(self, cluster: FaultyCluster) -> str:
         return ""
 
     def plan(self, rng: random.Random, nodes: Sequence[str]) -> Detail:
         return chosen(rng, nodes, ("one", "one", "minority", "all", "flap"))
 
-    async def start(self, cluster: Cluster, detail: Detail) -> Done:
+    async def start(self, cluster: FaultyCluster, detail: Detail) -> Done:
         nodes = [await named(cluster, target) for target in detail["targets"]]
         nodes = [node for node in nodes if cluster.is_running(node)]
         for node in nodes:
@@ -41,10 +42,10 @@ class Kill:
                     cluster.start(node)
         return Done(nodes, {"form": detail["form"]})
 
-    async def stop(self, cluster: Cluster, detail: Detail) -> None:
+    async def stop(self, cluster: FaultyCluster, detail: Detail) -> None:
         await self.heal(cluster)
 
-    async def heal(self, cluster: Cluster) -> None:
+    async def heal(self, cluster: FaultyCluster) -> None:
         cluster.start_all()
 
 
@@ -56,30 +57,30 @@ class Pause:
 
     name = "pause"
 
-    def why_not(self, cluster: Cluster) -> str:
+    def why_not(self, cluster: FaultyCluster) -> str:
         return ""
 
     def plan(self, rng: random.Random, nodes: Sequence[str]) -> Detail:
         return chosen(rng, nodes, ("one", "one", "one", "minority", "all", "starve"))
 
-    async def start(self, cluster: Cluster, detail: Detail) -> Done:
+    async def start(self, cluster: FaultyCluster, detail: Detail) -> Done:
         nodes = [await named(cluster, target) for target in detail["targets"]]
         nodes = [node for node in nodes if cluster.is_running(node) and node not in cluster.changing]
         for node in nodes:
             if detail["form"] == "starve":
                 cluster.starve(node)
             else:
-                cluster.pause(node)
+                cluster.freeze(node)
         return Done(nodes, {"form": detail["form"]})
 
-    async def stop(self, cluster: Cluster, detail: Detail) -> None:
+    async def stop(self, cluster: FaultyCluster, detail: Detail) -> None:
         await self.heal(cluster)
 
-    async def heal(self, cluster: Cluster) -> None:
+    async def heal(self, cluster: FaultyCluster) -> None:
         await cluster.feed()
-        for node in cluster.nodes:
-            if cluster.is_paused(node):
-                cluster.resume(node)
+        for node in cluster.node_ids:
+            if cluster.is_frozen(node):
+                cluster.thaw(node)
 
 
 class Power:
@@ -87,7 +88,7 @@ class Power:
 
     name = "power"
 
-    def why_not(self, cluster: Cluster) -> str:
+    def why_not(self, cluster: FaultyCluster) -> str:
         return cluster.unavailable.get(
             "power", "" if cluster.disks is not None else "the disks of this cluster cannot lose power"
         )
@@ -95,7 +96,7 @@ class Power:
     def plan(self, rng: random.Random, nodes: Sequence[str]) -> Detail:
         return chosen(rng, nodes, ("one", "minority", "all", "all"))
 
-    async def start(self, cluster: Cluster, detail: Detail) -> Done:
+    async def start(self, cluster: FaultyCluster, detail: Detail) -> Done:
         disks = cluster.disks
         assert disks is not None
         nodes = [await named(cluster, target) for target in detail["targets"]]
@@ -111,13 +112,13 @@ class Power:
         cluster.without_power.update(nodes)
         return Done(nodes, {"form": detail["form"]})
 
-    async def stop(self, cluster: Cluster, detail: Detail) -> None:
+    async def stop(self, cluster: FaultyCluster, detail: Detail) -> None:
         await self.heal(cluster)
 
-    async def heal(self, cluster: Cluster) -> None:
+    async def heal(self, cluster: FaultyCluster) -> None:
         if cluster.disks is None:
             return
-        for node in cluster.nodes:
+        for node in cluster.node_ids:
             cluster.disks.mount(node)
         cluster.without_power.clear()
         cluster.start_all()
@@ -131,7 +132,7 @@ class Clock:
 
     name = "clock"
 
-    def why_not(self, cluster: Cluster) -> str:
+    def why_not(self, cluster: FaultyCluster) -> str:
         return cluster.unavailable.get("clock", "")
 
     def plan(self, rng: random.Random, nodes: Sequence[str]) -> Detail:
@@ -142,16 +143,16 @@ class Clock:
             rates[node] = rng.choice((-1, 1)) * RATE_PPM_MAX if extremes else rng.randint(-RATE_PPM_MAX, RATE_PPM_MAX)
         return {"jump_ms": jumps, "rate_ppm": rates}
 
-    async def start(self, cluster: Cluster, detail: Detail) -> Done:
-        for node in cluster.nodes:
+    async def start(self, cluster: FaultyCluster, detail: Detail) -> Done:
+        for node in cluster.node_ids:
             cluster.shims[node].jump_wall(detail["jump_ms"][node])
             cluster.shims[node].run_at(detail["rate_ppm"][node])
-        return Done(list(cluster.nodes), detail)
+        return Done(list(cluster.node_ids), detail)
 
-    async def stop(self, cluster: Cluster, detail: Detail) -> None:
+    async def stop(self, cluster: FaultyCluster, detail: Detail) -> None:
         await self.heal(cluster)
 
-    async def heal(self, cluster: Cluster) -> None:
+    async def heal(self, cluster: FaultyCluster) -> None:
         for shim in cluster.shims.values():
             shim.heal_clock()
 
@@ -161,7 +162,7 @@ class Leader:
 
     name = "leader"
 
-    def why_not(self, cluster: Cluster) -> str:
+    def why_not(self, cluster: FaultyCluster) -> str:
         return ""
 
     def plan(self, rng: random.Random, nodes: Sequence[str]) -> Detail:
@@ -169,12 +170,12 @@ class Leader:
         order = rng.sample(list(nodes), len(nodes))
         return {"form": form, "order": order[:1] if form == "drain" else order}
 
-    async def start(self, cluster: Cluster, detail: Detail) -> Done:
+    async def start(self, cluster: FaultyCluster, detail: Detail) -> Done:
         if detail["form"] == "transfer":
             return await self._transfer(cluster, detail["order"])
         done = []
         for node in detail["order"]:
-            if node in cluster.changing or not cluster.is_running(node) or cluster.is_paused(node):
+            if node in cluster.changing or not cluster.is_running(node) or cluster.is_frozen(node):
                 continue
             if detail["form"] == "drain":
                 await self._drain(cluster, node)
@@ -186,7 +187,7 @@ class Leader:
         kind = "drain" if detail["form"] == "drain" else ""
         return Done(done, {"form": detail["form"]}, kind)
 
-    async def _transfer(self, cluster: Cluster, order: Sequence[str]) -> Done:
+    async def _transfer(self, cluster: FaultyCluster, order: Sequence[str]) -> Done:
         leader = await cluster.leader()
         if leader is None:
             raise NotNow("nobody leads")
@@ -199,13 +200,13 @@ class Leader:
                 said = str(refusal)
         return Done([leader, target], {"form": "transfer", "said": said})
 
-    async def _drain(self, cluster: Cluster, node: str) -> None:
+    async def _drain(self, cluster: FaultyCluster, node: str) -> None:
         async with Client(cluster.endpoint(node), timeout_s=DRAIN_WAIT_S) as client:
             with contextlib.suppress(RaftstoreError):
                 await client.drain()
 
-    async def stop(self, cluster: Cluster, detail: Detail) -> None:
+    async def stop(self, cluster: FaultyCluster, detail: Detail) -> None:
         await self.heal(cluster)
 
-    async def heal(self, cluster: Cluster) -> None:
+    async def heal(self, cluster: FaultyCluster) -> None:
         cluster.start_all()

@@ -6,7 +6,8 @@ import contextlib
 import random
 from collections.abc import Callable, Mapping, Sequence
 
-from jepsen_like.cluster.cluster import CALL_TIMEOUT_S, Cluster
+from jepsen_like.cluster.cluster import CALL_TIMEOUT_S
+from jepsen_like.cluster.faulty import FaultyCluster
 from jepsen_like.cluster.programs import Raftstore
 from jepsen_like.nemeses.disk import back
 from jepsen_like.nemeses.fault import Detail, Done, NotNow, check_whole, named, one_or_leader
@@ -38,20 +39,20 @@ class Members:
 
     name = "member"
 
-    def why_not(self, cluster: Cluster) -> str:
+    def why_not(self, cluster: FaultyCluster) -> str:
         if not isinstance(cluster.program, Raftstore):
             return "the members of this program cannot change while it runs"
-        return "" if len(cluster.nodes) > 2 else "a cluster needs three nodes to go on without one of them"
+        return "" if len(cluster.node_ids) > 2 else "a cluster needs three nodes to go on without one of them"
 
     def plan(self, rng: random.Random, nodes: Sequence[str]) -> Detail:
         return {"form": rng.choice(("remove", "replace", "address", "timing")), "target": one_or_leader(rng, nodes)}
 
-    async def start(self, cluster: Cluster, detail: Detail) -> Done:
+    async def start(self, cluster: FaultyCluster, detail: Detail) -> Done:
         form = detail["form"]
         if form == "timing":
             cluster.is_fast = True
             await change(cluster, lambda now: now.with_settings(dict(FAST)))
-            return Done(list(cluster.nodes), {"form": form})
+            return Done(list(cluster.node_ids), {"form": form})
         node = await named(cluster, detail["target"])
         check_whole(cluster)
         if form == "address":
@@ -66,7 +67,7 @@ class Members:
             raise
         return Done([node], {"form": form})
 
-    async def _move(self, cluster: Cluster, node: str) -> None:
+    async def _move(self, cluster: FaultyCluster, node: str) -> None:
         """Do what docs/maintain.md says under "Move a node to another address"."""
         await cluster.hosts.move(node)
         address = cluster.hosts.peer(node)
@@ -79,7 +80,7 @@ class Members:
 
         program = cluster.program
         assert isinstance(program, Raftstore)
-        program.write_config(cluster.directory, cluster.nodes, cluster.hosts)
+        program.write_config(cluster.directory, cluster.node_ids, cluster.hosts)
         cluster.changing.add(node)
         try:
             await change(cluster, edit)
@@ -88,7 +89,7 @@ class Members:
             cluster.changing.discard(node)
             cluster.start(node)
 
-    async def _remove(self, cluster: Cluster, node: str, form: str) -> None:
+    async def _remove(self, cluster: FaultyCluster, node: str, form: str) -> None:
         if form == "replace":
             cluster.kill(node)
         else:
@@ -102,11 +103,11 @@ class Members:
             cluster.kill(node)  # Another fault may have started it.
             cluster.wipe(node)
 
-    async def stop(self, cluster: Cluster, detail: Detail) -> None:
+    async def stop(self, cluster: FaultyCluster, detail: Detail) -> None:
         await self.heal(cluster)
         await back(cluster)
 
-    async def heal(self, cluster: Cluster) -> None:
+    async def heal(self, cluster: FaultyCluster) -> None:
         if cluster.is_fast:
             known = cluster.program.parameters()
             usual: dict[str, Setting] = {name: int(str(known[name.partition(".")[2]])) for name in FAST}
@@ -126,7 +127,7 @@ def adding(member: Member) -> Edit:
     return lambda now: None if now.member(member.node_id) else now.with_member(member)
 
 
-async def change(cluster: Cluster, edit: Edit) -> None:
+async def change(cluster: FaultyCluster, edit: Edit) -> None:
     """Ask for a changed cluster map until it is in force.
 
     Raises NotNow with the last refusal if that takes too long.
@@ -145,14 +146,14 @@ async def change(cluster: Cluster, edit: Edit) -> None:
         raise NotNow(said) from None
 
 
-async def asked(cluster: Cluster, edit: Edit) -> str | None:
+async def asked(cluster: FaultyCluster, edit: Edit) -> str | None:
     """Ask one node after the other for a changed cluster map. Returns None if it is in force, or the last refusal.
 
     Nodes that are being removed are not asked. If no node answers, the text is empty.
     """
     said = ""
-    for node in cluster.nodes:
-        if node in cluster.removed or not cluster.is_running(node) or cluster.is_paused(node):
+    for node in cluster.node_ids:
+        if node in cluster.removed or not cluster.is_running(node) or cluster.is_frozen(node):
             continue
         try:
             async with Client(cluster.endpoint(node), timeout_s=CALL_TIMEOUT_S) as client:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Collection, Sequence
 
-from jepsen_like.cluster.cluster import Cluster
+from jepsen_like.cluster.faulty import FaultyCluster
 from jepsen_like.cluster.hosts import Pair
 from jepsen_like.cluster.proxy import Shape
 from jepsen_like.nemeses.fault import LEADER, Detail, Done, NotNow, named, one_or_leader
@@ -24,15 +24,15 @@ class Partition:
 
     name = "partition"
 
-    def why_not(self, cluster: Cluster) -> str:
-        return "" if len(cluster.nodes) > 1 else "one node has no links"
+    def why_not(self, cluster: FaultyCluster) -> str:
+        return "" if len(cluster.node_ids) > 1 else "one node has no links"
 
     def plan(self, rng: random.Random, nodes: Sequence[str]) -> Detail:
         order = rng.sample(list(nodes), len(nodes))
         form = rng.choice(FORMS if len(nodes) > 2 else FORMS[:4])
         return {"form": form, "order": order, "target": one_or_leader(rng, nodes)}
 
-    async def start(self, cluster: Cluster, detail: Detail) -> Done:
+    async def start(self, cluster: FaultyCluster, detail: Detail) -> Done:
         order = list(detail["order"])
         if detail["form"] in FORMS[:4]:
             first = await named(cluster, detail["target"]) if detail["target"] == LEADER else detail["target"]
@@ -42,10 +42,10 @@ class Partition:
         told = {"form": detail["form"], "pairs": [list(pair) for pair in sorted(pairs)]}
         return Done(sorted({node for pair in pairs for node in pair}), told)
 
-    async def stop(self, cluster: Cluster, detail: Detail) -> None:
+    async def stop(self, cluster: FaultyCluster, detail: Detail) -> None:
         await cluster.cut([])
 
-    async def heal(self, cluster: Cluster) -> None:
+    async def heal(self, cluster: FaultyCluster) -> None:
         await cluster.cut([])
 
 
@@ -97,7 +97,7 @@ class Packet:
 
     name = "packet"
 
-    def why_not(self, cluster: Cluster) -> str:
+    def why_not(self, cluster: FaultyCluster) -> str:
         return cluster.unavailable.get("packet", "")
 
     def plan(self, rng: random.Random, nodes: Sequence[str]) -> Detail:
@@ -110,16 +110,16 @@ class Packet:
         }
         return detail if any(detail.values()) else {**detail, "loss": 0.1}
 
-    async def start(self, cluster: Cluster, detail: Detail) -> Done:
+    async def start(self, cluster: FaultyCluster, detail: Detail) -> Done:
         can_all = cluster.hosts.kind == "namespaces"
         kept = {name: value for name, value in detail.items() if can_all or name in KEPT_ON_LOOPBACK}
         if not any(kept.values()):
             raise NotNow("on loopback packets can only be delayed, and this fault has no delay")
         await cluster.shape(Shape(**kept))
-        return Done(list(cluster.nodes), kept)
+        return Done(list(cluster.node_ids), kept)
 
-    async def stop(self, cluster: Cluster, detail: Detail) -> None:
+    async def stop(self, cluster: FaultyCluster, detail: Detail) -> None:
         await self.heal(cluster)
 
-    async def heal(self, cluster: Cluster) -> None:
+    async def heal(self, cluster: FaultyCluster) -> None:
         await cluster.shape(Shape())

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import raftstore.manage.backup.saving
-from jepsen_like.cluster.cluster import Cluster, Restoration
+from jepsen_like.cluster.faulty import FaultyCluster, Restoration
 from jepsen_like.cluster.programs import Raftstore
 from jepsen_like.nemeses.disk import back
 from jepsen_like.nemeses.fault import Detail, Done, NotNow, check_whole, started_to_be_refused
@@ -40,12 +40,12 @@ class Restore:
 
     name = "restore"
 
-    def why_not(self, cluster: Cluster) -> str:
+    def why_not(self, cluster: FaultyCluster) -> str:
         if not isinstance(cluster.program, Raftstore):
             return "this program has no backups"
         if cluster.hosts.kind != "namespaces":
             return "needs network namespaces, because a proxy on loopback answers for dead nodes too"
-        return "" if len(cluster.nodes) > 2 else "a cluster needs three nodes to lose a majority and keep one"
+        return "" if len(cluster.node_ids) > 2 else "a cluster needs three nodes to lose a majority and keep one"
 
     def plan(self, rng: random.Random, nodes: Sequence[str]) -> Detail:
         return {
@@ -55,7 +55,7 @@ class Restore:
             "lives_on_s": round(rng.uniform(0.1, 5), 3) if rng.random() < 0.7 else 0,
         }
 
-    async def start(self, cluster: Cluster, detail: Detail) -> Done:
+    async def start(self, cluster: FaultyCluster, detail: Detail) -> Done:
         check_whole(cluster)
         first, former, *lost = detail["order"]
         backup = None
@@ -71,7 +71,7 @@ class Restore:
         check_whole(cluster)
         if cluster.is_upgrading:
             raise NotNow("the nodes are being upgraded")
-        cluster.changing.update(cluster.nodes)
+        cluster.changing.update(cluster.node_ids)
         cluster.restoration = Restoration(first, former, lost, backup, saved_from, detail["lives_on_s"])
         await cluster.isolate(former)
         if not detail["lives_on_s"]:
@@ -79,10 +79,10 @@ class Restore:
         lose(cluster, cluster.restoration)
         return Done([first, *lost], {"form": detail["form"], "former": former})
 
-    async def stop(self, cluster: Cluster, detail: Detail) -> None:
+    async def stop(self, cluster: FaultyCluster, detail: Detail) -> None:
         await self.heal(cluster)
 
-    async def heal(self, cluster: Cluster) -> None:
+    async def heal(self, cluster: FaultyCluster) -> None:
         case = cluster.restoration
         if case is None:
             return
@@ -104,7 +104,7 @@ class Restore:
             cluster.regrowing.clear()
 
 
-async def return_with_old_disk(cluster: Cluster, former: str) -> None:
+async def return_with_old_disk(cluster: FaultyCluster, former: str) -> None:
     """Start a node again with its disk of the former cluster. The new cluster must refuse it."""
     cluster.kill(former)
     await cluster.isolate(None)
@@ -113,7 +113,7 @@ async def return_with_old_disk(cluster: Cluster, former: str) -> None:
         cluster.surprises.append(f"{former} serves with a disk of the former cluster")
 
 
-def lose(cluster: Cluster, case: Restoration) -> None:
+def lose(cluster: FaultyCluster, case: Restoration) -> None:
     """Kill all nodes but the former one, and empty the disks that are lost for good."""
     members = [case.first, *case.lost]
     for node in members:
@@ -129,7 +129,7 @@ def state_in(directory: Path) -> StateMachine:
         return found.machine
 
 
-async def begin_again(cluster: Cluster, case: Restoration) -> None:
+async def begin_again(cluster: FaultyCluster, case: Restoration) -> None:
     """Begin a new cluster, unless that is done, and wait until it serves. Raises NotNow if that takes too long."""
     members = [case.first, *case.lost]
     program = cluster.program
@@ -160,4 +160,4 @@ async def begin_again(cluster: Cluster, case: Restoration) -> None:
         await until(lambda: cluster.serves(case.first), within_s=BEGINS_WAIT_S, poll_s=POLL_S)
     except WaitFailed:
         raise NotNow(f"the restored cluster does not serve: {cluster.log_end(case.first)}") from None
-    program.write_config(cluster.directory, cluster.nodes, cluster.hosts)
+    program.write_config(cluster.directory, cluster.node_ids, cluster.hosts)

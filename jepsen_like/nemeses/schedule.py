@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from jepsen_like.checkers.availability import sides_of
-from jepsen_like.cluster.cluster import Cluster
+from jepsen_like.cluster.faulty import FaultyCluster
 from jepsen_like.nemeses.disk import BACK_WAIT_S, Disk, Wipe, rebuild_refusing
 from jepsen_like.nemeses.fault import Detail, Nemesis, NotNow
 from jepsen_like.nemeses.machines import Clock, Kill, Leader, Pause, Power
@@ -107,7 +107,9 @@ def _lane(
 class Nemeses:
     """Carries out a plan. `tell(f, value)` writes into the history, and `current` says what happens now."""
 
-    def __init__(self, cluster: Cluster, lanes: Sequence[Sequence[Planned]], now_s: Callable[[], float], tell: Tell):
+    def __init__(
+        self, cluster: FaultyCluster, lanes: Sequence[Sequence[Planned]], now_s: Callable[[], float], tell: Tell
+    ):
         self._cluster = cluster
         self._lanes = lanes
         self._now_s = now_s

@@ -13,7 +13,7 @@ import contextlib
 import random
 from collections.abc import Sequence
 
-from jepsen_like.cluster.cluster import Cluster
+from jepsen_like.cluster.faulty import FaultyCluster
 from jepsen_like.cluster.programs import Raftstore
 from jepsen_like.nemeses.fault import Detail, Done, NotNow, check_whole, started_to_be_refused
 from jepsen_like.nemeses.members import asked, change
@@ -34,7 +34,7 @@ class Upgrade:
 
     name = "upgrade"
 
-    def why_not(self, cluster: Cluster) -> str:
+    def why_not(self, cluster: FaultyCluster) -> str:
         return "" if isinstance(cluster.program, Raftstore) else "nobody has made a next release of this program"
 
     def plan(self, rng: random.Random, nodes: Sequence[str]) -> Detail:
@@ -44,7 +44,7 @@ class Upgrade:
             "goes_back": rng.random() < 0.5,
         }
 
-    async def start(self, cluster: Cluster, detail: Detail) -> Done:
+    async def start(self, cluster: FaultyCluster, detail: Detail) -> Done:
         check_whole(cluster)
         if cluster.is_upgrading:
             raise NotNow("the nodes are being upgraded already")
@@ -54,14 +54,14 @@ class Upgrade:
         finally:
             cluster.is_upgrading = False
 
-    async def _upgrade(self, cluster: Cluster, detail: Detail) -> Done:
+    async def _upgrade(self, cluster: FaultyCluster, detail: Detail) -> Done:
         installed = []
         for node in [node for node in detail["order"] if node not in cluster.upgraded][: detail["installs"]]:
             if node not in cluster.changing:
                 await install(cluster, node)
                 installed.append(node)
                 await raise_too_early(cluster)
-        if cluster.upgraded != set(cluster.nodes) or cluster.changing:
+        if cluster.upgraded != set(cluster.node_ids) or cluster.changing:
             return Done(installed, {"form": "install"})
         if detail["goes_back"] and cluster.may_go_back:
             await install(cluster, detail["order"][0], is_next=False)
@@ -73,18 +73,18 @@ class Upgrade:
         said = await start_outdated(cluster, node)
         return Done([node], {"form": "outdated", "installed": installed, "misses_it": bool(misses_it), "said": said})
 
-    async def stop(self, cluster: Cluster, detail: Detail) -> None:
+    async def stop(self, cluster: FaultyCluster, detail: Detail) -> None:
         for node in sorted(cluster.changing - cluster.upgraded) if not cluster.may_go_back else ():
             if await cluster.serves(node):
                 cluster.surprises.append(f"{node} serves with the old release at protocol level {NEW}")
         await self.heal(cluster)
 
-    async def heal(self, cluster: Cluster) -> None:
-        for node in sorted(set(cluster.nodes) - cluster.upgraded) if not cluster.may_go_back else ():
+    async def heal(self, cluster: FaultyCluster) -> None:
+        for node in sorted(set(cluster.node_ids) - cluster.upgraded) if not cluster.may_go_back else ():
             await install(cluster, node)
 
 
-async def install(cluster: Cluster, node: str, *, is_next: bool = True) -> None:
+async def install(cluster: FaultyCluster, node: str, *, is_next: bool = True) -> None:
     """Stop a node in good order, start it with the next or the present release, and wait a while until it serves."""
     cluster.note_ends()  # before the cluster forgets which release has ended
     (cluster.upgraded.add if is_next else cluster.upgraded.discard)(node)
@@ -101,7 +101,7 @@ def raising(now: ClusterMap) -> ClusterMap | None:
     return now._replace(version=now.version + 1, level=NEW) if now.level < NEW else None
 
 
-async def raise_too_early(cluster: Cluster) -> None:
+async def raise_too_early(cluster: FaultyCluster) -> None:
     """Ask the leader for the higher protocol level while a member has the old release. It is a surprise if it agrees.
 
     If the answer gets lost, the leader may agree later, when all members have the next release.
@@ -123,7 +123,7 @@ async def raise_too_early(cluster: Cluster) -> None:
             cluster.may_go_back = False
 
 
-async def raise_level(cluster: Cluster, order: Sequence[str]) -> str | None:
+async def raise_level(cluster: FaultyCluster, order: Sequence[str]) -> str | None:
     """Raise the protocol level, unless that is done. Raises NotNow if nobody knows after a while that it is in force.
 
     If possible, one follower is paused meanwhile, and killed afterwards. Then its log does not say that the level has
@@ -134,18 +134,18 @@ async def raise_level(cluster: Cluster, order: Sequence[str]) -> str | None:
     followers = [status["node"] for status in statuses if status["role"] == "follower" and status["level"] < NEW]
     for node in [node for node in followers if cluster.is_running(node)][:1]:
         cluster.changing.add(node)
-        cluster.pause(node)
+        cluster.freeze(node)
         if await asked(cluster, raising) is None:
             cluster.kill(node)
             return str(node)
-        if cluster.is_paused(node):
-            cluster.resume(node)
+        if cluster.is_frozen(node):
+            cluster.thaw(node)
         cluster.changing.discard(node)
     await change(cluster, raising)
     return None
 
 
-async def start_outdated(cluster: Cluster, node: str) -> str:
+async def start_outdated(cluster: FaultyCluster, node: str) -> str:
     """Start a node with the old release after the level has risen. Returns how it says which release it needs."""
     cluster.note_ends()
     cluster.upgraded.discard(node)

@@ -30,10 +30,10 @@ from jepsen_like.tunnel.user import why_no_laboratory
 from jepsen_like.tunnel.waiting import TrialError
 from raftstore.config.tables import BALANCED, FLOATING, SHARED
 from raftstore.errors import ConfigError
-from raftstore.local import NodeFailed
 from raftstore.system.programs import which
 from raftstore.system.time_options import Duration
 from raftstore.testing.devices import implementation, uses_kernel
+from raftstore.testing.processes import NodeFailed
 from raftstore.testing.waiting import WaitFailed
 
 LONGEST = ("silent_ms", "tcp_silent_ms", "last_ms", "later_ms")  # the fields of a trial that the table shows

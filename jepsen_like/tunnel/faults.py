@@ -11,7 +11,7 @@ from jepsen_like.tunnel.site import ModeSite
 from jepsen_like.tunnel.user import User, plug
 from jepsen_like.tunnel.waiting import TrialError, until
 from raftstore.errors import RaftstoreError
-from raftstore.local import EXIT_WAIT_S
+from raftstore.testing.child import EXIT_WAIT_S
 from raftstore.testing.devices import FORCE_WIREGUARD_GO, UserspaceDevice, make_device
 from raftstore.testing.network import PEER_PORT
 from raftstore.types import SessionState

@@ -17,8 +17,8 @@ from pathlib import Path
 from jepsen_like.tunnel.traffic import Traffic, longest_gap_ms
 from jepsen_like.tunnel.trials import FLOWING, Trial
 from jepsen_like.tunnel.user import User, plug, udp
-from raftstore.local import ChildProcess
 from raftstore.system.programs import which
+from raftstore.testing.child import ChildProcess
 from raftstore.testing.devices import make_device
 from raftstore.testing.network import CLIENTS, PORT, SERVER_KEY, SHARED, SIDES, Network
 from raftstore.testing.waiting import wait_until

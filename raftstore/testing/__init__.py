@@ -1,1 +1,4 @@
-"""Rigs for tests, demos and benchmarks: hosts in network namespaces, their WireGuard devices, and whole sites."""
+"""Rigs for tests, demos and benchmarks: clusters of processes, helpers to wait, and gateways in network namespaces.
+
+This file imports nothing, because `raftstore.local` uses some of the rigs and must not load those for WireGuard.
+"""

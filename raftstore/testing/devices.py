@@ -12,9 +12,9 @@ import socket
 from abc import ABC, abstractmethod
 from pathlib import Path
 
-from raftstore.local import ChildProcess
 from raftstore.system import error_texts
 from raftstore.system.programs import CommandError, run, which
+from raftstore.testing.child import ChildProcess
 from raftstore.testing.namespace import Namespace, wait_started
 
 FORCE_WIREGUARD_GO = "RAFTSTORE_WIREGUARD_GO"  # the name of the environment variable

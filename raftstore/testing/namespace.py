@@ -14,8 +14,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TypeVar
 
-from raftstore.local import ChildProcess, kill_all
 from raftstore.system.programs import CommandError, run
+from raftstore.testing.child import ChildProcess, kill_all
 from raftstore.testing.waiting import WaitFailed, wait_until
 
 T = TypeVar("T")

@@ -11,9 +11,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from raftstore.config import GATEWAY_TIMING
-from raftstore.local import LocalProcesses, default_ids
 from raftstore.testing.devices import make_device
+from raftstore.testing.files import default_ids
 from raftstore.testing.namespace import Namespace
+from raftstore.testing.processes import LocalProcesses
 from raftstore.wireguard.clients.keys import new_key
 
 SIDES = {"outer": ("203.0.113", "fd01"), "inner": ("10.20.0", "fd02")}  # the networks, without the numbers of hosts

@@ -13,15 +13,16 @@ from pathlib import Path
 
 import pytest
 
-from raftstore import Binding, Node, local
+from raftstore import Binding, Node
 from raftstore.errors import TransportError
-from raftstore.local import CONFIG_NAME, LocalProcesses, free_ports, python_environment
 from raftstore.service import boot
 from raftstore.store.transport.certs import BACKDATE, Issued, issue_node
 from raftstore.system import programs
 from raftstore.system.programs import which
 from raftstore.testing.devices import make_device, why_no_tunnel
+from raftstore.testing.files import CONFIG_NAME, free_ports
 from raftstore.testing.namespace import Namespace
+from raftstore.testing.processes import LocalProcesses
 from raftstore.testing.waiting import WaitFailed, wait_until
 from raftstore.wireguard.clients.keys import new_key
 
@@ -41,7 +42,7 @@ class Machine(LocalProcesses):
     def run(self, *options: str) -> None:
         command = [*(self.host.enter if self.host else ()), sys.executable, "-m", "raftstore", "run", "--node", "vpn-1"]
         command += ["--config", str(self.directory / CONFIG_NAME), *options]
-        self.processes["vpn-1"] = local.ChildProcess(command, log=self._log_path("vpn-1"), env=python_environment())
+        self.start_process("vpn-1", command)
 
     def logs(self, text: str, times: int = 1) -> None:
         def has_logged() -> bool:

@@ -39,7 +39,7 @@ def test_wireguard(monkeypatch: pytest.MonkeyPatch) -> None:
     if why := devices.why_no_tunnel() or why_no_namespaces():
         pytest.skip(why)
     monkeypatch.setattr("raftstore.cli.demo.scenes.WAIT_S", PATIENCE_S)
-    monkeypatch.setattr("raftstore.local.READY_WAIT_S", PATIENCE_S)
+    monkeypatch.setattr("raftstore.testing.processes.READY_WAIT_S", PATIENCE_S)
     result = CliRunner().invoke(main, ["demo", "--wireguard"])
     assert result.exit_code == 0, result.output
     assert "The tunnel survives" in result.output

@@ -25,11 +25,12 @@ from raftstore.cli.main import LazyCommand, main
 from raftstore.client import Client, Unreachable
 from raftstore.config import ClusterConfig
 from raftstore.errors import StorageError, TransportError
-from raftstore.local import free_ports, python_environment
 from raftstore.service.process import LATE_POLLS, _notify_when_ready, serve
 from raftstore.store.storage.store import Store
 from raftstore.store.transport.tls import TlsFiles, check_files
 from raftstore.system.disk import OsDisk
+from raftstore.testing.child import python_environment
+from raftstore.testing.files import free_ports
 from raftstore.testing.waiting import until
 from tests.support.effort import SMALL_LOG
 from tests.support.fake_cluster import cli

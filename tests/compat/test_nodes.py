@@ -14,8 +14,10 @@ import pytest
 
 from raftstore import BlockingNode, InvalidArgument, Node, Reason, SessionState
 from raftstore.client import Client, Forbidden
-from raftstore.local import LocalNode, dies_with_parent, free_ports, loopback_nodes, write_cluster, write_config
+from raftstore.local import LocalNode
 from raftstore.store.node.environment import PRODUCTION
+from raftstore.testing.child import dies_with_parent
+from raftstore.testing.files import free_ports, loopback_nodes, write_cluster, write_config
 from tests.support.fake_cluster import cli
 
 REFUSAL = "cannot be changed any more, so steer new sessions with the weights .* `raftstore drain`"

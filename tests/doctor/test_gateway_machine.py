@@ -12,9 +12,9 @@ import pytest
 
 from raftstore import ClusterConfig
 from raftstore.doctor import Report, Verdict, examine, kernel
-from raftstore.local import temporary_directory, write_cluster, write_config
 from raftstore.system import programs
 from raftstore.testing.devices import why_no_tunnel
+from raftstore.testing.files import temporary_directory, write_cluster, write_config
 from raftstore.testing.namespace import Namespace
 from raftstore.wireguard.clients.keys import new_key
 from tests.doctor.test_examine import problems, saying

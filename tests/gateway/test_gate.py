@@ -27,9 +27,9 @@ import pytest
 from jepsen_like.cluster.namespaces import why_no_namespaces
 from raftstore.errors import InvalidArgument
 from raftstore.gate import FOR_GOOD, OPEN_MAX_NS, Gate, GateError
-from raftstore.local import python_environment
 from raftstore.system.clock import SystemClock
 from raftstore.system.programs import CommandError, which
+from raftstore.testing.child import python_environment
 from raftstore.testing.namespace import Namespace
 
 ARRIVES_S = 10.0  # how long a packet that must arrive may take

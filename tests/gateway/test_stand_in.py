@@ -8,9 +8,10 @@ import pytest
 
 from raftstore import Node
 from raftstore.gate import GateError
-from raftstore.local import python_environment, write_config
 from raftstore.stand_in import stand_in_gate
 from raftstore.system.clock import SystemClock
+from raftstore.testing.child import python_environment
+from raftstore.testing.files import write_config
 
 
 def node_with_peer(tmp_path, host):

@@ -16,10 +16,12 @@ import pytest
 from jepsen_like.cluster.namespaces import why_no_namespaces
 from jepsen_like.tunnel.user import udp
 from jepsen_like.tunnel.waiting import until
-from raftstore import SessionState, local
-from raftstore.local import CONFIG_NAME, ChildProcess, LocalProcesses, default_ids, python_environment
+from raftstore import SessionState
 from raftstore.system.programs import run, which
+from raftstore.testing.child import ChildProcess
+from raftstore.testing.files import CONFIG_NAME, default_ids
 from raftstore.testing.network import PEER_PORT, SIDES, Namespace, Network
+from raftstore.testing.processes import LocalProcesses
 from raftstore.testing.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -79,8 +81,7 @@ class OpenVpnGateways(LocalProcesses):
             places = {"directory": self.directory, "scripts": SCRIPTS, "programs": Path(sys.executable).parent}
             restriction = "\n".join(re.findall(r"^management-client-.*", GUIDE.read_text(), re.MULTILINE))
             self.openvpn(host, "server", "alice", SERVER.format(node_id=node_id, restriction=restriction, **places))
-            env = {**python_environment(), "OPENVPN_SOCKET": f"{self.directory}/{node_id}.openvpn"}
-            self.processes[node_id] = local.ChildProcess(command, log=self._log_path(node_id), env=env)
+            self.start_process(node_id, command, {"OPENVPN_SOCKET": f"{self.directory}/{node_id}.openvpn"})
 
     def openvpn(self, host: Namespace, name: str, trusts: str, settings: str) -> None:
         """Start an OpenVPN on this host, and return when it has begun to work."""

@@ -8,10 +8,10 @@ from pathlib import Path
 
 from raftstore.config import ClusterConfig
 from raftstore.install import Machine, install, read_bundle, uninstall
-from raftstore.local import free_ports
 from raftstore.manage.bundles.writing import write_bundle
 from raftstore.manage.certificates.issuing import certify, read_ca
 from raftstore.manage.new_cluster import create_cluster
+from raftstore.testing.files import free_ports
 
 
 class Systemd:

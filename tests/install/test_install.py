@@ -21,7 +21,6 @@ from raftstore.config import ClusterConfig
 from raftstore.errors import ConfigError
 from raftstore.hook import GatedPlace
 from raftstore.install import BundleError, InstallError, RunOptions, installing, read_bundle, uninstalling
-from raftstore.local import python_environment
 from raftstore.manage.bundles.file_format import pack
 from raftstore.manage.certificates import rotation
 from raftstore.manage.certificates.issuing import read_ca
@@ -30,6 +29,7 @@ from raftstore.manage.members.node_files import forget
 from raftstore.store.storage.identity import Identity, write_identity
 from raftstore.store.transport.certs import create_ca, issue_node
 from raftstore.system.disk import OsDisk
+from raftstore.testing.child import python_environment
 from raftstore.wireguard.clients.keys import new_key
 from tests.install.scratch_machine import Desk, Host
 from tests.support.fake_cluster import cli

@@ -1,6 +1,6 @@
 """The cluster of real processes for the integration tests.
 
-`raftstore.local` starts, kills and freezes the processes. This file adds the operator's commands, a look at the audit
+`LocalProcesses` starts, kills and freezes the processes. This file adds the operator's commands, a look at the audit
 files, and raw requests that the client would not send. Whatever a test does, no process and no file is left.
 """
 
@@ -20,10 +20,11 @@ import aiohttp
 
 from raftstore.client import Client
 from raftstore.config import ClusterConfig
-from raftstore.local import LocalProcesses, loopback_nodes, write_config
 from raftstore.store.audit.lines import parse_line
 from raftstore.store.audit.read import list_files
 from raftstore.store.audit.verify import VerifyReport, compare, verify_files
+from raftstore.testing.files import loopback_nodes, write_config
+from raftstore.testing.processes import LocalProcesses
 from tests.integration.real_waiting import WAIT_S, showing, until
 from tests.support import prepared
 from tests.support.effort import SMALL_STORAGE

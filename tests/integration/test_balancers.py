@@ -17,8 +17,8 @@ import pytest
 from aiohttp import web
 
 import raftstore
-from raftstore.local import free_ports
 from raftstore.routing import mint
+from raftstore.testing.files import free_ports
 from tests.integration.real_waiting import showing, until
 
 DOCS = Path(__file__).parents[2] / "docs" / "routing.md"

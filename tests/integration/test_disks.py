@@ -5,7 +5,7 @@ import contextlib
 import resource
 
 from raftstore.errors import RaftstoreError
-from raftstore.local import NodeFailed
+from raftstore.testing.processes import NodeFailed
 from tests.integration.real_waiting import binding, created, outcome_of, until
 
 FILE_BYTES_MAX = 65_536  # If a file would get larger, the write fails, as on a full disk.

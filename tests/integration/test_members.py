@@ -12,7 +12,8 @@ import sys
 
 import pytest
 
-from raftstore.local import free_ports, python_environment
+from raftstore.testing.child import python_environment
+from raftstore.testing.files import free_ports
 from tests.integration.real_cluster import RealCluster
 from tests.integration.real_waiting import WAIT_S, created, until
 from tests.integration.storm import Storm, check

@@ -10,8 +10,8 @@ import subprocess
 
 import pytest
 
-from raftstore.local import LocalProcesses
 from raftstore.manage.backup.recovery import CONFIRMATION
+from raftstore.testing.processes import LocalProcesses
 from tests.integration.real_waiting import WAIT_S, binding, created, until
 from tests.support import prepared
 

@@ -5,7 +5,7 @@ import json
 
 from raftstore import Binding, Node
 from raftstore.config import ClusterConfig
-from raftstore.local import free_ports
+from raftstore.testing.files import free_ports
 from raftstore.testing.waiting import until
 from tests.support.fake_cluster import cli
 

@@ -9,8 +9,8 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from raftstore.client import Client
-from raftstore.local import LocalProcesses
 from raftstore.manage.wireguard.clients import change_table
+from raftstore.testing.processes import LocalProcesses
 from raftstore.types import SessionState
 from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry, clients_in
 from raftstore.wireguard.clients.keys import new_key

@@ -6,7 +6,6 @@ from jepsen_like.bench import plot
 from jepsen_like.bench.peers.raftstore import STORAGE
 from jepsen_like.report import plots
 from tests.support.effort import SMALL_LOG
-from tests.support.prepared import PreparedCallers, PreparedProcess
 
 
 @pytest.fixture
@@ -19,14 +18,11 @@ def no_pictures(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def light(monkeypatch: pytest.MonkeyPatch) -> None:
     """Save processor time in runs that need neither wrong clocks nor failing disks, and whose reports nobody reads."""
-    monkeypatch.setattr("jepsen_like.cluster.cluster.Cluster._make_shims", lambda self: None)
-    monkeypatch.setattr("jepsen_like.cluster.cluster.ChildProcess", PreparedProcess)
+    monkeypatch.setattr("jepsen_like.cluster.faulty.FaultyCluster._make_shims", lambda self: None)
     monkeypatch.setattr("jepsen_like.runner.write_report", lambda directory: None)
 
 
 @pytest.fixture(autouse=True)
 def light_benchmarks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Start the nodes of benchmarks faster, and with small log files."""
-    monkeypatch.setattr("jepsen_like.bench.peers.base.CallerProcess", PreparedCallers)
-    monkeypatch.setattr("jepsen_like.bench.peers.base.ChildProcess", PreparedProcess)
+    """Let the nodes of benchmarks start faster, with small log files."""
     monkeypatch.setitem(STORAGE, "wal_segment_bytes", SMALL_LOG.segment_bytes)

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 from examples.session_vpn.keys import write_keys
-from raftstore.local import python_environment
+from raftstore.testing.child import python_environment
 
 PYTHON = shlex.quote(sys.executable)
 WRONG_NODES = shlex.quote(str(Path(__file__).with_name("wrong_nodes.py")))

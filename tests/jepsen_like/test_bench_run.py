@@ -20,7 +20,7 @@ from jepsen_like.bench.caller_process import BenchFailed
 from jepsen_like.bench.peers import PEERS
 from jepsen_like.bench.plan import Case, Plan
 from jepsen_like.cli import main
-from raftstore.local import python_environment
+from raftstore.testing.child import python_environment
 from raftstore.testing.waiting import wait_until
 
 pytestmark = pytest.mark.slow

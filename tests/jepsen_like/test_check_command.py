@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 from jepsen_like.check import schedule
 from jepsen_like.cli import main
-from raftstore.local import python_environment
+from raftstore.testing.child import python_environment
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "gateway.py"
 USERS = Path(__file__).with_name("checked_gateways.py")

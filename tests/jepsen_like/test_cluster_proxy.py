@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
 from jepsen_like.cluster.proxy import Proxies, Shape, holder_of
-from raftstore.local import free_ports
+from raftstore.testing.files import free_ports
 
 QUIET_S = 0.15  # long enough for what passes on loopback to have passed
 

@@ -27,7 +27,7 @@ class Paper(Cluster):
     def is_running(self, node: str) -> bool:
         return node not in self.down
 
-    def is_paused(self, node: str) -> bool:
+    def is_frozen(self, node: str) -> bool:
         return node in self.paused
 
 

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from jepsen_like.cluster.cluster import REFUSAL, Cluster
+from jepsen_like.cluster.faulty import REFUSAL, FaultyCluster
 from jepsen_like.cluster.hosts import Hosts, LoopbackHosts
 from jepsen_like.cluster.programs import DATA
 from jepsen_like.nemeses.disk import back, judged_its_files, rebuild_refusing
@@ -38,7 +38,7 @@ class Shell:
         return {}
 
 
-class Shells(Cluster):
+class Shells(FaultyCluster):
     """A cluster of such programs, which are asked through their files."""
 
     def __init__(self, directory: Path) -> None:
@@ -146,7 +146,7 @@ def test_a_node_that_ends_while_it_is_stopped_is_judged_at_once(tmp_path: Path) 
     cluster = Shells(tmp_path)
     cluster.removed.add("n1")
     cluster.start("n1")
-    child = cluster._children["n1"]
+    child = cluster.processes["n1"]
     child.resume = lambda: (os.kill(child.pid, signal.SIGKILL), child.wait())  # The stop begins with this call.
     asyncio.run(cluster.stop("n1"))
     cluster.removed.clear()

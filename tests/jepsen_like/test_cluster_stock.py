@@ -16,7 +16,7 @@ import pytest
 from jepsen_like import history
 from jepsen_like.checkers import dual_owner
 from jepsen_like.checkers.verdict import Verdict
-from jepsen_like.cluster.cluster import Cluster
+from jepsen_like.cluster.faulty import FaultyCluster
 from jepsen_like.cluster.hosts import LoopbackHosts
 from jepsen_like.cluster.programs import Raftstore
 from jepsen_like.cluster.stock_cluster import StockCaller, StockCluster, StockProgram
@@ -38,7 +38,7 @@ def directory() -> Iterator[Path]:
 
 
 @contextlib.asynccontextmanager
-async def opened(cluster: Cluster, caller: Caller) -> AsyncIterator[None]:
+async def opened(cluster: FaultyCluster, caller: Caller) -> AsyncIterator[None]:
     try:
         await cluster.open()
         yield
@@ -47,7 +47,9 @@ async def opened(cluster: Cluster, caller: Caller) -> AsyncIterator[None]:
         await cluster.close()
 
 
-async def asked(cluster: Cluster, caller: Caller, nodes: Sequence[str], op: Op, *, leads: bool) -> Mapping[str, Any]:
+async def asked(
+    cluster: FaultyCluster, caller: Caller, nodes: Sequence[str], op: Op, *, leads: bool
+) -> Mapping[str, Any]:
     """Ask the nodes for an operation until one of them owns the session. Returns the session.
 
     With `leads`, ask only the leader. With plain PySyncObj only the leader notices that a peer is silent, because
@@ -65,7 +67,7 @@ async def asked(cluster: Cluster, caller: Caller, nodes: Sequence[str], op: Op, 
     raise AssertionError(f"{op.f}: nobody of {nodes}")
 
 
-async def cut_off_owner(cluster: Cluster, caller: Caller, recorder: Recorder) -> None:
+async def cut_off_owner(cluster: FaultyCluster, caller: Caller, recorder: Recorder) -> None:
     """Cut the owner of a session off, let another node take over, and ask both whether they own the session.
 
     The owner must be the node that no other node dials. PySyncObj dials nodes with lower addresses, and the proxy in
@@ -90,7 +92,7 @@ async def cut_off_owner(cluster: Cluster, caller: Caller, recorder: Recorder) ->
     await ask(owner)
 
 
-def judged(cluster: Cluster, caller: Caller, directory: Path) -> Verdict:
+def judged(cluster: FaultyCluster, caller: Caller, directory: Path) -> Verdict:
     path = directory / "history.jsonl"
     recorder = Recorder(path)
 
@@ -115,7 +117,7 @@ def test_stock_pysyncobj_has_two_owners_when_the_owner_is_cut_off(directory: Pat
 
 def test_raftstore_has_one_owner_when_the_owner_is_cut_off(directory: Path) -> None:
     """With the same steps, the old owner stops before the majority lets another node take the session over."""
-    cluster = Cluster(Raftstore(), NODES, LoopbackHosts(NODES, 1), directory)
+    cluster = FaultyCluster(Raftstore(), NODES, LoopbackHosts(NODES, 1), directory)
     verdict = judged(cluster, RaftstoreCaller(cluster.endpoint), directory)
     assert verdict.valid is True, verdict.errors
     assert verdict.stats["sights"] == 2

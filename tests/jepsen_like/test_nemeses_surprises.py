@@ -27,7 +27,7 @@ class Cluster:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.nodes = ["n1", "n2"]
+        self.node_ids = ["n1", "n2"]
         self.upgraded = {"n1"}
         self.may_go_back = False
         self.changing = {"n2"}
@@ -51,7 +51,7 @@ class Cluster:
         return f"unix:/{node}.sock"
 
     def with_quorum(self) -> dict[str, bool]:
-        return dict.fromkeys(self.nodes, True)
+        return dict.fromkeys(self.node_ids, True)
 
     async def serves(self, node: str) -> bool:
         return True

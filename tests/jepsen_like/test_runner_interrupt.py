@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from jepsen_like.commands import UNKNOWN
-from raftstore.local import python_environment
+from raftstore.testing.child import python_environment
 from raftstore.testing.waiting import wait_until
 
 pytestmark = pytest.mark.slow

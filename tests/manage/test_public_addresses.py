@@ -7,7 +7,7 @@ import shutil
 import pytest
 
 from raftstore import ClusterConfig, Unavailable, local_cluster, manage
-from raftstore.local import free_ports
+from raftstore.testing.files import free_ports
 from raftstore.testing.waiting import until
 
 FIRST, SECOND = "vpn-1.example.com:443", "[2001:db8::2]:443"

@@ -11,11 +11,11 @@ import pytest
 from raftstore import manage
 from raftstore.client import Forbidden
 from raftstore.errors import ConfigError, RaftstoreError
-from raftstore.local import free_ports
 from raftstore.members import REVOKED, map_as_dict, map_from_dict
 from raftstore.members.revoked_names import REVOKED_NAMES_MAX
 from raftstore.store.admin import server
 from raftstore.store.transport.certs import read_revoked
+from raftstore.testing.files import free_ports
 from raftstore.testing.waiting import until
 from tests.support.site import Site
 

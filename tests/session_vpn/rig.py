@@ -10,7 +10,7 @@ from examples.session_vpn.keys import NodeKeys, User
 from examples.session_vpn.protocol import decode
 from examples.session_vpn.server import TTL_MS, Server
 from raftstore import local_cluster
-from raftstore.local import default_ids, free_ports
+from raftstore.testing.files import default_ids, free_ports
 from raftstore.testing.waiting import until
 from tests.support.effort import BUSY_TIMING
 

@@ -11,7 +11,8 @@ from examples.session_vpn.demo import LocalVpn
 from examples.session_vpn.keys import write_keys
 from examples.session_vpn.protocol import Refused
 from raftstore import SessionState
-from raftstore.local import loopback_nodes, python_environment, write_cluster
+from raftstore.testing.child import python_environment
+from raftstore.testing.files import loopback_nodes, write_cluster
 from raftstore.testing.waiting import until
 from tests.session_vpn.rig import WatchedClient
 

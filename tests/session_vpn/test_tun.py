@@ -10,7 +10,9 @@ import pytest
 
 from examples.session_vpn.keys import GATEWAY, write_keys
 from jepsen_like.cluster.namespaces import Network, why_no_namespaces
-from raftstore.local import ChildProcess, LocalProcesses, default_ids, python_environment
+from raftstore.testing.child import ChildProcess, python_environment
+from raftstore.testing.files import default_ids
+from raftstore.testing.processes import LocalProcesses
 from raftstore.testing.waiting import until
 from tests.support.effort import BUSY_TIMING
 

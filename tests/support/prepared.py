@@ -6,7 +6,6 @@ this they would take minutes longer. A copy is a process of its own, which can b
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import ctypes
 import functools
@@ -22,13 +21,11 @@ import threading
 from collections.abc import Mapping, Sequence
 from multiprocessing import connection, forkserver, get_context
 from pathlib import Path
-from types import SimpleNamespace
 from unittest.mock import patch
 
-from jepsen_like.bench.caller_process import LINE_BYTES_MAX, CallerProcess
-from raftstore.local import ChildProcess
+from raftstore.testing.child import ChildProcess
 
-MODULES = ("raftstore", "jepsen_like.cluster.next_release")  # what a copy can run
+MODULES = ("raftstore", "jepsen_like.cluster.next_release", "jepsen_like.bench.host")  # what a copy can run
 NAMESPACES = {"--net": "net", "--mount": "mnt"}  # the options of `nsenter`, and what the kernel calls them
 PR_SET_PDEATHSIG = 1
 
@@ -43,16 +40,21 @@ class PreparedProcess(ChildProcess):
     """
 
     def __init__(
-        self, command: Sequence[str], *, log: Path | None = None, env: Mapping[str, str] | None = None
+        self,
+        command: Sequence[str],
+        *,
+        log: Path | None = None,
+        env: Mapping[str, str] | None = None,
+        talk: socket.socket | None = None,
     ) -> None:
         self._copy: _Copy | None = None
         environment = os.environ if env is None else env
         place = command.index(sys.executable) if sys.executable in command else len(command)
         if command[place + 2 : place + 3] not in [[module] for module in MODULES] or "LD_PRELOAD" in environment:
-            super().__init__(command, log=log, env=env)
+            super().__init__(command, log=log, env=env, talk=talk)
             return
         output = str(log or os.devnull)
-        self._copy = _Copy(command[place + 2 :], output, output, environment, command[:place])
+        self._copy = _Copy(command[place + 2 :], output, output, environment, command[:place], talk)
         self.pid, self.returncode = self._copy.pid, None
         self.is_paused = self.is_told_to_end = False
 
@@ -73,25 +75,6 @@ class PreparedProcess(ChildProcess):
             super().send_signal(sig)
         else:
             self._copy.send_signal(sig)
-
-
-class PreparedCallers(CallerProcess):
-    """Does what `CallerProcess` does, but starts faster."""
-
-    async def start(self) -> None:
-        assert self._env is not None
-        ours, theirs = socket.socketpair()
-        with theirs:
-            command = self._command[self._command.index(sys.executable) + 2 :]
-            self._copy = _Copy(command, os.devnull, str(self._log), self._env, talk=theirs)
-        stdout, stdin = await asyncio.open_connection(sock=ours, limit=LINE_BYTES_MAX)
-        self._process = SimpleNamespace(pid=self._copy.pid, stdin=stdin, stdout=stdout)
-
-    async def kill(self) -> None:
-        if self._process is not None:
-            self._copy.send_signal(signal.SIGKILL)
-            self._process.stdin.close()
-            await asyncio.to_thread(self._copy.wait, None)
 
 
 def run(arguments: Sequence[str], wait_s: float) -> subprocess.CompletedProcess[str]:

@@ -10,9 +10,9 @@ from raftstore import Node, manage
 from raftstore.cli.main import main
 from raftstore.client import Forbidden
 from raftstore.config import ClusterConfig
-from raftstore.local import free_ports, write_cluster
 from raftstore.store.node.environment import Environment
 from raftstore.store.transport.certs import Issued, issue_client
+from raftstore.testing.files import free_ports, write_cluster
 from raftstore.testing.waiting import until
 from tests.support.effort import BUSY_TIMING
 

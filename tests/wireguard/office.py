@@ -15,9 +15,9 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 from raftstore import install
-from raftstore.local import python_environment
 from raftstore.system import error_texts
 from raftstore.system.programs import run
+from raftstore.testing.child import python_environment
 from raftstore.testing.namespace import Namespace
 from tests.support.prepared import PreparedProcess
 

@@ -19,9 +19,9 @@ from jepsen_like.tunnel.user import (
 from raftstore import Binding, Node, Session, SessionState
 from raftstore.config import WireguardTable
 from raftstore.gateway.installed import InstalledClient
-from raftstore.local import loopback_nodes, write_config
 from raftstore.system.programs import run
 from raftstore.testing.devices import make_device
+from raftstore.testing.files import loopback_nodes, write_config
 from raftstore.testing.network import CLIENTS, PORT, SERVER_KEY, SHARED, Namespace, Network
 from raftstore.wireguard.clients import entry as clients
 from raftstore.wireguard.gateway import WireguardGateway

@@ -39,7 +39,7 @@ def carriers(site):
 def test_a_client_is_fetched_by_the_gateway_to_which_the_network_sends_it(monkeypatch):
     if why := why_no_laboratory():
         pytest.skip(why)
-    monkeypatch.setattr("raftstore.local.READY_WAIT_S", PATIENCE_S)
+    monkeypatch.setattr("raftstore.testing.processes.READY_WAIT_S", PATIENCE_S)
 
     async def main():
         async with Site(BUSY_TIMING, mode="balanced", health_port=HEALTH_PORT) as site:

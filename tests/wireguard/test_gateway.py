@@ -40,7 +40,7 @@ def test_a_client_survives_the_death_of_its_gateway(monkeypatch: pytest.MonkeyPa
     """The process is killed, and the kernel goes on. The gate shuts there long before the next gateway may begin."""
     if why := why_no_laboratory():
         pytest.skip(why)
-    monkeypatch.setattr("raftstore.local.READY_WAIT_S", PATIENCE_S)
+    monkeypatch.setattr("raftstore.testing.processes.READY_WAIT_S", PATIENCE_S)
 
     async def main() -> None:
         async with Site(TIMING) as site:

@@ -11,9 +11,9 @@ from jepsen_like.tunnel.user import ARRIVES_S
 from raftstore.doctor import Verdict
 from raftstore.doctor.health_port import check_health_port
 from raftstore.errors import TransportError
-from raftstore.local import loopback_nodes, write_config
 from raftstore.store.admin import health_port
 from raftstore.store.admin.health_port import PROBE_BYTES_MAX, PROBES_AT_ONCE_MAX, HealthPort
+from raftstore.testing.files import loopback_nodes, write_config
 from raftstore.testing.namespace import Namespace
 from tests.wireguard.rig import Loop
 

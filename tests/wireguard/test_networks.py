@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from jepsen_like.tunnel.user import received, udp, why_no_laboratory
-from raftstore.local import ChildProcess
 from raftstore.system.programs import which
+from raftstore.testing.child import ChildProcess
 from raftstore.testing.waiting import wait_until
 from tests.wireguard.example_network import CLIENT, SITE_HOST, VIRTUAL_IP, ExampleNetwork
 from tests.wireguard.rig import sh

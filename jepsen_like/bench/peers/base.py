@@ -7,17 +7,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import os
-import sys
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
 
-from jepsen_like.bench.caller_process import ANSWER_TIMEOUT_S, BenchFailed, CallerProcess
+from jepsen_like.bench.caller_process import ANSWER_TIMEOUT_S, BenchFailed, CallerProcesses
 from jepsen_like.bench.plan import Case
-from raftstore.local import ChildProcess, dies_with_parent, kill_all, python_environment
+from raftstore.testing.processes import ProcessCluster
 from raftstore.testing.waiting import until
 
 NODES = ("n1", "n2", "n3")
@@ -60,39 +58,32 @@ class Peer(Protocol):
 class BenchCluster:
     """Three running nodes with their callers.
 
-    `hosts` are the processes of callers. `servers` are the nodes, if they are processes of their own. Otherwise the
-    nodes run inside the hosts. `ports` are those on which the nodes speak to each other.
+    `servers` has the nodes, if they are processes of their own. Otherwise it stays empty, and the nodes run inside the
+    processes of `callers`. `ports` are those on which the nodes speak to each other.
     """
 
     def __init__(self, directory: Path, targets: Mapping[str, Mapping[str, Any]], ports: Collection[int] = ()) -> None:
-        self.directory = directory
-        self.hosts = {node: host(directory, node, given) for node, given in targets.items()}
-        self.servers: dict[str, ChildProcess] = {}
+        self.callers = CallerProcesses(directory, targets)
+        self.servers = ProcessCluster(targets, directory)
         self.ports = ports
 
-    def serve(self, node: str, command: Sequence[str]) -> None:
-        """Start a node that is a process of its own."""
-        log = self.directory / f"{node}.log"
-        self.servers[node] = ChildProcess(command, log=log, env=python_environment())
-
-    async def start_hosts(self) -> None:
+    async def start_callers(self) -> None:
         """Start the processes of callers, and wait until they are ready."""
-        for host in self.hosts.values():
-            await host.start()
-        await asyncio.gather(*(host.answer() for host in self.hosts.values()))
+        for node in self.callers.node_ids:
+            await self.callers.start(node)
+        await asyncio.gather(*(self.callers.answer(node) for node in self.callers.node_ids))
 
-    async def stop(self) -> None:
+    def close(self) -> None:
         """End all processes, and return when they are gone."""
-        for host in self.hosts.values():
-            await host.kill()
-        kill_all(list(self.servers.values()))
+        self.callers.close()
+        self.servers.kill(*self.servers.processes)
 
     async def ask(self, node: str, do: str, *, takes_s: float = 0.0, **arguments: Any) -> dict[str, Any]:
         """Ask the process of callers of a node. Raises BenchFailed if it cannot do that.
 
         `takes_s` says how long the request takes by itself. The usual time for an answer is added to it.
         """
-        answer = await self.hosts[node].ask(do, within_s=ANSWER_TIMEOUT_S + takes_s, **arguments)
+        answer = await self.callers.ask(node, do, within_s=ANSWER_TIMEOUT_S + takes_s, **arguments)
         if "error" in answer:
             raise BenchFailed(f"{node} could not {do}: {answer['error']}")
         return answer
@@ -101,7 +92,7 @@ class BenchCluster:
         """Wait until a node leads, and return its name."""
 
         async def named_leader() -> str | None:
-            for node in self.hosts:
+            for node in self.callers.node_ids:
                 found = (await self.ask(node, "leader"))["leader"]
                 if found is not None:
                     return str(found)
@@ -113,18 +104,20 @@ class BenchCluster:
 
     async def syncs(self) -> int | None:
         """Return how often all nodes have synced a file since their start, or None if nobody can know that."""
-        if self.servers:
+        if self.servers.processes:
             return None
-        counted = await asyncio.gather(*(self.ask(node, "counters") for node in self.hosts))
+        counted = await asyncio.gather(*(self.ask(node, "counters") for node in self.callers.node_ids))
         return sum(int(one["syncs"]) for one in counted)
 
     def pids(self) -> dict[str, int]:
-        """Return the processes by name: "n1" is a node, and "n1 callers" is a process that holds only callers."""
-        found = {node: child.pid for node, child in self.servers.items()}
-        for node, host in self.hosts.items():
-            if host.pid is not None:
-                found[f"{node} callers" if self.servers else node] = host.pid
-        return found
+        """Return the processes by name: "n1" is a node, and "n1 callers" is a process that holds only callers.
+
+        Those that have ended are among them, so that no figure silently lacks their share.
+        """
+        servers = {node: process.pid for node, process in self.servers.processes.items()}
+        suffix = " callers" if servers else ""
+        callers = {node + suffix: process.pid for node, process in self.callers.processes.items()}
+        return servers | callers
 
 
 @contextlib.asynccontextmanager
@@ -135,16 +128,10 @@ async def starting(cluster: BenchCluster) -> AsyncIterator[BenchCluster]:
     """
     try:
         yield cluster
-        await cluster.start_hosts()
+        await cluster.start_callers()
     except BaseException:
-        await cluster.stop()
+        cluster.close()
         raise
-
-
-def host(directory: Path, node: str, given: Mapping[str, Any]) -> CallerProcess:
-    """Return the process of callers for a node, which is not started yet. `given` says what they call."""
-    command = [*dies_with_parent(), sys.executable, "-m", "jepsen_like.bench.host", json.dumps(given)]
-    return CallerProcess(f"{node}'s callers", command, directory / f"{node}-callers.log", python_environment())
 
 
 def cores() -> int:

@@ -19,7 +19,7 @@ import aiohttp
 from jepsen_like.bench.caller_process import BenchFailed
 from jepsen_like.bench.peers.base import NODES, POLL_S, BenchCluster, Presence, starting
 from jepsen_like.bench.plan import Case
-from raftstore.local import free_ports
+from raftstore.testing.files import free_ports
 from raftstore.testing.waiting import until
 
 HOW_TO_GET = "apt-get install etcd-server"
@@ -58,7 +58,7 @@ class Etcd:
         cluster.clients = clients
         async with starting(cluster):
             for node in NODES:
-                cluster.serve(node, command(node, clients[node], peers, directory))
+                cluster.servers.start_process(node, command(node, clients[node], peers, directory))
             await asyncio.gather(*(cluster.ready(node) for node in NODES))
         return cluster
 
@@ -92,11 +92,11 @@ class EtcdCluster(BenchCluster):
         """Wait until the node serves."""
 
         def failure(_: str = "") -> BenchFailed:
-            said = (self.directory / f"{node}.log").read_text(errors="replace")[-1_500:]
+            said = self.servers.log(node)[-1_500:]
             return BenchFailed(f"etcd {node} did not start. Its log ends with:\n{said}")
 
         async def is_healthy() -> bool:
-            if not self.servers[node].is_running:
+            if not self.servers.is_running(node):
                 raise failure()
             return '"true"' in (await self._ask_http(node, "health") or "")
 
@@ -113,7 +113,7 @@ class EtcdCluster(BenchCluster):
             return None
 
     async def syncs(self) -> int | None:
-        told = await asyncio.gather(*(self._ask_http(node, "metrics") for node in self.servers))
+        told = await asyncio.gather(*(self._ask_http(node, "metrics") for node in self.servers.node_ids))
         return None if None in told else sum(syncs_in(text or "") for text in told)
 
 

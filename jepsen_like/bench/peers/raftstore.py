@@ -15,7 +15,8 @@ from jepsen_like.bench.peers.base import NODES, BenchCluster, Presence, starting
 from jepsen_like.bench.plan import Case
 from raftstore import IS_COMPILED
 from raftstore.config import ClusterConfig
-from raftstore.local import LocalProcesses, loopback_nodes, write_cluster
+from raftstore.testing.files import loopback_nodes, write_cluster
+from raftstore.testing.processes import LocalProcesses
 
 STORAGE = {"wal_segment_bytes": 64 << 20}  # the default of a real cluster; local ones usually have smaller segments
 
@@ -82,7 +83,7 @@ class RaftstoreHttp:
         nodes = LocalProcesses(NODES, directory=directory, storage=STORAGE)
         given = {node: {"target": "raftstore_http", "endpoint": nodes.endpoint(node)} for node in NODES}
         cluster = BenchCluster(directory, given, _ports(nodes.config))
-        cluster.servers = nodes.processes
+        cluster.servers = nodes
         async with starting(cluster):
             nodes.start(*NODES)
             await nodes.bootstrap()

@@ -17,7 +17,7 @@ from jepsen_like.bench.caller_process import BenchFailed
 from jepsen_like.bench.peers.base import NODES, POLL_S, BenchCluster, Presence, starting
 from jepsen_like.bench.plan import Case
 from jepsen_like.bench.targets import redis_wire
-from raftstore.local import free_ports
+from raftstore.testing.files import free_ports
 
 HOW_TO_GET = "apt-get install redis-server"
 READY_WAIT_S = 20.0
@@ -57,7 +57,7 @@ class Redis:
         async with starting(cluster):
             for node in NODES:
                 (directory / node).mkdir()
-                cluster.serve(node, command(node, ports, directory / node))
+                cluster.servers.start_process(node, command(node, ports, directory / node))
             await _ready(ports[MASTER])
         return cluster
 

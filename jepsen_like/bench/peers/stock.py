@@ -11,7 +11,7 @@ from pathlib import Path
 
 from jepsen_like.bench.peers.base import NODES, BenchCluster, Presence, starting
 from jepsen_like.bench.plan import Case
-from raftstore.local import free_ports
+from raftstore.testing.files import free_ports
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""Three embedded nodes for a trial, which can be killed, paused and started again.
+"""Three embedded nodes for a trial, which can be killed, frozen and started again.
 
 Every wait has a bound. If something does not happen in time, the trial ends with a sentence that says what it waited
 for.
@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
-import signal
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
@@ -18,6 +16,7 @@ from jepsen_like.bench.caller_process import BenchFailed
 from jepsen_like.bench.peers.base import NODES, POLL_S, BenchCluster
 from jepsen_like.bench.peers.raftstore import RaftstoreEmbedded
 from raftstore.system.clock import SystemClock
+from raftstore.testing.child import EXIT_WAIT_S
 from raftstore.testing.waiting import until
 
 T = TypeVar("T")
@@ -26,10 +25,11 @@ AGREE_WAIT_S = 60.0
 
 
 class TrialCluster:
-    """Three nodes. Those that are killed or paused are not asked."""
+    """Three nodes. Those that are killed or frozen are not asked."""
 
     def __init__(self, cluster: BenchCluster) -> None:
         self._cluster = cluster
+        self._nodes = cluster.callers  # Each node runs inside the process of its callers.
         self._away: set[str] = set()
         self.now_ns = SystemClock().now_ns
 
@@ -40,9 +40,7 @@ class TrialCluster:
 
     def pid(self, node: str) -> int:
         """Return the process of a node."""
-        found = self._cluster.hosts[node].pid
-        assert found is not None
-        return found
+        return self._nodes.processes[node].pid
 
     async def ask(self, node: str, do: str, **arguments: Any) -> dict[str, Any]:
         """Send a request to the process of a node."""
@@ -60,30 +58,29 @@ class TrialCluster:
 
     # ---- what happens to nodes
     def kill(self, node: str) -> int:
-        """Kill a node at once, and return the time of that in nanoseconds."""
-        return self._signal(node, signal.SIGKILL)
-
-    def pause(self, node: str) -> int:
-        """Stop a node from running until `resume`, and return the time of that in nanoseconds."""
-        return self._signal(node, signal.SIGSTOP)
-
-    def _signal(self, node: str, number: signal.Signals) -> int:
-        moment = self.now_ns()
-        os.kill(self.pid(node), number)
+        """Kill a node, and return the time of that in nanoseconds. The trial goes on before the process is gone."""
+        moment_ns = self.now_ns()
+        self._nodes.processes[node].begin_kill()
         self._away.add(node)
-        return moment
+        return moment_ns
 
-    def resume(self, node: str) -> None:
-        """Let a paused node go on."""
-        os.kill(self.pid(node), signal.SIGCONT)
+    def freeze(self, node: str) -> int:
+        """Stop a node from running until `thaw`, and return the time of that in nanoseconds."""
+        moment_ns = self.now_ns()
+        self._nodes.freeze(node)
+        self._away.add(node)
+        return moment_ns
+
+    def thaw(self, node: str) -> None:
+        """Let a frozen node go on."""
+        self._nodes.thaw(node)
         self._away.discard(node)
 
     async def restart(self, node: str) -> None:
         """Start a killed node again with its old files, and return when it is ready."""
-        host = self._cluster.hosts[node]
-        await host.kill()  # It is dead already, so this only waits until it has gone.
-        await host.start()
-        await host.answer()
+        await self._nodes.wait_ended(node, EXIT_WAIT_S)
+        await self._nodes.start(node)
+        await self._nodes.answer(node)
         self._away.discard(node)
 
     # ---- waiting
@@ -126,4 +123,4 @@ async def three_nodes(
         await trial.leader()
         yield trial
     finally:
-        await cluster.stop()
+        cluster.close()

@@ -26,8 +26,9 @@ from jepsen_like.bench.caller_process import BenchFailed
 from jepsen_like.tunnel import waiting
 from jepsen_like.tunnel.site import LabSite, Setup
 from raftstore.gateway import ASLEEP
-from raftstore.local import CONFIG_NAME, dies_with_parent, python_environment
 from raftstore.system.programs import run
+from raftstore.testing.child import dies_with_parent, python_environment
+from raftstore.testing.files import CONFIG_NAME
 from raftstore.testing.network import CLIENTS, PORT, SERVER_KEY, SIDES, Network
 from raftstore.types import Binding
 from raftstore.wireguard.clients.keys import new_key, public_key
@@ -128,7 +129,7 @@ class GatewaySite(LabSite):
         end_s = grown_s + PATIENCE_S
         while (now_s := time.monotonic()) < end_s:
             if ended := [node_id for node_id in node_ids if not self.processes[node_id].is_running]:
-                raise self._failed(f"the process of {ended[0]} has ended", ended[0])
+                raise self._ended(ended[0])
             routes = sum(self._routes(node_id) - self._own_routes[node_id] for node_id in node_ids)
             if routes > most_routes:
                 most_routes = routes

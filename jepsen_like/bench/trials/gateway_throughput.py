@@ -13,7 +13,7 @@ from typing import Any
 
 from jepsen_like.bench.caller_process import BenchFailed
 from jepsen_like.bench.trials.gateway_site import GatewaySite, client_address, client_name, output_of, until
-from raftstore.local import ChildProcess
+from raftstore.testing.child import ChildProcess
 from raftstore.testing.devices import make_device
 from raftstore.testing.namespace import wait_started
 from raftstore.testing.network import INNER_NETWORKS, INSIDE, SERVER_KEY

@@ -67,7 +67,7 @@ class Minority:
             await cluster.ask_all("begin")
             await nap(self.seconds)
         for node in others:
-            cluster.pause(node)
+            cluster.freeze(node)
         await cluster.until(lambda: _knows(cluster, alone), f"{alone} knows that it is in the minority")
         if load == "idle":
             await cluster.ask(alone, "begin")
@@ -77,7 +77,7 @@ class Minority:
         await nap(self.seconds)
         found = await cluster.ask(alone, "take")
         for node in others:
-            cluster.resume(node)
+            cluster.thaw(node)
         await cluster.ask_all("end", calling)
         return refusals(found)
 

@@ -92,8 +92,8 @@ async def _leader_killed(cluster: TrialCluster, _number: int) -> dict[str, Any]:
 
 
 async def _leader_paused(cluster: TrialCluster, _number: int) -> dict[str, Any]:
-    leader, found = await _without_leader(cluster, cluster.pause)
-    cluster.resume(leader)
+    leader, found = await _without_leader(cluster, cluster.freeze)
+    cluster.thaw(leader)
     await cluster.leader()
     await cluster.ask_all("end")
     return found

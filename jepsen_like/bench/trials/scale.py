@@ -21,20 +21,21 @@ import asyncio
 import shutil
 import statistics
 from collections.abc import AsyncIterator, Awaitable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
 from jepsen_like.bench import processes
-from jepsen_like.bench.caller_process import BenchFailed, CallerProcess
+from jepsen_like.bench.caller_process import BenchFailed, CallerProcesses
 from jepsen_like.bench.histogram import HdrHistogram, merged
-from jepsen_like.bench.peers.base import NODES, host
+from jepsen_like.bench.peers.base import NODES
 from jepsen_like.bench.run import Say
 from jepsen_like.bench.trials.base import TrialResult
 from jepsen_like.bench.trials.cluster import TrialCluster, nap, three_nodes
 from jepsen_like.bench.trials.scale_findings import findings
 
+IDLE = "idle"  # the name of the process that only waits
 FEW = 1_000  # how many sessions the cluster has that the big one is compared with
 FILL_PART = 20_000  # how many sessions one request creates at a node
 LIGHT_CALLERS = 8  # per node
@@ -97,21 +98,18 @@ async def nodes(directory: Path, snapshot_every_entries: int) -> AsyncIterator[T
 
 
 @asynccontextmanager
-async def idle_loop(directory: Path) -> AsyncIterator[CallerProcess]:
+async def idle_loop(directory: Path) -> AsyncIterator[CallerProcesses]:
     """Start a process beside the nodes that only waits. If its loop turns late, the machine is the reason."""
-    process = host(directory, "idle", {"target": "idle_loop"})
-    try:
-        await process.start()
-        await process.answer()
-        yield process
-    finally:
-        await process.kill()
+    with closing(CallerProcesses(directory, {IDLE: {"target": "idle_loop"}})) as idle:
+        await idle.start(IDLE)
+        await idle.answer(IDLE)
+        yield idle
 
 
 class Run:
     """The measurements on one cluster. `shares` says how many living sessions each node has created."""
 
-    def __init__(self, scale: Scale, cluster: TrialCluster, directory: Path, idle: CallerProcess, say: Say) -> None:
+    def __init__(self, scale: Scale, cluster: TrialCluster, directory: Path, idle: CallerProcesses, say: Say) -> None:
         self._scale = scale
         self._cluster = cluster
         self._directory = directory
@@ -219,11 +217,11 @@ class Run:
     # ---- what goes through all sessions
     async def _watch(self) -> None:
         """See from now on how late loops turn: the nodes', and one that has nothing to do."""
-        await asyncio.gather(self._cluster.ask_all("watch"), self._idle.ask("watch"))
+        await asyncio.gather(self._cluster.ask_all("watch"), self._idle.ask(IDLE, "watch"))
 
     async def _watched(self) -> list[dict[str, Any]]:
         """What was seen since then, of each node and of the idle loop."""
-        idle, seen = await asyncio.gather(self._idle.ask("watched"), self._cluster.ask_all("watched"))
+        idle, seen = await asyncio.gather(self._idle.ask(IDLE, "watched"), self._cluster.ask_all("watched"))
         return [{**one, "idle_ms": idle["worst_ms"]["quiet"]} for one in seen]
 
     async def snapshots(self, callers: int) -> dict[str, Any]:

@@ -45,7 +45,7 @@ class Client:
         """Ping each node, and then read the session."""
         async with self._turn:
             if self.session_id:
-                for node in self._nodes.nodes:
+                for node in self._nodes.node_ids:
                     if node in self._awake():
                         await self._ping(node)
                 await self._look()

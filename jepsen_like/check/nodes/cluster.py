@@ -13,7 +13,7 @@ from jepsen_like.check.journal import now_ns
 from jepsen_like.check.nodes.commands import Command, NodeSubject
 from jepsen_like.check.subject import DIRECTORY_VARIABLE, Subject
 from jepsen_like.cluster.hosts import Hosts
-from raftstore.local import CONFIG_NAME, write_cluster
+from raftstore.testing.files import CONFIG_NAME, write_cluster
 
 OUTAGE = "outage"
 ALL_NODES = "all nodes"
@@ -61,12 +61,12 @@ class NodeFaults(Faults):
 
     def __init__(self, nodes: Nodes) -> None:
         # Only `play_operator` needs accounts and clients. Here the nodes take over by themselves.
-        super().__init__(nodes, {node: Account(node, has_probe=True) for node in nodes.nodes}, [])
+        super().__init__(nodes, {node: Account(node, has_probe=True) for node in nodes.node_ids}, [])
 
     async def outage(self) -> None:
         """Cut all links between the nodes. Clients still reach them."""
         self.done.append(Fault(OUTAGE, ALL_NODES, now_ns()))
-        nodes = self._gateways.nodes
+        nodes = self._gateways.node_ids
         await self._gateways.cut({(a, b) for a in nodes for b in nodes if a != b})
 
     async def end_all(self) -> None:

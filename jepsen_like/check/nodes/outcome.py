@@ -77,17 +77,17 @@ class NodeOutcome:
         nodes = self.check.nodes
         events = sorted(self._events(), key=lambda event: event["time"])
         history.write(directory / "history.jsonl", events)
-        test = {"name": self.check.subject.name, "nodes": nodes.nodes, "lease_ttl_ms": nodes.lease_ms, **parameters}
+        test = {"name": self.check.subject.name, "nodes": nodes.node_ids, "lease_ttl_ms": nodes.lease_ms, **parameters}
         store.write_json(directory / "test.json", test)
         verdict = self._verdict()
         results = {"valid": self.valid, "events": len(events), "checkers": {verdict.checker: verdict.as_dict()}}
         store.write_json(directory / "results.json", results)
         (directory / store.OF_A_CHECK).write_text(self.text() + "\n")
         (directory / "final").mkdir(exist_ok=True)
-        for node in nodes.nodes:
+        for node in nodes.node_ids:
             served = [one.name for one in self.check.living if one.story.served and one.story.served.node == node]
             store.write_json(directory / "final" / f"{node}.json", {"served": served})
-        logs = [*nodes.nodes, *(client.name for client in self.check.clients)]
+        logs = [*nodes.node_ids, *(client.name for client in self.check.clients)]
         store.keep_files(nodes.directory, directory, logs, with_data=False)
         write_report(directory, with_plots=False)
         return directory / LANES_PAGE
@@ -106,7 +106,7 @@ class NodeOutcome:
 
     def _events(self) -> Iterator[Event]:
         for fault in self.check.faults.done:
-            value = {"kind": fault.kind, "nodes": self.check.nodes.nodes if fault.kind == OUTAGE else [fault.node]}
+            value = {"kind": fault.kind, "nodes": self.check.nodes.node_ids if fault.kind == OUTAGE else [fault.node]}
             for f, at_ns in (("fault", fault.begin_ns), ("heal", fault.end_ns)):
                 if at_ns is not None:
                     yield self._event(at_ns, "info", "nemesis", f, value)

@@ -11,7 +11,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from jepsen_like.check.user_code import CouldNotCheck
-from raftstore.local import LOG_SHOWN_CHARS, dies_with_parent, python_environment
+from raftstore.testing.child import dies_with_parent, python_environment
+from raftstore.testing.processes import LOG_SHOWN_CHARS
 
 PROBE_ANSWER_WAIT_S = 30.0
 ANSWER_BYTES_MAX = 1_024

@@ -19,7 +19,7 @@ from jepsen_like.check.patience import CHECK_WAIT_MAX_S, PATIENCE_S
 from jepsen_like.check.user_code import CouldNotCheck
 from jepsen_like.cluster.cluster import ClusterError
 from raftstore import RaftstoreError
-from raftstore.local import CONFIG_NAME
+from raftstore.testing.files import CONFIG_NAME
 
 LOOK_S = 0.1
 WHAT_A_NODE_MUST_DO = (
@@ -81,7 +81,7 @@ class NodeCheck:
         self.spawn(self._watch_processes())
         try:
             await self.nodes.begin()
-            await self.nodes.wait_ready(self.nodes.nodes)
+            await self.nodes.wait_ready(self.nodes.node_ids)
         except ClusterError as problem:
             self._check_processes()
             raise CouldNotCheck(f"the nodes do not start. {WHAT_A_NODE_MUST_DO}\n{str(problem).strip()}") from None
@@ -102,7 +102,7 @@ class NodeCheck:
             self._check_processes()
 
     def _check_processes(self) -> None:
-        for node in self.nodes.nodes:
+        for node in self.nodes.node_ids:
             if node not in self.faults.down and not self.nodes.is_running(node):
                 said = self.nodes.log_end(node).strip()
                 last_words = f"Its log ends with:\n{said}" if said else "It has printed nothing."
@@ -110,7 +110,7 @@ class NodeCheck:
 
     # --- clients ------------------------------------------------------------------------------------------------------
     def awake(self) -> list[str]:
-        return [node for node in self.nodes.nodes if node not in self.asleep | self.faults.down]
+        return [node for node in self.nodes.node_ids if node not in self.asleep | self.faults.down]
 
     async def add(self) -> None:
         """Start another client, which logs in at any node."""
@@ -141,7 +141,7 @@ class NodeCheck:
         """Let a client whose session has ended try each node, when none may serve it any more. Then end its probe."""
         while not client.story.is_over(now_ns()):  # noqa: ASYNC110 - The clock sends no event.
             await asyncio.sleep(LOOK_S)
-        for node in self.nodes.nodes:
+        for node in self.nodes.node_ids:
             await client.attach(node)
             await client.ask_all()
         watch = self._watches[client]
@@ -172,7 +172,7 @@ class NodeCheck:
         raise CouldNotCheck(f"{unready} did not stay ready. Either the machine is too busy, or the logs say why.")
 
     async def _unready(self) -> list[str]:
-        statuses = {node: await self.nodes.status(node) for node in self.nodes.nodes}
+        statuses = {node: await self.nodes.status(node) for node in self.nodes.node_ids}
         return [node for node, status in statuses.items() if status is None or not status["ready"]]
 
     async def _convict_unless_served(self, client: Client, since_ns: int) -> None:

@@ -18,9 +18,9 @@ from raftstore.cli.demo.wireguard import WireguardDemo
 from raftstore.cli.exits import Failure
 from raftstore.cli.target import strategy_option
 from raftstore.errors import RaftstoreError
-from raftstore.local import LocalProcesses
 from raftstore.testing.devices import why_no_tunnel
 from raftstore.testing.network import Site
+from raftstore.testing.processes import LocalProcesses
 from raftstore.types import POLICIES
 
 SCENE_WIDTH = 100

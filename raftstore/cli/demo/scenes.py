@@ -21,8 +21,8 @@ from typing import Any, NamedTuple, TypeVar
 
 from raftstore.client import NoAnswer, Unreachable
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
-from raftstore.local import POLL_S, LocalProcesses
 from raftstore.system.programs import run
+from raftstore.testing.processes import POLL_S, LocalProcesses
 from raftstore.testing.waiting import until
 from raftstore.types import Binding, Reason, Session, SessionState
 

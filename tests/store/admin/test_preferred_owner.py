@@ -12,9 +12,10 @@ import pytest
 from raftstore.client import Client
 from raftstore.config import ClusterConfig
 from raftstore.errors import InvalidArgument, Rejected
-from raftstore.local import LocalNode, blocking_local_cluster, free_ports
+from raftstore.local import LocalNode, blocking_local_cluster
 from raftstore.routing import Placement, mint
 from raftstore.store.admin.server import AdminServer
+from raftstore.testing.files import free_ports
 from raftstore.types import OpId, Reason, Session
 from tests.support.effort import SMALL_STORAGE
 from tests.support.fake_node import FakeNode

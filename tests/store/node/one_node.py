@@ -9,11 +9,12 @@ from typing import Any
 import pytest
 
 from raftstore.config import ClusterConfig
-from raftstore.local import LocalNode, free_ports
+from raftstore.local import LocalNode
 from raftstore.store.node import blocking
 from raftstore.store.node.blocking import BlockingNode
 from raftstore.store.node.node import Node
 from raftstore.system.disk import OsDisk
+from raftstore.testing.files import free_ports
 from tests.support.effort import SMALL_STORAGE
 from tests.support.virtual_cluster import BINDING
 

@@ -8,12 +8,13 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Coroutine
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from jepsen_like.bench.caller_process import CallerProcess
+from jepsen_like.bench.caller_process import CallerProcesses
 from raftstore.store.node.bridge import Bridge
 from raftstore.store.node.listing import EventStream
 from raftstore.store.ownership.events import RecentEvents
@@ -28,10 +29,9 @@ Waiting = tuple[Coroutine[Any, Any, object], Callable[[], object]]
 
 def an_answer() -> Waiting:
     """Waits for the answer of a child process."""
-    process = CallerProcess("child", [], None)  # type: ignore[arg-type]  # It reads its log only if no answer came.
-    stdout = asyncio.StreamReader()
-    process._process = SimpleNamespace(stdout=stdout)  # type: ignore[assignment]
-    return process.answer(), lambda: stdout.feed_data(b"{}\n")
+    callers = CallerProcesses(Path("nowhere"), {})  # It reads a log only if no answer came.
+    stdout = callers._readers["child"] = asyncio.StreamReader()
+    return callers.answer("child"), lambda: stdout.feed_data(b"{}\n")
 
 
 def news() -> Waiting:

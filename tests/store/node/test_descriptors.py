@@ -15,11 +15,12 @@ import pytest
 
 from raftstore.config import ClusterConfig
 from raftstore.errors import OutcomeUnknown, StorageError
-from raftstore.local import LocalNode, free_ports
+from raftstore.local import LocalNode
 from raftstore.store.node.node import Node
 from raftstore.store.storage.store import Store
 from raftstore.system import descriptors
 from raftstore.system.disk import OsDisk
+from raftstore.testing.files import free_ports
 from raftstore.types import Binding
 
 SEGMENT_BYTES = 65_536  # This is so small that the log needs a new segment after about two hundred operations.

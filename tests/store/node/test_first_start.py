@@ -9,10 +9,11 @@ from contextlib import asynccontextmanager
 import pytest
 
 from raftstore import ClusterConfig, Node
-from raftstore.local import free_ports, local_cluster
+from raftstore.local import local_cluster
 from raftstore.members import LEVEL_MAX
 from raftstore.store.storage.start_mark import FILE_NAME, read_mark
 from raftstore.system.disk import OsDisk
+from raftstore.testing.files import free_ports
 from raftstore.testing.waiting import until
 from tests.support.fake_cluster import cli
 

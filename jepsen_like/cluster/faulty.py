@@ -1,0 +1,252 @@
+"""The cluster on which nemeses work. It remembers what they have done to each node, and judges why a node has ended.
+
+Nemeses have no state of their own, because two faults at a time must know of each other. So all of it is here. Closing
+the cluster ends all processes, but does not undo faults.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from jepsen_like.cluster.cluster import Cluster, ClusterError
+from jepsen_like.cluster.disks import DiskError, PowerDisks
+from jepsen_like.cluster.hosts import Hosts
+from jepsen_like.cluster.namespaces import in_namespace
+from jepsen_like.cluster.programs import Program, of_next_release
+from jepsen_like.cluster.shim import Shim, ShimError, compile_shim
+from raftstore.testing.child import dies_with_parent, python_environment
+
+COMMAND_WAIT_S = 30.0
+# How long a starving process runs and halts in turn, so that it gets a fifth of a CPU.
+RUN_S = 0.02
+HALT_S = 0.08
+REFUSAL_CHARS = 600
+REFUSAL = "move the data directory away"  # part of the message of a node that refuses damaged files
+TOO_OLD = "RELEASE_TOO_OLD"  # stands in the message of a node whose release does not speak the protocol level
+
+
+@dataclass
+class Restoration:
+    """What becomes of each node when a cluster is restored, and how far that is."""
+
+    first: str  # begins the new cluster
+    former: str  # comes back with its old disk, and must be refused
+    lost: list[str]  # have lost their disks
+    backup: Path | None  # the file from which the cluster is restored, or None to go on from the disk of `first`
+    saved_from: int  # when somebody began to save that file, in nanoseconds of the run
+    lives_on_s: float  # how long `former` lives on beside the new cluster
+    has_begun: bool = False
+    has_returned: bool = False  # whether `former` has come back with its old disk, and has lost that since
+
+
+class FaultyCluster(Cluster):
+    """A cluster whose clocks and disks can fail too, and whose nodes may run another release."""
+
+    def __init__(self, program: Program, nodes: Sequence[str], hosts: Hosts, directory: Path) -> None:
+        super().__init__(program, nodes, hosts, directory)
+        self.shims: dict[str, Shim] = {}
+        self.unavailable = dict(hosts.unavailable)
+        self._starving: dict[str, asyncio.Task[None]] = {}
+        self.lost_disks: set[str] = set()  # nodes whose disk was wiped or damaged, until they have caught up
+        self.may_end: set[str] = set()  # nodes that may end by themselves, because their disk has failed
+        self.surprises: list[str] = []  # what nodes have done that no fault explains
+        self.damaged: set[str] = set()  # nodes whose files were damaged, so that they may refuse to start
+        self.refused: dict[str, str] = {}  # damaged nodes that refused their last start, and what they logged
+        self.rebuilding: set[str] = set()  # nodes that start again with an empty disk, until they serve
+        # Called with "fault" when a node is rebuilt, and with "heal" when it serves again.
+        self.on_rebuild: Callable[[str, str, str], None] = lambda f, node, why: None
+        # Writes an event about a node into the history, whose times `now_ns` tells.
+        self.tell: Callable[[str, str, Any], None] = lambda f, node, value: None
+        self.now_ns: Callable[[], int] = time.monotonic_ns
+        self.disks: PowerDisks | None = None
+        self.without_power: set[str] = set()
+        self.changing: set[str] = set()  # nodes that one nemesis has taken for itself
+        self.removed: set[str] = set()  # nodes that are not, or soon will not be, members. They end by themselves.
+        self.is_fast = False  # whether the timing of all nodes was changed
+        self.is_upgrading = False  # whether a fault restarts one node after the other with another release
+        self.upgraded: set[str] = set()  # nodes that run the next release whenever they start
+        self.regrowing: set[str] = set()  # nodes of a restored cluster that has not given all of them a vote yet
+        self.restoration: Restoration | None = None
+        self.may_go_back = True  # whether a node may run the present release again. Not after a higher protocol level.
+
+    async def open(self, *, can_lose_power: bool = False) -> None:
+        """Write the files, start all nodes, and wait until all serve. Raises ClusterError if they do not.
+
+        With `can_lose_power`, each node gets a disk of its own whose power can be cut, if this machine allows that.
+        """
+        self.write_files()
+        self._make_shims()
+        if can_lose_power:
+            try:
+                self.disks = PowerDisks(self.directory, {node: self.disk(node) for node in self.node_ids})
+            except DiskError as problem:
+                self.unavailable["power"] = str(problem)
+        await self.hosts.start(self.pids)
+        self.start_all()
+        await self.begin()
+        await self.wait_ready(self.node_ids)
+
+    def _make_shims(self) -> None:
+        try:
+            library = compile_shim(self.directory)
+        except ShimError as problem:
+            self.unavailable["clock"] = self.unavailable["disk errors"] = str(problem)
+            return
+        for node in self.node_ids:
+            page = self.directory / f"{node}.page"
+            self.shims[node] = Shim(library, page, self.disk(node))
+
+    async def close(self) -> None:
+        """End all processes, and remove everything but `directory`."""
+        await self.feed()
+        await super().close()
+        if self.disks is not None:
+            self.disks.close()
+        for shim in self.shims.values():
+            shim.close()
+
+    # -- processes ---------------------------------------------------------------------------------------------------
+
+    def start_all(self) -> None:
+        """Start every node that no nemesis has taken for itself."""
+        for node in self.node_ids:
+            if node not in self.changing:
+                self.start(node)
+
+    def start(self, node: str) -> None:
+        """Start the node's process, unless it runs already or has no power. Does not wait until the node serves."""
+        if self.is_running(node) or node in self.without_power:
+            return
+        self.note_ends()
+        self.refused.pop(node, None)
+        super().start(node)
+
+    def _command_of(self, node: str) -> list[str]:
+        command = super()._command_of(node)
+        return of_next_release(command) if node in self.upgraded else command
+
+    def _environment_of(self, node: str) -> dict[str, str]:
+        return self.shims[node].environment() if node in self.shims else {}
+
+    def note_ends(self) -> None:
+        """Note which nodes have ended by themselves, and whether they had a reason."""
+        for node, child in list(self.processes.items()):
+            if child.is_running:
+                continue
+            del self.processes[node]
+            if child.is_told_to_end:
+                continue
+            said = self.log_end(node)[-REFUSAL_CHARS:]
+            if node in self.damaged and REFUSAL in said:
+                self.refused[node] = said
+            elif node not in self.may_end | self.removed and not (self._is_outdated(node) and TOO_OLD in said):
+                self.surprises.append(f"{node} ended with status {child.returncode}: {said}")
+
+    def _is_outdated(self, node: str) -> bool:
+        return not self.may_go_back and node not in self.upgraded
+
+    def kill(self, *node_ids: str) -> None:
+        self.note_ends()
+        super().kill(*node_ids)
+
+    async def stop(self, node: str) -> int | None:
+        self.note_ends()
+        status = await super().stop(node)
+        # A removed node may have ended by itself just before the signal. Note that now, while it counts as removed.
+        self.note_ends()
+        return status
+
+    def starve(self, node: str) -> None:
+        """Let the node's process run only a part of the time, as under a tight quota, until `feed` is called."""
+
+        async def starving() -> None:
+            while True:
+                for number, seconds in ((signal.SIGSTOP, HALT_S), (signal.SIGCONT, RUN_S)):
+                    child = self.processes.get(node)
+                    if child is not None and not child.is_paused:
+                        child.send_signal(number)
+                    await asyncio.sleep(seconds)
+
+        if node not in self._starving:
+            self._starving[node] = asyncio.create_task(starving())
+
+    async def feed(self) -> None:
+        """Let all nodes run all the time again."""
+        for node, task in self._starving.items():
+            task.cancel()
+            child = self.processes.get(node)
+            if child is not None and not child.is_paused:
+                child.send_signal(signal.SIGCONT)
+        await asyncio.gather(*self._starving.values(), return_exceptions=True)
+        self._starving.clear()
+
+    async def command(self, node: str, *words: str) -> tuple[int, str]:
+        """Run `raftstore WORDS` on a node's host. Returns the exit status and what was printed."""
+        line = [sys.executable, "-m", "raftstore", *words, "--config", str(self.directory / "cluster.conf")]
+        process = await asyncio.create_subprocess_exec(
+            *dies_with_parent(),
+            *in_namespace(self.hosts.namespace(node)),
+            *(line if self.may_go_back else of_next_release(line)),
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            env=python_environment(),
+        )
+        try:
+            async with asyncio.timeout(COMMAND_WAIT_S):
+                output, _ = await process.communicate()
+        except BaseException:
+            process.kill()
+            raise
+        return process.returncode or 0, output.decode(errors="replace").strip()
+
+    # -- disks ---------------------------------------------------------------------------------------------------------
+
+    def wipe(self, node: str) -> None:
+        """Empty the disk of a node that does not run."""
+        if self.is_running(node):
+            raise ClusterError(f"the disk of {node} cannot be wiped while the node runs")
+        self.note_ends()
+        self.lost_disks.add(node)
+        self.damaged.discard(node)
+        self.refused.pop(node, None)
+        shutil.rmtree(self.data_dir(node), ignore_errors=True)
+
+    def refuses(self, node: str) -> str | None:
+        """Return what a node logged when it refused its damaged files, or None if it has not refused them."""
+        self.note_ends()
+        return self.refused.get(node)
+
+    def rebuild(self, node: str) -> None:
+        """Start a node that refused its files again with an empty disk, as an operator would."""
+        why = self.refused[node]
+        self.wipe(node)
+        self.rebuilding.add(node)
+        self.on_rebuild("fault", node, why)
+        self.start(node)
+
+    def note_serving(self, node: str) -> None:
+        """Note that the node serves, so that it has again what was lost with its disk."""
+        self.lost_disks.discard(node)
+        if node in self.rebuilding:
+            self.rebuilding.discard(node)
+            self.on_rebuild("heal", node, "")
+
+    # -- who serves ----------------------------------------------------------------------------------------------------
+
+    async def wait_ready(self, nodes: Sequence[str]) -> None:
+        await super().wait_ready(nodes)
+        for node in nodes:
+            self.note_serving(node)
+
+    def _may_have_quorum(self, node: str) -> bool:
+        """While a restored cluster grows, nobody knows how many votes are a majority. So each node may have one."""
+        return node in self.regrowing

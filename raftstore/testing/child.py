@@ -1,0 +1,98 @@
+"""Starts processes that never outlive this program."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import socket
+import subprocess
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+
+EXIT_WAIT_S = 10.0
+
+
+class ChildProcess(subprocess.Popen[bytes]):
+    """A process that this program has started. Its output goes into the file `log`.
+
+    `talk` is a socket that becomes its standard input and output. Then only its errors go into the log.
+
+    The kernel kills the process when the thread that started it ends. So nothing goes on running if this program is
+    killed. Start it from the main thread, because any other thread may end earlier.
+    """
+
+    def __init__(
+        self,
+        command: Sequence[str],
+        *,
+        log: Path | None = None,
+        env: Mapping[str, str] | None = None,
+        talk: socket.socket | None = None,
+    ) -> None:
+        self.is_paused = False
+        self.is_told_to_end = False
+        with open(os.devnull if log is None else log, "ab") as output:
+            super().__init__(
+                [*dies_with_parent(), *command],
+                stdin=subprocess.DEVNULL if talk is None else talk.fileno(),
+                stdout=output if talk is None else talk.fileno(),
+                stderr=output,
+                env=env,
+                start_new_session=True,  # so that Ctrl-C reaches only this program, which then ends the others
+            )
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the process has not ended. A paused process counts as running."""
+        return self.poll() is None
+
+    def pause(self) -> None:
+        """Stop the process where it is (SIGSTOP)."""
+        self.send_signal(signal.SIGSTOP)
+        self.is_paused = True
+
+    def resume(self) -> None:
+        """Let a paused process go on (SIGCONT)."""
+        self.send_signal(signal.SIGCONT)
+        self.is_paused = False
+
+    def terminate(self) -> None:
+        """Ask the process to end (SIGTERM)."""
+        self.is_told_to_end |= self.is_running
+        super().terminate()
+
+    def begin_kill(self) -> None:
+        """Kill the process (SIGKILL), even if it is paused, and return before it is gone."""
+        self.is_told_to_end |= self.is_running
+        self.send_signal(signal.SIGKILL)
+
+    def kill(self) -> None:
+        """Kill the process, and wait until it is gone."""
+        self.begin_kill()
+        self.wait(EXIT_WAIT_S)
+
+
+def kill_all(processes: Iterable[ChildProcess]) -> None:
+    """Kill all these processes at the same moment, and wait until they are gone."""
+    chosen = list(processes)
+    for process in chosen:  # signal all of them before waiting for any, so that none can react to the end of another
+        process.begin_kill()
+    for process in chosen:
+        process.kill()
+
+
+def dies_with_parent() -> list[str]:
+    """Return words to put before a command, so that the kernel kills it when the thread that started it ends.
+
+    The list is empty on a machine without `setpriv`. There, processes go on running if this program is killed.
+    """
+    setpriv = shutil.which("setpriv")
+    return [] if setpriv is None else [setpriv, "--pdeathsig", "KILL", "--"]
+
+
+def python_environment() -> dict[str, str]:
+    """Return environment variables with which another Python process imports this copy of raftstore."""
+    beside = str(Path(__file__).parents[2])
+    inherited = os.environ.get("PYTHONPATH")
+    return {**os.environ, "PYTHONPATH": os.pathsep.join([beside, *([inherited] if inherited else [])])}
