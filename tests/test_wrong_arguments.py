@@ -8,7 +8,7 @@ import pytest
 
 from raftstore import InvalidArgument, ops
 from raftstore.client import Client
-from raftstore.system.plurals import counted
+from raftstore.system.wording import counted
 
 BINDING = ("t1", "udp", "h:1")
 

@@ -24,9 +24,9 @@ from raftstore.store.audit.addresses import quoted
 from raftstore.store.audit.files import archive_files
 from raftstore.store.audit.lines import GAP_EVENT
 from raftstore.store.audit.search import search
-from raftstore.system.plurals import counted
 from raftstore.system.time_options import PastTime
 from raftstore.system.times import format_timestamp
+from raftstore.system.wording import counted
 
 _COUNT = re.compile(r"[0-9]{1,16}")
 TAIL_DEFAULT = 20

@@ -18,8 +18,8 @@ from raftstore.config.tables import BALANCED, MODES
 from raftstore.manage.bundles.writing import has_own_machine, how_to_install
 from raftstore.manage.cluster import OPERATOR
 from raftstore.manage.new_cluster import CA_NAME, CONFIG_NAME, NewCluster, create_cluster, is_on_loopback, node_tables
-from raftstore.system.plurals import counted
 from raftstore.system.text_files import expanded
+from raftstore.system.wording import counted
 from raftstore.wireguard.server_files.reading import read_key_file, read_server_file
 
 _PORT = click.IntRange(1, 65_535)

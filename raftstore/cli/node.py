@@ -12,8 +12,8 @@ from raftstore.cli.target import Target, api_command, slow_command
 from raftstore.manage.maintenance import drain_node, fail_over, transfer_leadership
 from raftstore.ops import NUMBER_MAX
 from raftstore.system.durations import format_duration
-from raftstore.system.plurals import counted
 from raftstore.system.time_options import Duration
+from raftstore.system.wording import counted
 from raftstore.types import OpId
 
 

@@ -12,13 +12,13 @@ from functools import partial
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.doctor.certificates import check_certificates
 from raftstore.doctor.clock import check_clock
-from raftstore.doctor.deadline import run_within
 from raftstore.doctor.disk import check_disk
 from raftstore.doctor.gateway import hook_jobs, wireguard_jobs
-from raftstore.doctor.names import ResolvedNames, check_names, listens_at, reached_at
+from raftstore.doctor.host_names import ResolvedNames, check_names, listens_at, reached_at
+from raftstore.doctor.jobs import run_within
 from raftstore.doctor.own_nodes import find_own_nodes
-from raftstore.doctor.ports import Port, check_port, probing_context
 from raftstore.doctor.report import AS_ROOT, Check, Job, Report, Verdict
+from raftstore.doctor.tcp_ports import Port, check_port, probing_context
 from raftstore.errors import RaftstoreError
 from raftstore.members import WITNESS
 from raftstore.store.transport.own_address import resolves_to_loopback

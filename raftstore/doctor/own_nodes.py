@@ -6,7 +6,7 @@ import os
 import socket
 
 from raftstore.config import ClusterConfig, NodeConfig
-from raftstore.doctor.names import ResolvedNames
+from raftstore.doctor.host_names import ResolvedNames
 from raftstore.doctor.report import Check, Verdict
 from raftstore.store.transport.own_address import is_wildcard
 

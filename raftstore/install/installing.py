@@ -16,8 +16,8 @@ from raftstore.install import files, occupant, places, unit
 from raftstore.install.files import WantedFile, content_of, steps_for
 from raftstore.install.machine import InstallError, Machine, no_node_running
 from raftstore.install.record import InstallRecord, checksum, read_record, record_path
-from raftstore.install.service import Service
 from raftstore.install.staging import config_in, examine_staged, staged
+from raftstore.install.systemd import Service
 from raftstore.manage.bundles.file_format import CONFIG, REVOKED, SERVER_KEY, Bundle
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.progress import Progress, silent

@@ -15,7 +15,7 @@ from raftstore.install.gate_remains import GateRemains
 from raftstore.install.machine import InstallError, Machine, no_node_running
 from raftstore.install.places import directories_outside
 from raftstore.install.record import InstallRecord, read_record, record_path
-from raftstore.install.service import Service
+from raftstore.install.systemd import Service
 from raftstore.manage.bundles.file_format import SERVER_KEY
 from raftstore.manage.progress import Progress, silent
 from raftstore.members import VOTER, WITNESS

@@ -15,7 +15,7 @@ from raftstore.manage.progress import Progress, reporting, silent
 from raftstore.manage.views import best_of, lease_of
 from raftstore.manage.wording import sessions_wait
 from raftstore.status import DrainAnswer, FailoverAnswer, TransferAnswer
-from raftstore.system.plurals import counted
+from raftstore.system.wording import counted
 from raftstore.types import Reason
 
 POLL_S = 0.2

@@ -20,7 +20,7 @@ from click.testing import CliRunner
 
 from raftstore import ClusterConfig, Node
 from raftstore.cli.main import main
-from raftstore.doctor import Check, Report, Verdict, clock, disk, examine, ports
+from raftstore.doctor import Check, Report, Verdict, clock, disk, examine, tcp_ports
 from raftstore.store.storage.identity import Identity, write_identity
 from raftstore.store.transport.certs import LEAF_LIFE, Issued, issue_node
 from raftstore.system.disk import OsDisk

@@ -11,7 +11,7 @@ from raftstore.testing.network import INSIDE, PORT, SHARED
 from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients.keys import new_key, public_key
 from raftstore.wireguard.gateway import PINGS
-from raftstore.wireguard.kernel.answers import UNANSWERED_LOOKS
+from raftstore.wireguard.kernel.return_path import UNANSWERED_LOOKS
 from tests.wireguard.rig import sh
 
 pytestmark = pytest.mark.slow

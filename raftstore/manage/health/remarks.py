@@ -20,7 +20,7 @@ from raftstore.manage.views import (
 )
 from raftstore.status import Status
 from raftstore.system.durations import format_duration
-from raftstore.system.plurals import counted
+from raftstore.system.wording import counted
 
 ORDINARY = {"SNAPSHOT_INSTALLED", "AUDIT_GAP"}  # Every node that starts with an empty directory reports these events.
 CROWD = 0.7  # `raftstore status` warns when living sessions take more than this part of sessions.sessions_max

@@ -26,7 +26,7 @@ from raftstore.manage.views import (
 )
 from raftstore.manage.wording import sessions_wait
 from raftstore.status import Status
-from raftstore.system.plurals import counted
+from raftstore.system.wording import counted
 
 
 class Condition(IntEnum):

@@ -12,7 +12,7 @@ from raftstore.manage.progress import Progress
 from raftstore.manage.views import Unanswered, lease_of
 from raftstore.members import ClusterMap, Member
 from raftstore.status import Status
-from raftstore.system.plurals import counted
+from raftstore.system.wording import counted
 
 
 async def take_out(cluster: Cluster, client: Client, node_id: str, *, lost: bool, progress: Progress) -> ClusterMap:

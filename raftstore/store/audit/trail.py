@@ -29,7 +29,7 @@ from raftstore.store.audit.lines import RENDER_SLICE_EVENTS, Line, Stretch, batc
 from raftstore.store.audit.read import OS_DISK, read_events
 from raftstore.store.ownership.events import GENESIS_HEAD, Event
 from raftstore.system.disk import Disk
-from raftstore.system.plurals import counted
+from raftstore.system.wording import counted
 
 GROUP_EVENTS_MAX = 8192  # how many events the writer turns into lines at a time, and keeps until they are on disk
 GROUP_EVENTS = 2048  # When so many are queued, the writer begins without waiting for `write_soon`.

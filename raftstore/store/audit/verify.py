@@ -36,7 +36,7 @@ from raftstore.store.audit.lines import (
 )
 from raftstore.store.audit.read import OS_DISK, DamagedFileError, Source, Trail, lines_of, open_lines, read_layout
 from raftstore.store.ownership.events import Event, chain_next, pack_events
-from raftstore.system.plurals import counted
+from raftstore.system.wording import counted
 
 PROBLEMS_MAX = 200  # Further problems are not listed, because they would tell nothing new.
 DAMAGE_MAX = 1_000_000  # problems in one file. A small archive can unpack to billions of lines.

@@ -35,7 +35,7 @@ from raftstore.members.revoked_names import beyond, why_not_listed
 from raftstore.store.converted import as_converted
 from raftstore.store.core.answer_times import why_too_short
 from raftstore.store.raft.seams import LEADER
-from raftstore.system.plurals import counted
+from raftstore.system.wording import counted
 
 if TYPE_CHECKING:
     from raftstore.store.core.core import Core

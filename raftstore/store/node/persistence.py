@@ -39,7 +39,7 @@ from raftstore.store.storage.store import Store
 from raftstore.store.storage.values import Entry, HardState, Limits, SnapshotInfo, StoredState
 from raftstore.store.storage.worker import CLOSE_MAX_S, Worker
 from raftstore.system.descriptors import ADVICE, RESERVE
-from raftstore.system.plurals import counted
+from raftstore.system.wording import counted
 
 if TYPE_CHECKING:
     from raftstore.store.node.runtime import Runtime

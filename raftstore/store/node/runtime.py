@@ -57,7 +57,7 @@ from raftstore.store.storage.worker import CLOSE_MAX_S
 from raftstore.store.transport.links import PeerLinks
 from raftstore.store.transport.tls import is_authority_of_format_1
 from raftstore.system.clock import Clock
-from raftstore.system.plurals import counted
+from raftstore.system.wording import counted
 from raftstore.types import Reason
 
 # Any other loss is a move, an end or a stop that somebody wants, or a failure of the node, which has its own line.

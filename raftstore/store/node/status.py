@@ -18,7 +18,7 @@ from raftstore.store.ownership import ATTACHED, SessionRecord, to_session
 from raftstore.store.ownership.records import is_lost, may_act_ms
 from raftstore.store.raft.seams import CANDIDATE, LEADER
 from raftstore.store.transport.revocations import Revocations, told_names
-from raftstore.system.plurals import counted
+from raftstore.system.wording import counted
 from raftstore.types import OpId, Reason, Session
 
 if TYPE_CHECKING:

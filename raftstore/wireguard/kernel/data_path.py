@@ -23,14 +23,14 @@ from raftstore.system.programs import CommandError, NotReadyYet, run
 from raftstore.wireguard.clients.keys import read_key
 from raftstore.wireguard.kernel import inspection
 from raftstore.wireguard.kernel import state as kernel
-from raftstore.wireguard.kernel.answers import AnswerWatch
 from raftstore.wireguard.kernel.client_addresses import ClientAddresses
 from raftstore.wireguard.kernel.client_networks import ClientNetworks, Surroundings
+from raftstore.wireguard.kernel.client_setup import EntryReader
 from raftstore.wireguard.kernel.device import Device, Peer, host_network, tunnel_mtu
-from raftstore.wireguard.kernel.entries import EntryReader
 from raftstore.wireguard.kernel.findings import Finding
 from raftstore.wireguard.kernel.forwarding import restore_forwarding
 from raftstore.wireguard.kernel.masquerade import check_masquerade, restore_masquerade
+from raftstore.wireguard.kernel.return_path import AnswerWatch
 from raftstore.wireguard.kernel.source_routes import source_routes_of
 from raftstore.wireguard.kernel.state import Address
 from raftstore.wireguard.kernel.tunnel_addresses import restore_tunnel_addresses

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from raftstore.wireguard.clients.keys import public_key
 from raftstore.wireguard.server_files import values
 from raftstore.wireguard.server_files.model import LineError, Network, Server, ServerPeer
-from raftstore.wireguard.server_files.names import read_comments
+from raftstore.wireguard.server_files.peer_names import read_comments
 from raftstore.wireguard.server_files.sections import Section
 from raftstore.wireguard.server_files.values import Setting
 

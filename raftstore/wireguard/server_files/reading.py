@@ -12,8 +12,8 @@ from raftstore.system.text_files import read_named, with_plain_spaces
 from raftstore.wireguard.clients.keys import KeyKind, read_key
 from raftstore.wireguard.server_files.hiding import holds_key
 from raftstore.wireguard.server_files.model import LineError, Server, too_many
-from raftstore.wireguard.server_files.names import give_names
 from raftstore.wireguard.server_files.networkd import is_netdev, read_netdev
+from raftstore.wireguard.server_files.peer_names import give_names
 from raftstore.wireguard.server_files.wg_easy import read_wg_easy
 from raftstore.wireguard.server_files.wg_quick import read_wg_quick
 

@@ -11,7 +11,7 @@ from raftstore.system.text_files import character_name
 from raftstore.wireguard.server_files import values
 from raftstore.wireguard.server_files.hiding import shown
 from raftstore.wireguard.server_files.model import SERVER_SECTIONS_MAX, LineError, Server, ServerPeer, too_many
-from raftstore.wireguard.server_files.names import as_label
+from raftstore.wireguard.server_files.peer_names import as_label
 from raftstore.wireguard.server_files.peers import Draft, resolve
 from raftstore.wireguard.server_files.values import Setting
 

@@ -7,7 +7,7 @@ from ipaddress import ip_address, ip_network
 
 from raftstore.config import Address, WireguardTable
 from raftstore.wireguard.server_files.model import ServerPeer
-from raftstore.wireguard.server_files.names import own_comment
+from raftstore.wireguard.server_files.peer_names import own_comment
 from raftstore.wireguard.server_files.sections import DISABLED_MARK
 
 _NAT_TABLE = "inet nat-%i"  # wg-quick puts the name of the device for %i.

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 
 from raftstore.config import Address, ClusterConfig, NodeConfig
-from raftstore.doctor.deadline import run_within
+from raftstore.doctor.jobs import run_within
 from raftstore.doctor.report import Check, Verdict
 from raftstore.store.transport import own_address
 from raftstore.store.transport.sockets import Resolved, in_words, look_up
