@@ -25,9 +25,8 @@ from raftstore.compat.notices import print_once
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.errors import ConfigError, TransportError
 from raftstore.manage.bundles.writing import bundle_path, stale_bundles
-from raftstore.manage.certificates.hosts import missing_hosts
-from raftstore.manage.cluster_map import read_cluster_map
-from raftstore.manage.settings import change_settings, settings_of
+from raftstore.manage.certificates.issuing import missing_hosts
+from raftstore.manage.cluster_map import change_settings, read_cluster_map, settings_of
 from raftstore.members.revoked_names import beyond, time_text
 from raftstore.store.transport.revocations import read_revocations, revoked_path, told_names
 from raftstore.store.transport.tls import TlsFiles, check_files

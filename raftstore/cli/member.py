@@ -14,8 +14,8 @@ from raftstore.config import Address
 from raftstore.config.pasted_addresses import read_address, read_public_address
 from raftstore.manage.cluster_map import member_in
 from raftstore.manage.members import membership
-from raftstore.manage.wording import sessions_wait
 from raftstore.members import ROLES, VOTER, ClusterMap, Member, map_as_dict
+from raftstore.system.wording import sessions_wait
 
 
 def _address(text: str, read: Callable[[str], Address] = read_address) -> str:

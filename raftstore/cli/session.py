@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import re
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any, TypeVar
 
 import click
 from rich.table import Table
@@ -22,10 +23,11 @@ from raftstore.cli.output import (
     table_of,
     table_of_one,
 )
-from raftstore.cli.owner import ask_owner
 from raftstore.cli.target import STDIN, Option, Target, api_command
-from raftstore.client import Placed
+from raftstore.client import Client, Forbidden, Placed
+from raftstore.config import NodeConfig
 from raftstore.errors import InvalidArgument, RaftstoreError, Rejected
+from raftstore.manage.views import NOT_IN_FILE, Unanswered
 from raftstore.ops import NUMBER_MAX, SESSION_VALUE_BYTES_MAX, is_id
 from raftstore.status import Explanation, SessionJson
 from raftstore.system.durations import format_exact_duration
@@ -33,8 +35,7 @@ from raftstore.system.text_files import expanded
 from raftstore.system.time_options import Duration
 from raftstore.types import POLICIES, Binding, Reason, SessionState
 
-if TYPE_CHECKING:
-    from raftstore.client import Client
+T = TypeVar("T")
 
 
 @click.group()
@@ -144,7 +145,7 @@ def _operation(*options: Option, at_owner: bool = False) -> Callable[[Callable[[
 
             with _ttl_bounds_in_units(arguments.get("ttl_ms")):
                 if at_owner and (target.config.is_sticky or not arguments.get("operator")):
-                    _show(target, *ask_owner(target, arguments["session_id"], change, avoid=arguments.get("to")))
+                    _show(target, *_ask_owner(target, arguments["session_id"], change, avoid=arguments.get("to")))
                 else:
                     _show(target, *target.ask(change))
 
@@ -213,7 +214,7 @@ def get(target: Target, session_id: str, local: bool) -> None:
         return found, (await client.status())["cluster_time_ms"]
 
     needs_owner = target.config.is_sticky and not local  # No other sticky node knows the session.
-    _show(target, *(ask_owner(target, session_id, look) if needs_owner else target.ask(look)))
+    _show(target, *(_ask_owner(target, session_id, look) if needs_owner else target.ask(look)))
 
 
 @_operation(
@@ -339,7 +340,7 @@ def explain(target: Target, session_id: str) -> None:
             found = await client.explain(session_id)
         return found
 
-    found = ask_owner(target, session_id, look) if target.config.is_sticky else target.ask(look)
+    found = _ask_owner(target, session_id, look) if target.config.is_sticky else target.ask(look)
     if found["session"] is None:  # The cluster has forgotten it between the two questions.
         raise Rejected(Reason.SESSION_NOT_FOUND, session_id=session_id)
     owner = found["session"]["owner"]
@@ -378,3 +379,42 @@ def _explanation(found: Explanation, state: SessionJson) -> Table:
             ("asked", f"{found.get('node')}, whose replica is at log index {found.get('replica_index')}"),
         ]
     )
+
+
+def _ask_owner(
+    target: Target, session_id: str, work: Callable[[Client], Awaitable[T]], *, avoid: str | None = None
+) -> T:
+    """Return what `work` does with a client of the session's owner, or of the node that --node names.
+
+    The owner is looked up first, because a refusal by another node would stay in the audit trail. The answer may be
+    old, which does no harm: the cluster checks owner and version when it applies an operation.
+
+    If the owner cannot be asked, any other node gets the request, so that the command ends with the cluster's refusal.
+    The same holds if the owner is the node `avoid`, to which a session should move.
+    """
+    if target.node_id is not None:
+        return target.ask(work)
+
+    async def run() -> T:
+        async with target.connect() as client:
+            found = await client.explain(session_id)
+            owner = found.get("owner")
+            if owner not in (None, found.get("node"), avoid):
+                with suppress(Forbidden):  # A gateway's certificate is good at one node only. Nothing has happened.
+                    if node := await _if_it_answers(target, str(owner)):
+                        async with target.client(node) as at_owner:
+                            return await work(at_owner)
+            return await work(client)
+
+    return asyncio.run(run())
+
+
+async def _if_it_answers(target: Target, owner: str) -> NodeConfig | None:
+    """Return the owner's table in cluster.conf. If it cannot be asked from here, say why and return None."""
+    node = target.config.node(owner) if owner in target.config.node_ids else None
+    status = Unanswered(NOT_IN_FILE) if node is None else await target.status_of(node)
+    if not isinstance(status, Unanswered):
+        return node
+    advice = "" if target.config.is_sticky else f" If it is gone, type: raftstore failover --from {owner}"
+    print_progress(f"The owner {owner} does not answer ({status.reason}).{advice}")
+    return None

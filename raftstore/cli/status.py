@@ -16,8 +16,7 @@ from rich.text import Text
 from raftstore.cli.output import console, show, table_of
 from raftstore.cli.target import Target, api_command
 from raftstore.compat.options import interval_option, rounds_option
-from raftstore.manage.health.check import Health, check_health
-from raftstore.manage.health.verdict import Condition
+from raftstore.manage.health import Condition, Health, check_health
 from raftstore.manage.views import NO_MEMBER, NOT_IN_FILE, SERVES, Row, Unanswered, View
 from raftstore.system.durations import format_duration
 

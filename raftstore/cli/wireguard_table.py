@@ -8,11 +8,10 @@ from collections.abc import Callable, Mapping, Sequence
 from rich.cells import cell_len
 from rich.table import Table
 
-from raftstore.cli.long_table import GAP, Cells, Widths, long_table, narrowed
-from raftstore.cli.output import PIPED_WIDTH, shown
+from raftstore.cli.output import GAP, PIPED_WIDTH, Cells, Widths, long_table, narrowed, shown
 from raftstore.manage.wireguard.listing import WireguardClient
-from raftstore.manage.wording import byte_size
 from raftstore.system.durations import format_duration
+from raftstore.system.wording import byte_size
 from raftstore.wireguard.clients.entry import printable
 
 FOLDED_WIDTH = 16  # Rather than lose a column, a terminal folds a longer name or label.

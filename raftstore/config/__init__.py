@@ -4,6 +4,8 @@
 file that cannot work is refused with one line that names the file, the line, the key, the problem and what to do. The
 check reads that file and no other. It opens no socket, no certificate and no data directory, so anybody can run it.
 
+Begin at `tables.py`, which has the keys, and at `reading.py`, which checks them.
+
 `placement.py` computes from the nodes and weights of that file where a session belongs.
 """
 

@@ -5,6 +5,7 @@
         print(check.verdict, check.name, check.detail, check.remedy)
 
 An examination changes nothing. It writes no file, takes no lock, makes no device and listens on no port.
+Begin at `examination.py`, which chooses the checks. Most other files hold the checks of one subject.
 """
 
 from raftstore.doctor.examination import examine

@@ -1,8 +1,9 @@
-"""Decides which checks a machine needs, and runs them side by side within a time limit."""
+"""Finds out which nodes belong on this machine and which checks they need, and makes these within a time limit."""
 
 from __future__ import annotations
 
 import os
+import socket
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
@@ -15,13 +16,12 @@ from raftstore.doctor.clock import check_clock
 from raftstore.doctor.disk import check_disk
 from raftstore.doctor.gateway import hook_jobs, wireguard_jobs
 from raftstore.doctor.host_names import ResolvedNames, check_names, listens_at, reached_at
-from raftstore.doctor.jobs import run_within
-from raftstore.doctor.own_nodes import find_own_nodes
-from raftstore.doctor.report import AS_ROOT, Check, Job, Report, Verdict
+from raftstore.doctor.jobs import Job, run_within
+from raftstore.doctor.report import AS_ROOT, Check, Report, Verdict
 from raftstore.doctor.tcp_ports import Port, check_port, probing_context
 from raftstore.errors import RaftstoreError
 from raftstore.members import WITNESS
-from raftstore.store.transport.own_address import resolves_to_loopback
+from raftstore.store.transport.own_address import is_wildcard, resolves_to_loopback
 
 TIMEOUT_S = 10.0
 NAMES_SHARE = 0.3  # The name server gets this part of the time at most, because all other checks wait for it.
@@ -47,7 +47,7 @@ def examine(
     names = ResolvedNames(config, timeout_s * NAMES_SHARE)
     checks: list[Check] = []
     if not own:
-        own, how_found = find_own_nodes(config, names)
+        own, how_found = _find_own_nodes(config, names)
         checks.append(how_found)
     left_s = max(0.0, end_s - time.monotonic())
     ports = _ports(config, own, names, needs_others=needs_others)
@@ -62,6 +62,33 @@ def examine(
     for job, future in zip(jobs, run_within(left_s, [job.run for job in jobs]), strict=True):
         checks += _outcome(job, future, timeout_s)
     return Report(tuple(node.id for node in own), tuple(checks))
+
+
+def _find_own_nodes(config: ClusterConfig, names: ResolvedNames) -> tuple[tuple[NodeConfig, ...], Check]:
+    """Return the nodes of this machine, and a check that says how they were found. A test cluster has all on one.
+
+    The address is the best sign. It may be missing, which is what somebody wants to find out, so weaker signs follow.
+    """
+    if found := tuple(node for node in config.nodes if names.local(node.peer) or _has_bind(node, names)):
+        return found, _found(found, "its addresses")
+    machine = socket.gethostname().lower().partition(".")[0]
+    by_name = tuple(node for node in config.nodes if machine in (node.id, node.peer.host.partition(".")[0]))
+    if by_name:
+        return by_name, _found(by_name, "its host name")
+    by_key = tuple(node for node in config.nodes if os.path.exists(node.key))
+    if len(by_key) == 1:
+        return by_key, _found(by_key, "the only key that is here")
+    detail = f"no node of {config.source} has an address or the name of this machine, so little else is checked"
+    return (), Check("node", Verdict.PROBLEM, detail, "Say with --node which node belongs here.")
+
+
+def _has_bind(node: NodeConfig, names: ResolvedNames) -> bool:
+    """Every machine has the wildcard and loopback addresses, so these tell nothing."""
+    return not is_wildcard(node.bind) and not node.bind.is_loopback() and bool(names.local(node.bind))
+
+
+def _found(nodes: tuple[NodeConfig, ...], sign: str) -> Check:
+    return Check("node", Verdict.OK, f"this machine is {' and '.join(node.id for node in nodes)}, by {sign}")
 
 
 def _gateway_jobs(

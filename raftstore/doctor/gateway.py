@@ -5,19 +5,22 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing
 from functools import partial
+from http.client import HTTPConnection, HTTPException
 
 from raftstore.config import WireguardTable
 from raftstore.config.tables import BALANCED
 from raftstore.doctor import kernel
-from raftstore.doctor.health_port import check_health_port
-from raftstore.doctor.report import AS_ROOT, Check, Job, Verdict
+from raftstore.doctor.jobs import Job
+from raftstore.doctor.report import AS_ROOT, Check, Verdict
 from raftstore.errors import ConfigError
 from raftstore.gate import find_obstacle
+from raftstore.store.admin.health_port import BODIES
 from raftstore.system.programs import which
 from raftstore.wireguard.clients.keys import read_key
 from raftstore.wireguard.kernel import inspection
-from raftstore.wireguard.kernel.inspection import Finding, Severity
+from raftstore.wireguard.kernel.inspection import Finding, Severity, is_port_in_use
 
 VERDICTS = {
     Severity.REFUSES: Verdict.PROBLEM,
@@ -26,6 +29,9 @@ VERDICTS = {
     Severity.WARNS: Verdict.WARNING,
     Severity.NOTE: Verdict.WARNING,
 }
+
+ANSWER_TIMEOUT_S = 2.0
+_BODY_BYTES_MAX = 64
 
 
 def wireguard_jobs(settings: WireguardTable, node_id: str, *, has_gate: bool) -> Iterator[Job]:
@@ -66,6 +72,27 @@ def hook_jobs(devices: Sequence[str]) -> Iterator[Job]:
     yield Job("eBPF", kernel.check_ebpf)
     for device in dict.fromkeys(devices):
         yield Job("devices", partial(_check_gated_device, device))
+
+
+def check_health_port(port: int) -> Iterator[Check]:
+    """Check the port on this machine. It is never bound, because the gateway might start at that moment."""
+    if not is_port_in_use("tcp", port):
+        yield Check("port", Verdict.OK, f"the health port {port} is free")
+    elif _is_gateway(port):
+        yield Check("port", Verdict.OK, f"the health port {port} answers")
+    else:
+        remedy = "Stop what uses the port (`ss -ltnp` names it), or change wireguard.health_port on all gateways."
+        yield Check("port", Verdict.PROBLEM, f"another program uses the health port {port}", remedy)
+
+
+def _is_gateway(port: int) -> bool:
+    try:
+        with closing(HTTPConnection("127.0.0.1", port, timeout=ANSWER_TIMEOUT_S)) as connection:
+            connection.request("GET", "/readyz")
+            with connection.getresponse() as answer:
+                return (answer.status, answer.read(_BODY_BYTES_MAX).decode(errors="replace")) in BODIES.items()
+    except (OSError, HTTPException):
+        return False
 
 
 def _check_firewall(settings: WireguardTable) -> list[Check]:

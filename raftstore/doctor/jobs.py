@@ -3,11 +3,26 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, wait
+from dataclasses import dataclass
 from typing import TypeVar
 
+from raftstore.doctor.report import Check
+
 T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """Checks that are made together. If they fail or hang, one check with this name says so."""
+
+    name: str
+    look: Callable[[], Iterable[Check]]
+
+    def run(self) -> list[Check]:
+        """Make the checks. This may block."""
+        return list(self.look())
 
 
 def run_within(seconds: float, jobs: Sequence[Callable[[], T]]) -> list[Future[T]]:

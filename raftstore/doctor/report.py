@@ -1,8 +1,7 @@
-"""What an examination consists of, and what it returns."""
+"""What an examination returns."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass
 from enum import StrEnum
 from typing import Any
@@ -27,18 +26,6 @@ class Check:
     verdict: Verdict
     detail: str
     remedy: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class Job:
-    """Checks that are made together. If they fail or hang, one check with this name says so."""
-
-    name: str
-    look: Callable[[], Iterable[Check]]
-
-    def run(self) -> list[Check]:
-        """Make the checks. This may block."""
-        return list(self.look())
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,7 +4,7 @@
     uninstall(progress=print)
 
 Both first look at everything and plan their steps, so a refusal changes nothing. Each step leaves a state from which
-the same call goes on.
+the same call goes on. Begin at `installing.py`.
 """
 
 from raftstore.install.installing import Installed, install

@@ -12,12 +12,12 @@ from pathlib import Path
 from raftstore.config import ClusterConfig
 from raftstore.doctor import Report, Verdict
 from raftstore.errors import ConfigError, RaftstoreError
-from raftstore.install import files, occupant, places, unit
+from raftstore.install import files, occupant, places
 from raftstore.install.files import WantedFile, content_of, steps_for
 from raftstore.install.machine import InstallError, Machine, no_node_running
 from raftstore.install.record import InstallRecord, checksum, read_record, record_path
 from raftstore.install.staging import config_in, examine_staged, staged
-from raftstore.install.systemd import Service
+from raftstore.install.systemd import Service, is_replaceable, is_written_by_install, unit_text
 from raftstore.manage.bundles.file_format import CONFIG, REVOKED, SERVER_KEY, Bundle
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.progress import Progress, silent
@@ -26,7 +26,7 @@ from raftstore.members import WITNESS
 from raftstore.service.options import RunOptions
 from raftstore.status import Status
 from raftstore.system.steps import PlannedStep, take_steps
-from raftstore.wireguard.kernel.sysctls import present_sysctls
+from raftstore.wireguard.kernel.removal import present_sysctls
 
 _OF_THE_BUNDLE = ("certificate", "key")  # the checks whose problems would also harm a node that runs
 
@@ -186,14 +186,14 @@ class _Plan:
 
     def _unit_file(self, writable: list[Path]) -> WantedFile:
         path = self._machine.unit_path
-        wanted = WantedFile(path, unit.unit_text(self._machine, self._options, writable))
+        wanted = WantedFile(path, unit_text(self._machine, self._options, writable))
         own = path.with_name(f"{self._service.name}.service")  # systemd prefers it to the template.
         if os.path.lexists(own):
             raise _foreign_unit(own)
         present = content_of(path)
-        if present is None or unit.is_replaceable(present):
+        if present is None or is_replaceable(present):
             return wanted
-        if not unit.is_written_by_install(present) or self._has_new_options:
+        if not is_written_by_install(present) or self._has_new_options:
             raise _foreign_unit(path)
         self.notes.append(f"{path} was edited on this machine, so it stays.")
         return WantedFile(path, present)

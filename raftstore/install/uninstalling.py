@@ -9,13 +9,12 @@ from dataclasses import dataclass, replace
 
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.config.file import ConfigFile
-from raftstore.install import unit
 from raftstore.install.files import WantedFile, content_of
 from raftstore.install.gate_remains import GateRemains
 from raftstore.install.machine import InstallError, Machine, no_node_running
 from raftstore.install.places import directories_outside
 from raftstore.install.record import InstallRecord, read_record, record_path
-from raftstore.install.systemd import Service
+from raftstore.install.systemd import Service, is_replaceable
 from raftstore.manage.bundles.file_format import SERVER_KEY
 from raftstore.manage.progress import Progress, silent
 from raftstore.members import VOTER, WITNESS
@@ -76,7 +75,7 @@ def _service_steps(machine: Machine, service: Service) -> Iterator[PlannedStep]:
     """The service is disabled first, so that it stays down if the machine boots in the middle."""
     state = service.state()
     text = content_of(machine.unit_path)
-    is_ours = text is not None and unit.is_replaceable(text)
+    is_ours = text is not None and is_replaceable(text)
     if state.is_enabled:
         yield PlannedStep(f"disable {service.name}", service.disable)
     if not state.is_down or state.active == "failed":
@@ -130,7 +129,7 @@ def _notes(machine: Machine, config: ClusterConfig, node: NodeConfig) -> Iterato
     also = "".join(f", {path}" for path in others)
     yield f"The data stays in {node.data_dir}{also}. cluster.conf and the private keys stay in {machine.directory}."
     text = content_of(machine.unit_path)
-    if text is not None and not unit.is_replaceable(text):
+    if text is not None and not is_replaceable(text):
         yield f"{machine.unit_path} stays, because it was edited on this machine."
     for directory in sorted(machine.unit_path.parent.glob("raftstore@*.service.d")):
         yield f"Your own settings stay in {directory}."

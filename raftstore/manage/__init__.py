@@ -8,6 +8,8 @@ import ast
 from importlib import import_module
 from pathlib import Path
 
+# Begin at `cluster.py`, through which the procedures reach the nodes.
+#
 # `__init__.pyi` lists the public names, and where each one is defined. Each command imports this package, and needs
 # only a few of its modules. So a name is imported at its first use.
 _HOMES = {

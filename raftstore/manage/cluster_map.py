@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import os
+from collections.abc import Callable, Mapping
+from typing import Any, cast
 
 from raftstore.client import Client
-from raftstore.errors import Unavailable
+from raftstore.config import ClusterConfig
+from raftstore.errors import TransportError, Unavailable
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, reporting, silent
-from raftstore.members import ClusterMap, Member
+from raftstore.members import LATER_SETTINGS, ClusterMap, Member, addressed, known_at, plain_settings, settings_in_force
+from raftstore.members.public_addresses import PUBLIC_ADDRESSES_LEVEL
 from raftstore.types import Reason
 
 SEAT_RETRIES_MAX = 16  # how often a change is tried again because the leader has given or taken a vote
 
 Edit = Callable[[ClusterMap], ClusterMap | None]  # returns the map that is wanted, or None if nothing is left to do
+
+EVENTS_SEARCHED_MAX = 16_384  # the newest audit events in which a command looks for a node that is no member
 
 
 async def read_cluster_map(cluster: Cluster, *, progress: Progress = silent) -> ClusterMap:
@@ -29,6 +35,39 @@ async def read_cluster_map(cluster: Cluster, *, progress: Progress = silent) -> 
         except Unavailable as refusal:
             progress(f"This may be out of date, because {refusal.detail or refusal}.")
             return await local_map(client)
+
+
+def settings_of(cluster_map: ClusterMap) -> dict[str, int | str]:
+    """Return all that `change_settings` can change, by its key: the shared settings, and the protocol "level"."""
+    return {"level": cluster_map.level, **settings_in_force(cluster_map)}
+
+
+async def change_settings(
+    cluster: Cluster, changes: Mapping[str, int | str], *, progress: Progress = silent
+) -> ClusterMap:
+    """Change shared settings while the cluster serves, and return the cluster map.
+
+    The keys are those of cluster.conf, such as "timing.lease_ttl_ms". All change at the same moment, because some must
+    fit together. If they do not, nothing changes. After "level" is raised, no node can go back to the release before.
+    A setting that comes with the new level has the value of cluster.conf from that moment on, unless `changes` has one.
+    So have the public addresses of the nodes.
+    """
+
+    def edit(now: ClusterMap) -> ClusterMap | None:
+        values = dict(changes)
+        level = cast(int, values.pop("level", now.level))  # It is checked with the rest of the map.
+        if type(level) is int:
+            in_file = known_at(level, cluster.config.settings())
+            new = (in_file.keys() & LATER_SETTINGS.keys()) - settings_in_force(now).keys()
+            values = {name: in_file[name] for name in new} | values
+        wanted = now._replace(level=level).with_settings(values)
+        if type(level) is int and now.level < PUBLIC_ADDRESSES_LEVEL <= level:
+            wanted = addressed(wanted, cluster.config.public_addresses_for(wanted))
+        cluster.config.check_settings(plain_settings(now) | values)
+        return None if changes.items() <= settings_of(now).items() else wanted
+
+    async with cluster.connect() as client:
+        return await change_map(client, edit, progress)
 
 
 async def present_map(client: Client, progress: Progress) -> ClusterMap:
@@ -85,3 +124,38 @@ def member_in(now: ClusterMap, node_id: str) -> Member:
     if found is None:
         raise RefusedError(f"{node_id} does not belong to the cluster. Its members are {', '.join(now.node_ids)}.")
     return found
+
+
+async def was_removed(cluster: Cluster, client: Client, now: ClusterMap, node_id: str) -> bool:
+    """Return whether the node is no member in the map `now`, and there is a sign that it was one.
+
+    The map keeps no former members. So this looks at the files here, and then at the newest events of the audit trail.
+    With it, a repeated command succeeds and a typo does not.
+    """
+    if now.member(node_id) is not None:
+        return False
+    if node_id in cluster.config.node_ids or _has_certificate(cluster.config, node_id):
+        return True
+    after = max(0, (await client.status())["event_seq"] - EVENTS_SEARCHED_MAX)
+    return any([_is_removal(event, node_id) async for event in client.events(after, follow=False)])
+
+
+def _has_certificate(config: ClusterConfig, node_id: str) -> bool:
+    """Whether the certificate of such a node is here. It stays when the node is removed."""
+    cert = config.tls_dir / f"{node_id}.pem"
+    if not os.path.exists(cert):
+        return False
+    from raftstore.store.transport.tls import TlsFiles, check_files  # This needs a large library.
+
+    try:
+        check_files(TlsFiles(config.ca_path, cert, cert.with_suffix(".key")), config.cluster, node_id)
+    except TransportError:
+        return False
+    return True
+
+
+def _is_removal(event: Mapping[str, Any], node_id: str) -> bool:
+    if event["event"] != "MapChanged":
+        return False
+    changes = event["detail"].partition(": ")[2]  # as `members.difference` writes them
+    return f"{node_id} is removed" in changes.split(", ")

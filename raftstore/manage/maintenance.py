@@ -8,14 +8,12 @@ import time
 from raftstore.client import Client
 from raftstore.errors import InvalidArgument, Rejected
 from raftstore.manage.cluster import Cluster
-from raftstore.manage.cluster_map import present_map
+from raftstore.manage.cluster_map import present_map, was_removed
 from raftstore.manage.errors import RefusedError
-from raftstore.manage.members.former_members import was_removed
 from raftstore.manage.progress import Progress, reporting, silent
 from raftstore.manage.views import best_of, lease_of
-from raftstore.manage.wording import sessions_wait
 from raftstore.status import DrainAnswer, FailoverAnswer, TransferAnswer
-from raftstore.system.wording import counted
+from raftstore.system.wording import counted, sessions_wait
 from raftstore.types import Reason
 
 POLL_S = 0.2

@@ -1,4 +1,4 @@
-"""Runs one node and its HTTP API, until a signal or a failure ends the process."""
+"""Runs one node and its HTTP API until a signal or a failure ends the process, and tells systemd how it is."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import logging
 import os
 import resource
 import signal
+import socket
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 
@@ -17,7 +18,6 @@ from raftstore.gateway import Gateway
 from raftstore.hook import Hook, HookError, HookMissingError
 from raftstore.service.boot import Boot
 from raftstore.service.resumer import Resumer
-from raftstore.service.systemd import feed_watchdog, notify
 from raftstore.store.admin.health_port import HealthPort
 from raftstore.store.admin.server import DESCRIPTORS_MAX, AdminServer
 from raftstore.store.node.node import Node
@@ -61,8 +61,8 @@ async def serve(
     _stop_on_signals(stop)
     calm_collector()
     raise_descriptor_limit()
-    boot = Boot(node_id, stop, lambda status: notify(f"STATUS={status}"))
-    watchdog = asyncio.create_task(feed_watchdog())
+    boot = Boot(node_id, stop, lambda status: _notify(f"STATUS={status}"))
+    watchdog = asyncio.create_task(_feed_watchdog())
     health_port = HealthPort(config, node_id)
     try:
         await health_port.open()  # first, so that a port that is in use stops the start before anything is changed
@@ -128,7 +128,7 @@ async def _serve_until(
             failed.cancel()
             # Asked before the stop, in which a gateway may give up only because its node has failed.
             has_given_up = not isinstance(serving, Node) and serving.has_given_up
-            notify("STOPPING=1")
+            _notify("STOPPING=1")
             # The node stops before `beside` and the API do. The data path has to hear that it may no longer act, and
             # operators can watch a drain.
             await serving.stop(drain=drain and why is None)
@@ -175,4 +175,27 @@ async def _notify_when_ready(node: Node) -> None:
             log.info("%s is not ready yet: %s", node.node_id, status["not_ready"])
         await asyncio.sleep(READY_POLL_S)
     log.info("%s is ready", node.node_id)
-    notify("READY=1")
+    _notify("READY=1")
+
+
+async def _feed_watchdog() -> None:
+    """Tell the service manager again and again that the event loop turns, if it wants to know."""
+    every_s = int(os.environ.get("WATCHDOG_USEC", "0")) / 2_000_000
+    while every_s:
+        _notify("WATCHDOG=1")
+        await asyncio.sleep(every_s)
+
+
+def _notify(state: str) -> None:
+    """Tell the service manager about a change of state (sd_notify), if there is a service manager."""
+    address = os.environ.get("NOTIFY_SOCKET")
+    if not address:
+        return
+    if address.startswith("@"):
+        address = "\0" + address[1:]
+    try:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+            manager.connect(address)
+            manager.send(state.encode())
+    except OSError as problem:
+        log.warning("the service manager could not be told %s at NOTIFY_SOCKET=%s: %s", state, address, problem)

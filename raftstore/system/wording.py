@@ -1,4 +1,4 @@
-"""Numbers with their nouns, in good grammar."""
+"""Numbers in the words of messages for people, with their nouns or units."""
 
 from __future__ import annotations
 
@@ -6,3 +6,18 @@ from __future__ import annotations
 def counted(count: int, singular: str, plural: str | None = None) -> str:
     """Return such as "1 session" or "2 sessions". Give `plural` if adding an s is not enough, as with a verb."""
     return f"{count} {singular if count == 1 else plural or singular + 's'}"
+
+
+def sessions_wait(count: int) -> str:
+    """Say in good grammar that so many sessions wait."""
+    return "1 session waits" if count == 1 else f"{count} sessions wait"
+
+
+def byte_size(count: int | None) -> str:
+    """A number of bytes in a unit that is easy to read."""
+    if count is None:
+        return "-"
+    for unit, size in (("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):
+        if count >= size:
+            return f"{count / size:.{1 if count < 100 * size else 0}f} {unit}"
+    return f"{count} B"

@@ -15,9 +15,10 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
+from ipaddress import ip_address
 from typing import Any, TypeVar
 
-from raftstore.config import WireguardTable
+from raftstore.config import Address, WireguardTable
 from raftstore.errors import Unavailable
 from raftstore.gate import Gate
 from raftstore.gateway import NOWHERE, Gateway
@@ -28,14 +29,14 @@ from raftstore.store.gateway_api import Node
 from raftstore.system.programs import CommandError, run
 from raftstore.types import Session
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
-from raftstore.wireguard.cluster_hosts import ClusterHosts
 from raftstore.wireguard.dialler import Dialler
 from raftstore.wireguard.kernel import inspection
-from raftstore.wireguard.kernel.batches import Batches
-from raftstore.wireguard.kernel.device import AGAIN_AFTER_S, AT_ONCE, Peer, usable_endpoint
+from raftstore.wireguard.kernel import state as kernel
+from raftstore.wireguard.kernel.device import AGAIN_AFTER_S, AT_ONCE, Batches, Peer, usable_endpoint
 from raftstore.wireguard.kernel.findings import Finding, Severity
 from raftstore.wireguard.kernel.state import has_link
 from raftstore.wireguard.modes.sides import side_of
+from raftstore.wireguard.resolver import BackgroundResolver
 
 RESTORE_EVERY_S = 5
 INSPECT_EVERY_S = 5
@@ -327,3 +328,27 @@ class WireguardGateway(Gateway):
                 await asyncio.sleep(next_s - time.monotonic())
             else:
                 return
+
+
+class ClusterHosts:
+    """The hosts that a gateway must go on to reach without the tunnel, whatever lies behind its clients.
+
+    These are the nodes, and the addresses that the table [wireguard] names.
+    """
+
+    def __init__(self, node: Node, settings: WireguardTable) -> None:
+        self._node = node
+        self._names = BackgroundResolver()
+        named = {settings.address: "the virtual IP", settings.health_address: "the host in health_address"}
+        self._named = {ip_address(address): whose for address, whose in named.items() if address}
+
+    async def find(self) -> dict[kernel.Address, str]:
+        """Return for each address whose it is. A name that cannot be looked up within `LOOKUP_WAIT_S` is left out."""
+        nodes = {node.peer: node.id for node in self._node.config.nodes}
+        with contextlib.suppress(Unavailable):  # A node that does not run knows only its file.
+            if (cluster_map := self._node.cluster_map()) is not None:
+                nodes |= {Address.parse(member.address): member.node_id for member in cluster_map.members}
+        self._names.keep_only(nodes)
+        await self._names.wait_for(nodes)
+        of_nodes = {ip: f"node {node_id}" for place, node_id in nodes.items() for ip in self._names.addresses(place)}
+        return of_nodes | self._named

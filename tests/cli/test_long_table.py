@@ -2,8 +2,7 @@
 
 import pytest
 
-from raftstore.cli.long_table import long_table, narrowed
-from raftstore.cli.output import show, table_of
+from raftstore.cli.output import long_table, narrowed, show, table_of
 
 TEXTS = [
     "-",

@@ -125,15 +125,15 @@ def test_the_clock_is_compared_with_that_of_other_nodes(directory: Path, monkeyp
     config = cluster(directory)
     other = config.node("vpn-2")
     assert other.api.address is not None
-    monkeypatch.setattr(ports, "time", SimpleNamespace(time=lambda: time.time() + offset_s))
+    monkeypatch.setattr(tcp_ports, "time", SimpleNamespace(time=lambda: time.time() + offset_s))
 
     async def work() -> list[Check]:
         node = Node(config, "vpn-2", api=True)
         await node.start(wait_ms=None)
         try:
-            port = ports.Port(other, "api", other.api.address, [(socket.AF_INET, other.api.address)], is_own=False)
-            tls = ports.probing_context(config, [config.node("vpn-1")])
-            return await asyncio.to_thread(list, ports.check_port(config.cluster, port, tls, 60))
+            port = tcp_ports.Port(other, "api", other.api.address, [(socket.AF_INET, other.api.address)], is_own=False)
+            tls = tcp_ports.probing_context(config, [config.node("vpn-1")])
+            return await asyncio.to_thread(list, tcp_ports.check_port(config.cluster, port, tls, 60))
         finally:
             await node.stop()
 

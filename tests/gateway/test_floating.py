@@ -11,8 +11,7 @@ from raftstore import Unavailable, local_cluster
 from raftstore.gateway.modes import floating
 from raftstore.gateway.modes.floating import Floating
 from raftstore.gateway_names import ADDRESS
-from raftstore.manage.health.remarks import remarks
-from raftstore.manage.health.verdict import Condition, verdict
+from raftstore.manage.health import Condition, remarks, verdict
 from raftstore.testing.waiting import until
 from tests.support.data_path import (
     PATIENCE_S,

@@ -16,7 +16,7 @@ from raftstore.system.clock import SystemClock
 from raftstore.system.programs import which
 from raftstore.testing.network import CLIENTS, PORT, SHARED
 from raftstore.wireguard.clients.keys import new_key, public_key
-from raftstore.wireguard.kernel.sysctls import present_sysctls
+from raftstore.wireguard.kernel.removal import present_sysctls
 from tests.wireguard.conftest import made_site
 
 PLAIN = ClusterConfig.from_dict({"cluster": "vpn", "node": [{"id": "vpn-1", "peer": "10.20.0.1:7000"}]})

@@ -9,7 +9,7 @@ import pytest
 from jepsen_like.cluster.namespaces import why_no_namespaces
 from jepsen_like.tunnel.user import ARRIVES_S
 from raftstore.doctor import Verdict
-from raftstore.doctor.health_port import check_health_port
+from raftstore.doctor.gateway import check_health_port
 from raftstore.errors import TransportError
 from raftstore.store.admin import health_port
 from raftstore.store.admin.health_port import PROBE_BYTES_MAX, PROBES_AT_ONCE_MAX, HealthPort

@@ -1,1 +1,1 @@
-"""Saves the state of a cluster, and makes a new cluster from a backup or from a survivor."""
+"""Saves the state of a cluster (`saving.py`), and makes a new cluster from a backup or a survivor (`recovery.py`)."""

@@ -1,1 +1,1 @@
-"""Issues and revokes certificates, and replaces the certificate authority."""
+"""Issues certificates (`issuing.py`), revokes them (`revocation.py`), and replaces their CA (`rotation.py`)."""

@@ -1,4 +1,4 @@
-"""Issues the certificates of nodes and operators with the cluster's private CA."""
+"""Issues the certificates of nodes and operators with the cluster's private CA, and checks the hosts that they name."""
 
 from __future__ import annotations
 
@@ -6,7 +6,10 @@ import os
 from collections.abc import Mapping
 from dataclasses import replace
 from datetime import UTC, datetime
+from ipaddress import ip_address
 from pathlib import Path
+
+from cryptography import x509
 
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.errors import TransportError
@@ -15,7 +18,7 @@ from raftstore.manage.progress import Progress, silent
 from raftstore.members.revoked_names import beyond
 from raftstore.store.transport import certs
 from raftstore.store.transport.certs import Issued, issue_client, issue_node
-from raftstore.store.transport.tls import RENEW_BEFORE
+from raftstore.store.transport.tls import RENEW_BEFORE, certificates_in
 
 
 def read_ca(config: ClusterConfig, key: Path | None = None, *, progress: Progress = silent) -> Issued:
@@ -57,3 +60,23 @@ def hosts_of(node: NodeConfig) -> list[str]:
     if api is None or api.host in (node.peer.host, "0.0.0.0", "::"):
         return [node.peer.host]
     return [node.peer.host, api.host]
+
+
+def missing_hosts(node: NodeConfig) -> list[str]:
+    """Return the node's hosts that its certificate does not name. These are all if it cannot be read.
+
+    Nodes and commands know a node by its id. But curl and Prometheus look for the host that they have dialled.
+    """
+    try:
+        names = certificates_in(node.cert)[0].extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except (TransportError, x509.ExtensionNotFound):
+        return hosts_of(node)
+    return [host for host in hosts_of(node) if not _is_named(host, names)]
+
+
+def _is_named(host: str, names: x509.SubjectAlternativeName) -> bool:
+    try:
+        return ip_address(host.partition("%")[0]) in names.get_values_for_type(x509.IPAddress)
+    except ValueError:
+        wildcard = f"*.{host.partition('.')[2]}"
+        return any(name.lower() in (host, wildcard) for name in names.get_values_for_type(x509.DNSName))

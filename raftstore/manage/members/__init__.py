@@ -1,1 +1,4 @@
-"""Bootstraps a cluster, changes its members, and keeps the operator's files in step with them."""
+"""Bootstraps a cluster and changes its members. Begin at `membership.py`.
+
+`node_files.py` and `changed_node.py` keep the operator's files in step with the members.
+"""

@@ -67,7 +67,7 @@ def steps_to_move(cluster: Cluster, node_id: str, peer: Address, change: TableCh
     """Return what the operator has to do until the node runs at its new address."""
     # These need a large library.
     from raftstore.manage.bundles.writing import bundle_path
-    from raftstore.manage.certificates.hosts import missing_hosts
+    from raftstore.manage.certificates.issuing import missing_hosts
 
     steps = []
     files = cluster.config_path.name

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from raftstore.client import Client
 from raftstore.manage.cluster import Cluster
-from raftstore.manage.cluster_map import change_map, member_in, present_map
+from raftstore.manage.cluster_map import change_map, member_in, present_map, was_removed
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.maintenance import drain_node
-from raftstore.manage.members.former_members import was_removed
 from raftstore.manage.progress import Progress
 from raftstore.manage.views import Unanswered, lease_of
 from raftstore.members import ClusterMap, Member

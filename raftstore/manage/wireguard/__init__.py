@@ -1,1 +1,4 @@
-"""Adds, lists, moves and removes WireGuard clients, and moves a plain server in or out."""
+"""Adds, lists, moves and removes WireGuard clients. Begin at `clients.py`.
+
+`server_files.py` moves the peers of a plain server in or out, and `old_server.py` takes its settings over.
+"""

@@ -1,1 +1,4 @@
-"""What a WireGuard client is: its entry in the shared table, its keys, its file, and who may stand beside it."""
+"""What a WireGuard client is. Begin at `entry.py`, which has its entry in the shared table.
+
+`roster.py` judges whether it fits beside the others. `keys.py` has its keys, and `client_file.py` its configuration.
+"""

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import socket
 import time
-from collections.abc import Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from dataclasses import dataclass, field
+from typing import Generic, TypeVar
 
 from raftstore.config import Address, WireguardTable
 from raftstore.config.tables import IPV4_MTU_MIN, IPV6_MTU_MIN
@@ -24,6 +26,8 @@ NO_PRESHARED_KEY = "A" * 43 + "="  # WireGuard takes 32 bytes of zero for none.
 
 _NONE = "(none)"
 _ANY_KEEPALIVE_S = 25
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,3 +219,37 @@ def _section(peer: Peer, keepalive: int) -> str:
         f"PersistentKeepalive = {keepalive}",
     ]
     return "".join(f"{line}\n" for line in lines)
+
+
+class Batches(Generic[T]):
+    """Gathers items while the work on earlier ones is under way. So many clients need few commands."""
+
+    def __init__(self, work: Callable[[list[T]], Awaitable[None]]) -> None:
+        self._work = work
+        self._items: list[T] = []  # those of the next batch
+        self._lock = asyncio.Lock()
+        self._next: asyncio.Task[None]
+        self._unfinished = 0  # batches
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether the work on some item is not done yet."""
+        return self._unfinished > 0
+
+    async def add(self, item: T) -> None:
+        """Return when the work on this item is done."""
+        if not self._items or len(self._items) == AT_ONCE:
+            self._items = []
+            self._unfinished += 1
+            self._next = asyncio.get_running_loop().create_task(self._run(self._items))
+        self._items.append(item)
+        await asyncio.shield(self._next)
+
+    async def _run(self, items: list[T]) -> None:
+        async with self._lock:
+            if items is self._items:
+                self._items = []  # What comes from now on belongs to another batch.
+            try:
+                await self._work(items)
+            finally:
+                self._unfinished -= 1

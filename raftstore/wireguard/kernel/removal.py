@@ -1,7 +1,7 @@
 """Takes all that a gateway has set up out of the kernel again, except its gate. The gateway must have ended.
 
 Only what bears the gateway's marks goes. Each step is planned from what the kernel has, so a later call finishes an
-interrupted one.
+interrupted one. Sysctls can bear no mark, so `install` notes their values beforehand with `present_sysctls`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,9 @@ from raftstore.wireguard.kernel.client_addresses import proxy_entries, routed_el
 from raftstore.wireguard.kernel.device import host_network
 from raftstore.wireguard.kernel.inspection import ALIAS
 from raftstore.wireguard.kernel.source_routes import NoSourceRoutes, is_source_for_others
-from raftstore.wireguard.kernel.sysctls import restoring_steps
+
+# What a gateway writes, by the last part of the name.
+_SET_TO = {"arp_ignore": 1, "arp_announce": 2, "proxy_delay": 0, "proxy_ndp": 1, "accept_ra": 2, "send_redirects": 0}
 
 
 def removal_steps(settings: WireguardTable, node_id: str, former_sysctls: Mapping[str, int]) -> Iterator[PlannedStep]:
@@ -54,7 +56,7 @@ def removal_steps(settings: WireguardTable, node_id: str, former_sysctls: Mappin
     if settings.address and not is_source_for_others(settings.address, settings.port):
         yield from _virtual_ip_steps(settings)
     if not others:  # last, because the kernel would answer ARP for the virtual IP
-        yield from restoring_steps(former_sysctls)
+        yield from _restoring_steps(former_sysctls)
 
 
 def _proxy_steps(inner: str, tunnel: str) -> Iterator[PlannedStep]:
@@ -75,3 +77,24 @@ def _virtual_ip_steps(settings: WireguardTable) -> Iterator[PlannedStep]:
     if any((entry["local"], entry.get("metric")) == (settings.address, kernel.MARK) for entry in entries):
         remove = partial(run, "ip", "address", "del", host_network(settings.address), "dev", "lo")
         yield PlannedStep(f"remove the virtual IP {settings.address}", remove)
+
+
+def present_sysctls(settings: WireguardTable) -> dict[str, int]:
+    """Return the values of the sysctls that a gateway may change, by their paths below /proc/sys/net."""
+    outer, inner = settings.outer, settings.inner
+    names = [f"ipv4/conf/{device}/{name}" for device in (outer, inner) for name in ("arp_ignore", "arp_announce")]
+    names += [f"ipv{version}/neigh/{inner}/proxy_delay" for version in (4, 6)]
+    names += [f"ipv6/conf/{device}/proxy_ndp" for device in (inner, "all")]
+    names += ["ipv4/conf/all/send_redirects"]  # The kernel's WireGuard clears it whenever a device comes up.
+    names += kernel.settings_like("ipv6/conf/*/accept_ra")
+    return {name: value for name in names if (value := kernel.setting(name)) is not None}
+
+
+def _restoring_steps(former: Mapping[str, int]) -> Iterator[PlannedStep]:
+    """Yield the steps that give sysctls their former values. One that somebody else has changed since stays."""
+    for name, value in former.items():
+        now = kernel.setting(name)
+        if now is not None and now == _SET_TO.get(name.rpartition("/")[2]) != value:
+            yield PlannedStep(
+                f"set {kernel.SETTINGS / name} back to {value}", partial(kernel.ensure_setting, name, value)
+            )

@@ -17,8 +17,8 @@ from raftstore.errors import InvalidArgument
 from raftstore.gateway.modes.balanced import Balanced, Heard
 from raftstore.gateway.modes.floating import Floating
 from raftstore.gateway.modes.mode import Mode, ModeContext
-from raftstore.wireguard.kernel.batches import Batches
 from raftstore.wireguard.kernel.data_path import KernelPath, OuterAddress
+from raftstore.wireguard.kernel.device import Batches
 from raftstore.wireguard.kernel.virtual_ip import FloatingIp, SharedIp, VirtualIp
 from raftstore.wireguard.modes.announce import run_announce_program
 from raftstore.wireguard.modes.balanced_path import BalancedPath

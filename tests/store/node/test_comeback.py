@@ -7,8 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftstore import Binding, RaftstoreError, SessionState, local_cluster
-from raftstore.manage.health.remarks import remarks
-from raftstore.manage.health.verdict import Condition, verdict
+from raftstore.manage.health import Condition, remarks, verdict
 from raftstore.store.node.comeback import Comeback
 from raftstore.testing.waiting import until
 from tests.support.node_parts import INCARNATION, ME, REQUESTS, ReplicaRig

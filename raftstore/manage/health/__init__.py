@@ -1,1 +1,0 @@
-"""Judges a whole cluster, for `raftstore status` and the page."""
