@@ -318,7 +318,7 @@ class SimLoad:
         timeout = rng.choice(TIMEOUTS_MS)
         binding: Binding | None = self.new_binding(rng)
         value: dict[str, Any] = {"timeout_ms": timeout}
-        if kind in ("create", "revive", "reattach", "resume", "failover"):
+        if kind in BINDS:
             if kind != "reattach" and rng.random() < 0.15:
                 binding = None
             value["binding"] = None if binding is None else binding.transport_id
