@@ -19,6 +19,7 @@ from typing import IO, Any
 from jepsen_like.sim.defects import patched
 from jepsen_like.sim.kernel import Kernel, SimGate
 from jepsen_like.sim.virtual_time import MS
+from raftstore.gateway import hook_program
 from raftstore.hook import GatedPlace, Hook
 from raftstore.store.node.node import Node
 
@@ -103,7 +104,7 @@ class Program:
         return self.returncode
 
 
-async def _start_program(_program: str, what: str, *, stdin: IO[bytes], **_options: Any) -> Any:
+async def _start_program(_program: str, what: str, *, stdin: IO[bytes]) -> Any:
     loop: Any = asyncio.get_running_loop()
     text = stdin.read()
     return loop.start_program(what, json.loads(text)["session_id"] if text else None)
@@ -113,7 +114,7 @@ async def _start_program(_program: str, what: str, *, stdin: IO[bytes], **_optio
 def virtual_programs() -> Iterator[None]:
     """Let hooks start and kill simulated programs for a while."""
     with (
-        patched(asyncio, "create_subprocess_exec", lambda *words, **options: _start_program(*words, **options)),
+        patched(hook_program, "start_program", lambda *words, stdin: _start_program(*words, stdin=stdin)),
         patched(os, "killpg", lambda _pid, _signal: None),
     ):
         yield

@@ -10,7 +10,7 @@ import orjson
 
 from raftstore.errors import RaftstoreError
 from raftstore.store.gateway_api import RELEASE_MAX_S
-from raftstore.system.programs import wait_or_kill
+from raftstore.system.programs import start_program, wait_or_kill
 
 
 class HookError(RaftstoreError):
@@ -46,6 +46,6 @@ class HookProgram:
             with tempfile.TemporaryFile(buffering=0) as stdin:  # A pipe would break if the program does not read it.
                 stdin.write(text)
                 stdin.seek(0)
-                return await asyncio.create_subprocess_exec(self._path, what, stdin=stdin, start_new_session=True)
+                return await start_program(self._path, what, stdin=stdin)
         except OSError as problem:
             raise HookMissingError(f"{self._path} cannot be started: {problem}") from None

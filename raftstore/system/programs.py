@@ -13,6 +13,7 @@ import socket
 import struct
 import subprocess
 from collections.abc import Sequence
+from typing import IO
 
 from raftstore.errors import RaftstoreError
 from raftstore.system import error_texts
@@ -82,19 +83,38 @@ def run(*command: str, text: str = "", ignore: Sequence[str] = (), within: Seque
     raise CommandError(f"`{shown}` failed: {problem}")
 
 
+async def start_program(*command: str, stdin: IO[bytes] | int) -> asyncio.subprocess.Process:
+    """Start a program in a session of its own, or raise OSError. If this is cancelled, kill that session.
+
+    The program runs for some turns of the event loop before asyncio returns it. If asyncio were cancelled meanwhile, it
+    would kill the program, but not what the program has started.
+    """
+    starting = asyncio.create_task(asyncio.create_subprocess_exec(*command, stdin=stdin, start_new_session=True))
+    try:
+        return await asyncio.shield(starting)
+    except asyncio.CancelledError:
+        while not starting.done():
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.wait([starting])
+        if not starting.cancelled() and starting.exception() is None:
+            await _kill_session(starting.result())
+        raise
+
+
 async def wait_or_kill(process: asyncio.subprocess.Process) -> int:
-    """Return the exit status of a process that has a session of its own. If this is cancelled, kill that session."""
+    """Return the exit status of a process from `start_program`. If this is cancelled, kill its session."""
     try:
         return await process.wait()
     finally:
-        if process.returncode is None:
-            with contextlib.suppress(ProcessLookupError):  # It has just ended.
-                os.killpg(process.pid, signal.SIGKILL)
-            await _wait_for_killed(process)
+        await _kill_session(process)
 
 
-async def _wait_for_killed(process: asyncio.subprocess.Process) -> None:
-    """Collect a killed process, in case the event loop closes next. The caller is being cancelled already."""
+async def _kill_session(process: asyncio.subprocess.Process) -> None:
+    """Kill a process that still runs, and collect it in case the event loop closes next. The caller is cancelled."""
+    if process.returncode is not None:
+        return
+    with contextlib.suppress(ProcessLookupError):  # It has just ended.
+        os.killpg(process.pid, signal.SIGKILL)
     loop = asyncio.get_running_loop()
     deadline = loop.time() + KILLED_WAIT_S
     while process.returncode is None and loop.time() < deadline:

@@ -2,10 +2,11 @@
 
 import asyncio
 import signal
+import subprocess
 
 import pytest
 
-from raftstore.system.programs import wait_or_kill
+from raftstore.system.programs import start_program, wait_or_kill
 
 
 @pytest.mark.parametrize("cancellations", [1, 2])
@@ -13,7 +14,7 @@ def test_a_cancelled_wait_returns_when_the_program_has_ended(cancellations):
     """The second cancellation is that of `asyncio.run` at its end."""
 
     async def main():
-        process = await asyncio.create_subprocess_exec("sleep", "600", start_new_session=True)
+        process = await start_program("sleep", "600", stdin=subprocess.DEVNULL)
         waiting = asyncio.ensure_future(wait_or_kill(process))
         for _ in range(cancellations):
             await asyncio.sleep(0)

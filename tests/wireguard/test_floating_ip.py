@@ -3,9 +3,11 @@
 import asyncio
 import json
 import os
+import select
 from pathlib import Path
 
 import pytest
+import uvloop
 from click.testing import CliRunner
 
 from raftstore.cli.main import main
@@ -98,6 +100,39 @@ def test_a_program_that_is_cancelled_ends_with_all_that_it_has_started(tmp_path)
         await until(lambda: read() == b"")
 
     asyncio.run(main())
+    os.close(reader)
+
+
+@pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
+def test_so_does_a_program_that_is_cancelled_before_asyncio_has_reported_its_start(tmp_path, monkeypatch, new_loop):
+    """On a busy machine a program gets far before the event loop turns again."""
+    pipe = tmp_path / "pipe"
+    os.mkfifo(pipe)
+    reader = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)
+    create = asyncio.create_subprocess_exec
+
+    def next_byte():
+        assert select.select([reader], [], [], 30)[0]
+        return os.read(reader, 1)
+
+    async def main():
+        def cancel_when_it_runs():
+            assert next_byte() == b"\n"
+            running.cancel()
+
+        async def create_and_cancel(*words, **options):
+            asyncio.get_running_loop().call_soon(cancel_when_it_runs)
+            return await create(*words, **options)
+
+        monkeypatch.setattr(asyncio, "create_subprocess_exec", create_and_cancel)
+        path = program(tmp_path, f"#!/bin/sh\n(echo; exec sleep 60) > {pipe} &\nwait\n")
+        running = asyncio.ensure_future(run_announce_program(path, "192.0.2.1", "vpn-1", 1))
+        await asyncio.wait([running])
+        assert running.cancelled()
+
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        runner.run(main())
+    assert next_byte() == b""  # Nobody has the pipe open any more.
     os.close(reader)
 
 

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import subprocess
 
-from raftstore.system.programs import CommandError, wait_or_kill
+from raftstore.system.programs import CommandError, start_program, wait_or_kill
 
 
 async def run_announce_program(path: str, address: str, node_id: str, epoch: int) -> None:
@@ -14,9 +13,7 @@ async def run_announce_program(path: str, address: str, node_id: str, epoch: int
     What it prints goes where the node's log goes, and never into the status, because it may hold a cloud's secrets.
     """
     try:
-        process = await asyncio.create_subprocess_exec(
-            path, address, node_id, str(epoch), stdin=subprocess.DEVNULL, start_new_session=True
-        )
+        process = await start_program(path, address, node_id, str(epoch), stdin=subprocess.DEVNULL)
     except OSError as problem:
         raise CommandError(f"{path} cannot be started: {problem.strerror}") from None
     if status := await wait_or_kill(process):
