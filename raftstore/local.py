@@ -91,7 +91,8 @@ async def local_cluster(size: Nodes = 3, **settings: Any) -> AsyncIterator[dict[
         async with contextlib.AsyncExitStack() as stops:
             for node in nodes.values():
                 stops.push_async_callback(node.stop)
-            await asyncio.gather(*(node.start() for node in nodes.values()))
+                await node.start(wait_ms=None)  # A start that gives up would stop its node while `stops` does so too.
+            await asyncio.gather(*(node.wait_ready(START_TIMEOUT_MS) for node in nodes.values()))
             yield nodes
 
 

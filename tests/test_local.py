@@ -37,6 +37,20 @@ def test_a_setting_that_cannot_work_is_named(temporary: Path) -> None:
     assert list(temporary.iterdir()) == []
 
 
+@pytest.mark.parametrize("size", [2, 4])
+def test_nodes_that_are_never_ready_say_why(temporary: Path, monkeypatch: pytest.MonkeyPatch, size: int) -> None:
+    """All nodes give up at the same time, and no error of their stops hides the reason."""
+    monkeypatch.setattr("raftstore.local.START_TIMEOUT_MS", 200)
+
+    async def start() -> None:
+        async with local_cluster(size):
+            pass
+
+    with pytest.raises(RaftstoreError, match="Use 1, 3, 5 or 7"):
+        asyncio.run(start())
+    assert list(temporary.iterdir()) == []
+
+
 def test_a_node_that_ends_at_its_start_is_named_with_its_log(temporary: Path) -> None:
     """Another program uses the node's port."""
     cluster = LocalProcesses(1)
