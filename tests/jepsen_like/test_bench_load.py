@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Mapping
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -16,6 +18,7 @@ from jepsen_like.bench.targets.redis_wire import Redis
 from jepsen_like.bench.targets.stock import Stock
 
 SECONDS = 0.02
+READING_NS = 20_000
 
 
 class Dictionary:
@@ -64,6 +67,14 @@ class Dictionary:
         return {}
 
 
+@pytest.fixture(autouse=True)
+def counted_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let time pass only when the load reads its clock. So it does as many ops on a busy machine as on an idle one."""
+    readings = itertools.count(step=READING_NS)
+    monkeypatch.setattr("jepsen_like.bench.load.time", SimpleNamespace(perf_counter_ns=lambda: next(readings)))
+    monkeypatch.setattr("jepsen_like.bench.load.FAILURE_PAUSE_S", 0)
+
+
 def run(target: Dictionary, kind: str, callers: int) -> dict[str, Any]:
     async def work() -> dict[str, Any]:
         load = BenchLoad(target)
@@ -103,9 +114,12 @@ def test_a_mix_is_a_mix() -> None:
 
 def test_failures_are_counted_by_name_and_the_callers_go_on() -> None:
     """A lost answer is neither a success nor a refusal."""
-    told = run(Dictionary(fails_every=50), "transition", 2)
-    assert told["failures"]["ConnectionResetError"] > 0
-    assert told["ops"] > told["failures"]["ConnectionResetError"]
+    target = Dictionary(fails_every=50)
+    told = run(target, "transition", 2)
+    lost = target.asked["change"] // 50
+    assert lost > 2  # So a caller has gone on after its failure.
+    assert told["failures"] == {"ConnectionResetError": lost}
+    assert (told["ops"], told["refused"]) == (target.asked["change"] - lost, 0)
 
 
 def test_too_many_failures_end_the_measurement(monkeypatch: pytest.MonkeyPatch) -> None:
