@@ -9,6 +9,8 @@ from jepsen_like.sim.run import run_plan
 from jepsen_like.sim.script import Schedule, ScriptedRun, quiet_plan
 from raftstore.store.node.outages import Outages
 
+pytestmark = pytest.mark.slow
+
 
 def play(seed: int, direct: Callable[[ScriptedRun], None]) -> None:
     plan = replace(quiet_plan(lease_ttl_ms=1_500, heartbeat_interval_ms=75), seed=seed, takeover="auto")
@@ -50,7 +52,7 @@ def test_a_node_that_has_died_in_an_outage_is_taken_over() -> None:
         run.world.kill(run.world.machines["n3"])
         run.wait(3_000)
         heal()
-        run.until(lambda: owner(run, "n1") != "n3", "the session is taken over", ms=8_000)
+        run.until("the session is taken over", lambda: owner(run, "n1") != "n3", ms=8_000)
 
     play(0, direct)
 
@@ -67,7 +69,7 @@ def test_the_sessions_of_a_dead_leader_wait_for_its_lease_only(seed: int, monkey
         run.do(leader, "create")
         run.wait(100)
         run.world.kill(leader.machine)
-        run.until(lambda: owner(run, other) != leader.node_id, "the session is taken over")
+        run.until("the session is taken over", lambda: owner(run, other) != leader.node_id)
         taken_at.append(run.world.scheduler.now)
 
     play(seed, direct)
