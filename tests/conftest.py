@@ -42,6 +42,7 @@ FIRST = (
     "gateway/test_clients.py",
     "jepsen_like/test_sim_mutants.py",
     "jepsen_like/test_runner_real.py",
+    "store/admin/test_openapi.py",
     "jepsen_like/test_check_fixture.py",
     "jepsen_like/test_sim_faults.py",
     "jepsen_like/test_check_nodes.py",

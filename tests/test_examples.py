@@ -37,6 +37,7 @@ def test_every_example_is_run() -> None:
     assert {path.name for path in EXAMPLES.glob("*.py")} == set(SAID)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SAID)
 def test_an_example_does_what_it_says(name: str) -> None:
     """It succeeds and prints nothing else."""

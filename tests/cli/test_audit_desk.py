@@ -19,6 +19,8 @@ from raftstore.store.ownership.records import ATTACHED
 from tests.cli.test_audit import EVENING_MS, FORGED, HISTORY, event, write
 from tests.support.fake_cluster import CONFIG, WAIT_S, cli
 
+pytestmark = pytest.mark.slow
+
 NODES = ("vpn-1", "vpn-2", "vpn-3")
 OWNER = ("owner", "alice", "--at", "2025-12-17 20:15Z")
 AGREE = "tell the same about all events that they share."

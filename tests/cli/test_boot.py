@@ -26,6 +26,8 @@ from raftstore.testing.processes import LocalProcesses
 from raftstore.testing.waiting import WaitFailed, wait_until
 from raftstore.wireguard.clients.keys import new_key
 
+pytestmark = pytest.mark.slow
+
 UNIT = Path(__file__).parents[2] / "deploy" / "raftstore@.service"
 LATE = "192.0.2.1"
 WAITS = "waits, because it cannot start yet"

@@ -28,6 +28,8 @@ from raftstore.store.transport.tls import (
 from tests.support.authorities import authority, holder
 from tests.support.fake_cluster import cli
 
+pytestmark = pytest.mark.slow
+
 URI = "raftstore://vpn/vpn-1"
 
 

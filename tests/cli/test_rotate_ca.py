@@ -18,6 +18,8 @@ from raftstore.store.transport.certs import OPERATOR, Issued, create_ca, issue_c
 from raftstore.store.transport.tls import TlsContexts, TlsFiles, certificates_in, short
 from tests.support.fake_node import first_map
 
+pytestmark = pytest.mark.slow
+
 if TYPE_CHECKING:
     from tests.support.fake_cluster import FakeCluster
 

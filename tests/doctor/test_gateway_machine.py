@@ -19,6 +19,8 @@ from raftstore.testing.namespace import Namespace
 from raftstore.wireguard.clients.keys import new_key
 from tests.doctor.test_examine import problems, saying
 
+pytestmark = pytest.mark.slow
+
 NETWORK = """
 link add eth0 up type veth peer name eth1
 link set eth1 up

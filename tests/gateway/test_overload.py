@@ -13,6 +13,8 @@ from raftstore.store.core import proposals
 from raftstore.testing.waiting import until
 from tests.support.data_path import carrier, cut_off, gateways, is_well, names_for, order_failover, serve, until_session
 
+pytestmark = pytest.mark.slow
+
 
 async def fill_disk(node: Node) -> None:
     node._runtime.persistence.watch._free_bytes_min = 1 << 62

@@ -35,6 +35,7 @@ def test_the_deadline_outlives_the_gate_object_and_each_start_warns(tmp_path, ca
     assert caplog.text.count("stops no packet") == 2
 
 
+@pytest.mark.slow
 def test_the_program_of_the_readme_runs_with_the_stand_in():
     program = (Path(__file__).parents[2] / "examples" / "gateway.py").read_text()
     program = program.replace("gate=None", "gate=stand_in_gate(node)")

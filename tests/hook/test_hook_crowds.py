@@ -21,7 +21,7 @@ from tests.gateway.test_overload import fill_disk
 from tests.hook.test_hook import PHONE, TestGate
 from tests.support.data_path import cut_off, end, now, order_failover
 
-pytestmark = pytest.mark.usefixtures("without_tls")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("without_tls")]
 VPNS: dict[str, Vpn] = {}
 
 

@@ -35,6 +35,8 @@ from tests.install.scratch_machine import Desk, Host
 from tests.support.fake_cluster import cli
 from tests.support.prepared import PreparedProcess
 
+pytestmark = pytest.mark.slow
+
 GATEWAYS = {"address": "192.0.2.5", "clients": ["10.8.0.0/24"]}
 
 
@@ -338,7 +340,6 @@ def test_an_edited_unit_stays(desk, host):
     assert any("was edited" in note for note in host.uninstall().notes) and host.unit() == edited
 
 
-@pytest.mark.slow
 def test_an_interruption_at_any_step_is_mended_by_typing_it_again(tmp_path):
     desk = Desk(tmp_path / "desk", wireguard=GATEWAYS)
     first = desk.bundle()

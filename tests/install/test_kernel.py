@@ -19,6 +19,8 @@ from raftstore.wireguard.clients.keys import new_key, public_key
 from raftstore.wireguard.kernel.removal import present_sysctls
 from tests.wireguard.conftest import made_site
 
+pytestmark = pytest.mark.slow
+
 PLAIN = ClusterConfig.from_dict({"cluster": "vpn", "node": [{"id": "vpn-1", "peer": "10.20.0.1:7000"}]})
 HAS_NFT = which("nft") is not None
 EVERYTHING = f"""

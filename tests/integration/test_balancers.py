@@ -21,6 +21,8 @@ from raftstore.routing import mint
 from raftstore.testing.files import free_ports
 from tests.integration.real_waiting import showing, until
 
+pytestmark = pytest.mark.slow
+
 DOCS = Path(__file__).parents[2] / "docs" / "routing.md"
 # Not every user has these directories in PATH.
 SBIN = os.pathsep.join([os.environ.get("PATH", ""), "/usr/sbin", "/usr/local/sbin"])

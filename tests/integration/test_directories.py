@@ -13,6 +13,8 @@ from raftstore.system.disk import OsDisk
 from tests.integration.real_cluster import RealCluster
 from tests.integration.real_waiting import binding, created
 
+pytestmark = pytest.mark.slow
+
 SESSIONS = 20
 
 

@@ -4,9 +4,13 @@ import asyncio
 import contextlib
 import resource
 
+import pytest
+
 from raftstore.errors import RaftstoreError
 from raftstore.testing.processes import NodeFailed
 from tests.integration.real_waiting import binding, created, outcome_of, until
+
+pytestmark = pytest.mark.slow
 
 FILE_BYTES_MAX = 65_536  # If a file would get larger, the write fails, as on a full disk.
 SHORT_OF_BYTES = 1 << 40

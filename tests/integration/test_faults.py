@@ -4,8 +4,12 @@ import asyncio
 import json
 import socket
 
+import pytest
+
 from raftstore.types import OpId, SessionState
 from tests.integration.real_waiting import WAIT_S, binding, created, failed_over, outcome_of, until
+
+pytestmark = pytest.mark.slow
 
 OP_TIMEOUT_MS = 5_000  # A node that waited for a majority before it refuses would need all of this time.
 

@@ -7,6 +7,8 @@ import pytest
 
 from tests.integration.real_cluster import RealCluster
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def files() -> Iterator[RealCluster]:

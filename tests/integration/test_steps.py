@@ -3,11 +3,15 @@
 import asyncio
 import json
 
+import pytest
+
 from raftstore import Binding, Node
 from raftstore.config import ClusterConfig
 from raftstore.testing.files import free_ports
 from raftstore.testing.waiting import until
 from tests.support.fake_cluster import cli
+
+pytestmark = pytest.mark.slow
 
 
 def test_commands_find_the_owner_and_say_when_it_is_gone(tmp_path):

@@ -14,6 +14,8 @@ from raftstore.types import Reason, Session
 from tests.integration.real_cluster import RealCluster
 from tests.integration.real_waiting import binding, until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def shared() -> Iterator[RealCluster]:

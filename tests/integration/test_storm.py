@@ -13,6 +13,7 @@ from tests.integration.real_cluster import RealCluster
 from tests.integration.storm import Storm, account, check
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [20_261_121])
 def test_every_answer_given_in_a_storm_of_faults_was_true(seed):
     """No session has two owners, no commit is lost or repeated, and no refused operation takes effect."""

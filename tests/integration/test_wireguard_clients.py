@@ -8,6 +8,8 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from typing import Any
 
+import pytest
+
 from raftstore.client import Client
 from raftstore.manage.wireguard.clients import change_table
 from raftstore.testing.processes import LocalProcesses
@@ -17,6 +19,8 @@ from raftstore.wireguard.clients.keys import new_key
 from raftstore.wireguard.clients.roster import free_addresses
 from tests.integration.real_waiting import WAIT_S, created
 from tests.support import prepared
+
+pytestmark = pytest.mark.slow
 
 OPERATORS = 9
 GATEWAYS = '\n[wireguard]\naddress = "198.51.100.10"\nclients = ["10.0.0.128/25", "fd00::8:0/112"]\n'

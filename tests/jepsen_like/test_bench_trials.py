@@ -18,6 +18,8 @@ from jepsen_like.bench.targets import lease_watch
 from jepsen_like.bench.trials import close_calls, idle, minority, numbers, outage, soak
 from jepsen_like.bench.trials.base import Trial, TrialResult
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def short_directory() -> Iterator[Path]:

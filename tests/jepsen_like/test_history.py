@@ -234,6 +234,7 @@ JSON = st.recursive(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(JSON)
 def test_any_json_survives_edn(value: Any) -> None:

@@ -10,6 +10,8 @@ from raftstore import ClusterConfig, Unavailable, local_cluster, manage
 from raftstore.testing.files import free_ports
 from raftstore.testing.waiting import until
 
+pytestmark = pytest.mark.slow
+
 FIRST, SECOND = "vpn-1.example.com:443", "[2001:db8::2]:443"
 
 

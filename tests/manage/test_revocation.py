@@ -19,6 +19,8 @@ from raftstore.testing.files import free_ports
 from raftstore.testing.waiting import until
 from tests.support.site import Site
 
+pytestmark = pytest.mark.slow
+
 
 def test_all_nodes_refuse_a_revoked_holder_also_after_a_stop(run):
     async def test(site):

@@ -77,6 +77,7 @@ def test_a_larger_hash_never_costs_more() -> None:
 # ---- balance
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("weights", [{"a": 1, "b": 1, "c": 1}, {"a": 1, "b": 2, "c": 3, "d": 4}])
 def test_shares_follow_weights(weights: dict[str, int]) -> None:
     """Each node's share of 100,000 keys is right within 5 %."""
@@ -85,6 +86,7 @@ def test_shares_follow_weights(weights: dict[str, int]) -> None:
         assert abs(shares[node] / len(KEYS) / (weight / sum(weights.values())) - 1) < 0.05, shares
 
 
+@pytest.mark.slow
 def test_a_changed_weight_changes_the_advice_to_or_from_that_node_alone() -> None:
     """If one node's weight changes, no key moves between two other nodes."""
     rng = random.Random(10)

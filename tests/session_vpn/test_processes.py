@@ -16,6 +16,8 @@ from raftstore.testing.files import loopback_nodes, write_cluster
 from raftstore.testing.waiting import until
 from tests.session_vpn.rig import WatchedClient
 
+pytestmark = pytest.mark.slow
+
 STEPS = (
     "alice logs in",
     "She gets a new address",
@@ -30,7 +32,6 @@ def run(*words, cwd=None):
     return subprocess.run(command, capture_output=True, text=True, check=False, env=python_environment(), cwd=cwd)
 
 
-@pytest.mark.slow
 def test_the_demo_keeps_one_session_through_a_new_address_a_drain_a_pause_and_a_kill():
     done = run("demo")
     assert (done.returncode, done.stderr) == (0, "")

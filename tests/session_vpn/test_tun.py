@@ -16,6 +16,8 @@ from raftstore.testing.processes import LocalProcesses
 from raftstore.testing.waiting import until
 from tests.support.effort import BUSY_TIMING
 
+pytestmark = pytest.mark.slow
+
 NODES = default_ids(3)
 EXAMPLE = [sys.executable, "-m", "examples.session_vpn"]
 

@@ -115,6 +115,7 @@ def test_each_known_abbreviation_has_one_meaning_in_the_zone_database():
     assert {name: meanings[name] for name in known} == known
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("zone", ZONES)
 @seeded
 @given(ms=st.integers(0, 2**42))

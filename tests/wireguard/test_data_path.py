@@ -26,6 +26,8 @@ from raftstore.wireguard.kernel.device import AT_ONCE, Device, Peer
 from raftstore.wireguard.kernel.state import has_link, links
 from tests.wireguard.rig import Site
 
+pytestmark = pytest.mark.slow
+
 # --- clients that move -----------------------------------------------------------------------------------------------
 
 

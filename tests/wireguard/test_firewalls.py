@@ -18,6 +18,8 @@ from raftstore.wireguard.kernel.findings import Severity
 from raftstore.wireguard.kernel.firewall.checks import findings_in
 from raftstore.wireguard.kernel.firewall.iptables import parse_table
 
+pytestmark = pytest.mark.slow
+
 PAGE = Path(__file__).parents[2] / "docs" / "firewalls.md"
 # Each host has its own mounts, so ufw works on a copy of its files.
 UFW = "cp -a /etc/ufw /run/wireguard/ufw; mount --bind /run/wireguard/ufw /etc/ufw; ufw --force enable"

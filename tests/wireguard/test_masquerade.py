@@ -15,6 +15,8 @@ from raftstore.wireguard.kernel import masquerade
 from raftstore.wireguard.kernel.masquerade import check_masquerade, restore_masquerade
 from tests.wireguard.rig import sh
 
+pytestmark = pytest.mark.slow
+
 CHANGED = ["the nftables table inet raftstore-wg0"]
 OWN = {"inner": ("10.20.0.1", "fd02::1"), "outer": ("203.0.113.1", "fd01::1")}
 FAR = ("203.0.113.50", "fd01::50")

@@ -14,6 +14,8 @@ from raftstore.wireguard.clients.keys import new_key, public_key
 from raftstore.wireguard.kernel import inspection
 from tests.wireguard.rig import sh
 
+pytestmark = pytest.mark.slow
+
 NEAR = ("203.0.113.201", "fd01::201")
 PEER = public_key(new_key())
 STATE = """

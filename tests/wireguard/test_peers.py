@@ -6,6 +6,8 @@ import socket
 import subprocess
 import threading
 
+import pytest
+
 from jepsen_like.tunnel.user import SERVER, received, udp
 from raftstore.store.admin.metrics import ApiMetrics
 from raftstore.system.programs import CommandError
@@ -17,6 +19,8 @@ from raftstore.wireguard.clients.entry import ClientEntry
 from raftstore.wireguard.clients.keys import PresharedKeySeal, new_key
 from tests.wireguard.remote import LISTENS, Remote, some_key
 from tests.wireguard.rig import sh
+
+pytestmark = pytest.mark.slow
 
 NEAR = "203.0.113.201"
 

@@ -106,6 +106,7 @@ def test_a_crash_while_the_disk_fails_loses_and_doubles_nothing() -> None:
         rig.assert_holds(log)
 
 
+@pytest.mark.slow
 def test_what_was_called_durable_survives_a_power_loss() -> None:
     """After any faults, crashes and power losses, durable events are still there. Replaying the log adds the rest."""
     for seed in range(80):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import struct
 import tracemalloc
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -34,6 +35,7 @@ def drain(decoder: FrameDecoder, pieces: list[bytes]) -> list[Frame]:
     return [frame for piece in pieces for frame in decoder.feed(piece)]
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(FRAMES, CUTS)
 def test_any_split_gives_the_same_frames(frames: list[Frame], sizes: list[int]) -> None:
@@ -45,6 +47,7 @@ def test_any_split_gives_the_same_frames(frames: list[Frame], sizes: list[int]) 
     assert len(decoder._kept) == 0
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(FRAMES, st.binary(max_size=80), CUTS)
 def test_garbage_is_the_same_fault_however_it_is_cut(frames: list[Frame], garbage: bytes, sizes: list[int]) -> None:

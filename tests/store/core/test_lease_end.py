@@ -226,7 +226,7 @@ def run_edges(seed: int) -> EdgeWorld:
     return world
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", [SEEDS[0], *(pytest.param(seed, marks=pytest.mark.slow) for seed in SEEDS[1:])])
 def test_no_successor_takes_over_while_an_older_owner_may_still_act(seed: int) -> None:
     """Owners are cut off, cloned, paused or stopped. They never own a session at the same time as their successor."""
     assert run_edges(seed).owner_checks > 0

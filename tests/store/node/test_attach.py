@@ -308,6 +308,7 @@ def test_no_reason_is_a_refusal_after_the_session_has_come(monkeypatch: pytest.M
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("resumer", ["run", "gateway", "hook", "program"])
 def test_a_move_leaves_no_refusal_although_the_node_resumes_sessions_itself(resumer: str, tmp_path: Path) -> None:
     async def resume(node: Node, session: Session) -> None:

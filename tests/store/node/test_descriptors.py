@@ -23,6 +23,8 @@ from raftstore.system.disk import OsDisk
 from raftstore.testing.files import free_ports
 from raftstore.types import Binding
 
+pytestmark = pytest.mark.slow
+
 SEGMENT_BYTES = 65_536  # This is so small that the log needs a new segment after about two hundred operations.
 OPS = 400
 ROOM = 64

@@ -21,6 +21,8 @@ from raftstore.store.storage.worker import BACKLOG_BYTES_MAX, Worker
 from raftstore.system.descriptors import RESERVE
 from tests.store.node.one_node import config_in
 
+pytestmark = pytest.mark.slow
+
 S = 1_000_000_000
 HANGS_AT_S = 10
 HANGS_FOR_S = 25

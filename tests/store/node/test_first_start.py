@@ -17,6 +17,8 @@ from raftstore.testing.files import free_ports
 from raftstore.testing.waiting import until
 from tests.support.fake_cluster import cli
 
+pytestmark = pytest.mark.slow
+
 WAIT_S = 60
 SETTINGS = "\n[storage]\nwal_segment_bytes = 4194304\ndisk_free_min_bytes = 16777216\n[timing]\nlease_ttl_ms = 1200\n"
 

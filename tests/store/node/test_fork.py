@@ -22,6 +22,8 @@ from raftstore.testing.files import free_ports
 from raftstore.testing.waiting import until
 from tests.store.node.forking_gateway import config_in
 
+pytestmark = pytest.mark.slow
+
 GATEWAY = Path(__file__).parent / "forking_gateway.py"
 PATIENCE_S = 60
 

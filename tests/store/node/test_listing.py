@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftstore.errors import InvalidArgument, Unavailable
@@ -47,6 +47,8 @@ async def all_pages(listings: Listings, limit: int, owner: str | None = None, st
 CHANGE = st.tuples(st.sampled_from(IDS), st.sampled_from(("a", "b", None)))
 
 
+@pytest.mark.slow
+@settings(deadline=None)
 @given(
     begin=st.dictionaries(st.sampled_from(IDS), st.sampled_from("ab")),
     changes=st.lists(st.lists(CHANGE, max_size=4), max_size=60),

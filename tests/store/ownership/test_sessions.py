@@ -8,7 +8,7 @@ from typing import Any
 
 import msgpack
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftstore.store.ownership import sessions as module
@@ -43,6 +43,7 @@ WHAT = ("put", "remove", "pack", "freeze", "release")
 STEPS = st.lists(st.tuples(st.sampled_from(WHAT), st.sampled_from(IDS)), max_size=60)
 
 
+@settings(deadline=None)
 @given(steps=STEPS, kept=st.integers(0, 3))
 def test_it_is_a_dict_whatever_was_packed_and_whoever_reads_a_frozen_state(
     steps: list[tuple[str, str]], kept: int

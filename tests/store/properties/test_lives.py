@@ -21,6 +21,8 @@ from raftstore.store.ownership.sweep import DueIndex
 from tests.support.effort import some_of
 from tests.support.machines import check_state, encode_batch, encode_map, pack
 
+pytestmark = pytest.mark.slow
+
 BINDING = ("t1", "udp", "198.51.100.7:51820")
 LEASE_MS = 3_030
 STEPS = 250

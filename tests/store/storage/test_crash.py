@@ -23,6 +23,8 @@ from tests.store.storage.storage_histories import (
 )
 from tests.store.storage.storage_scenes import entries, entry, open_store
 
+pytestmark = pytest.mark.slow
+
 
 def script() -> Iterator[Operation]:
     """Each operation, and what must hold once it has returned."""
@@ -73,7 +75,6 @@ def script() -> Iterator[Operation]:
     yield append(entry(42, 3))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["none", "all", "some"])
 def test_power_loss_in_any_call_loses_nothing_acknowledged(mode: str) -> None:
     """Whichever call loses power and whichever unsynced bytes survive, the next start finds what was acknowledged."""

@@ -25,6 +25,8 @@ from raftstore.store.transport.sockets import LOOKUPS_MAX, Resolver
 from raftstore.testing.waiting import until
 from tests.support.links import QUICK, Pki, Stranger, linked, make, running
 
+pytestmark = pytest.mark.slow
+
 Run = Callable[[Callable[[], Any]], None]
 AB = ("a", "b")
 

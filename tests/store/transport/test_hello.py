@@ -152,6 +152,7 @@ def test_any_bytes_are_a_hello_or_a_refusal(payload: bytes) -> None:
     assert isinstance(decode_refusal(payload), Refusal)
 
 
+@pytest.mark.slow
 @settings(max_examples=500, deadline=None)
 @given(st.data())
 def test_a_mutated_hello_never_raises(data: st.DataObject) -> None:

@@ -14,6 +14,8 @@ from raftstore.store.transport.counters import LinkEvent
 from raftstore.testing.waiting import until
 from tests.support.links import CLUSTER_ID, NOWHERE, QUICK, Pki, Stranger, linked, make, running
 
+pytestmark = pytest.mark.slow
+
 Run = Callable[[Callable[[], Any]], None]
 AB = ("a", "b")
 EAGER = replace(QUICK, patience_ms=0)  # Both nodes dial at once.

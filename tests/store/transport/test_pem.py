@@ -38,6 +38,7 @@ def refusal(files):
     return text
 
 
+@pytest.mark.slow
 def test_harmless_changes_change_nothing(files):
     clean = meaning(files)
     texts = {path: path.read_text() for path in (files.ca, files.cert, files.key)}

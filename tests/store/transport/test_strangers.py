@@ -26,6 +26,8 @@ from raftstore.store.transport.interfaces import Endpoint
 from raftstore.testing.waiting import until
 from tests.support.links import CLUSTER, CLUSTER_ID, QUICK, Peer, Pki, Stranger, context, linked, make, running
 
+pytestmark = pytest.mark.slow
+
 Run = Callable[[Callable[[], Any]], None]
 AB = ("a", "b")
 UNAUTHENTICATED = LinkEvent.UNAUTHENTICATED_PEER
