@@ -9,11 +9,14 @@ ENCODINGS = {
     "utf-16": lambda text: text.encode("utf-16"),
     "utf-16-be": lambda text: codecs.BOM_UTF16_BE + text.encode("utf-16-be"),
     "utf-16 without a mark": lambda text: f"  {text}".encode("utf-16-be"),
+    "utf-16-le without a mark": lambda text: f"  {text}".encode("utf-16-le"),
     "utf-32": lambda text: text.encode("utf-32"),
     "windows": lambda text: text.replace("\u200b", "").replace("\u202f", " ").encode("cp1252") + b"\x1a",
 }
 NEWLINES = ("\n", "\r\n", "\r", "\r\r\n")
 MARGINS = ("", "", "  ", "\t", "\xa0", "\u200b")
+EMPTY_LINES = ("", " \t", "# geändert", "\xa0")
+LINE_ENDS = ("", " ", " # ok")
 SPACES = (" ", "\xa0", "\u202f")
 
 
@@ -23,3 +26,12 @@ def as_edited(text, encoding, chance):
     text = re.sub(r'"[^"\n]*"| ', lambda found: space if found[0] == " " else found[0], text)
     lines = [chance.choice(MARGINS) + line + chance.choice(MARGINS) for line in text.removesuffix("\n").split("\n")]
     return ENCODINGS[encoding](newline.join(lines) + chance.choice([newline, ""]))
+
+
+def with_comments(text, chance):
+    """Return the text with empty lines and comments, between its lines and at their ends."""
+    lines = ["# saved"]
+    for line in text.splitlines():
+        lines += chance.sample(EMPTY_LINES, chance.choice((0, 0, 0, 1, 2)))
+        lines.append(line + chance.choice(LINE_ENDS))
+    return "\n".join(lines)

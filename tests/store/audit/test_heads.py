@@ -1,5 +1,6 @@
 """Files of signed heads as people keep them, and who may vouch for a head."""
 
+import itertools
 import json
 import random
 from types import SimpleNamespace
@@ -14,7 +15,7 @@ from raftstore.store.audit import heads
 from raftstore.store.audit.heads import read_heads, sign_head, signed_head
 from raftstore.store.transport.pem import pem_of
 from tests.support.authorities import Made, authority, holder
-from tests.support.edits import edited
+from tests.support.editors import ENCODINGS, as_edited, with_comments
 
 URI = "raftstore://test/vpn-1"
 ROOT = authority("root")
@@ -41,8 +42,11 @@ def test_harmless_changes_change_nothing(here):
     lines = [signed(here, number) for number in (1, 2, 2**53)]
     clean = read(here, "\n".join(lines))
     assert [head["number"] for head in clean] == [1, 2, 2**53]
-    for seed in range(30):
-        assert read(here, edited("\n".join(lines), random.Random(seed))) == clean, seed
+    unicode = [encoding for encoding in ENCODINGS if encoding != "windows"]
+    for encoding, seed in itertools.product(unicode, range(5)):
+        chance = random.Random(f"{encoding} {seed}")
+        edited = as_edited(with_comments("\n".join(lines), chance), encoding, chance)
+        assert read(here, edited) == clean, (encoding, seed)
     assert read(here, "".join(lines)) == clean
     assert read(here, "// of today\n```json\n" + ",\n".join(lines) + "\n```\n") == clean
     assert read(here, "\n".join(json.dumps(json.loads(line), sort_keys=True) for line in lines)) == clean

@@ -1,5 +1,6 @@
 """PEM files as people save them give the same as clean ones, or one line with the file and the cause."""
 
+import itertools
 import json
 import os
 import random
@@ -14,7 +15,7 @@ from raftstore.store.transport import loading
 from raftstore.store.transport.certs import Issued, create_ca
 from raftstore.store.transport.pem import PEM_BYTES_MAX, Block, certificates_in, pem_of
 from raftstore.store.transport.tls import TlsFiles, check_files, client_context, server_context, why_refused
-from tests.support.edits import edited
+from tests.support.editors import ENCODINGS, as_edited, with_comments
 from tests.support.links import CLUSTER, Pki
 
 
@@ -42,11 +43,11 @@ def refusal(files):
 def test_harmless_changes_change_nothing(files):
     clean = meaning(files)
     texts = {path: path.read_text() for path in (files.ca, files.cert, files.key)}
-    for seed in range(40):
-        rng = random.Random(seed)
+    for encoding, seed in itertools.product(ENCODINGS, range(5)):
+        chance = random.Random(f"{encoding} {seed}")
         for path, text in texts.items():
-            path.write_bytes(edited(text, rng))
-        assert meaning(files) == clean, seed
+            path.write_bytes(as_edited(with_comments(text, chance), encoding, chance))
+        assert meaning(files) == clean, (encoding, seed)
         assert pem_of(certificates_in(files.ca)).decode() == texts[files.ca]
 
 
