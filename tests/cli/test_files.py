@@ -282,12 +282,13 @@ def test_run_serves_operators_over_tcp(tmp_path: Path) -> None:
         async def typed(*arguments: str) -> Result:
             return await loop.run_in_executor(None, lambda: cli(*arguments, "-c", str(path)))
 
+        async def succeeds(*arguments: str) -> bool:
+            return (await typed(*arguments)).exit_code == 0
+
         async with asyncio.timeout(WAIT_S):
             running = asyncio.create_task(serve(config, "vpn-1"))
-            while (await typed("bootstrap")).exit_code != 0:  # noqa: ASYNC110 - not up yet
-                await asyncio.sleep(0)
-            while (await typed("session", "create", "s")).exit_code != 0:  # noqa: ASYNC110 - it has no lease yet
-                await asyncio.sleep(0)
+            await until(lambda: succeeds("bootstrap"), "the node answers")
+            await until(lambda: succeeds("session", "create", "s"), "the node has a lease")
             assert (await typed("status")).exit_code == 0
             assert (await typed("session", "create", "s")).exit_code == 4
             path.write_text(path.read_text() + "[sessions]\nsessions_max = 77\n")

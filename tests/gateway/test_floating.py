@@ -14,7 +14,6 @@ from raftstore.gateway_names import ADDRESS
 from raftstore.manage.health import Condition, remarks, verdict
 from raftstore.testing.waiting import until
 from tests.support.data_path import (
-    PATIENCE_S,
     POLL_S,
     TIMING,
     DataPath,
@@ -83,12 +82,12 @@ def views(paths):
 
 
 async def move_address(giver, taker):
-    async with asyncio.timeout(PATIENCE_S):
-        while True:
-            with contextlib.suppress(Unavailable):  # A busy machine can cause an election.
-                version = (await giver.node.get(ADDRESS)).state_version
-                return await giver.node.migrate(ADDRESS, expected_version=version, to=taker.node.node_id)
-            await asyncio.sleep(POLL_S)
+    async def migrated():
+        version = (await giver.node.get(ADDRESS)).state_version
+        return await giver.node.migrate(ADDRESS, expected_version=version, to=taker.node.node_id)
+
+    # A busy machine can cause an election.
+    await until(migrated, "the address is handed over", poll_s=POLL_S, forgiven=(Unavailable,))
 
 
 def test_the_clients_follow_the_address_as_soon_as_it_is_announced():

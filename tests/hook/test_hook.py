@@ -256,9 +256,11 @@ def test_a_session_lives_as_long_as_its_client_is_here(tmp_path: Path) -> None:
     async def main() -> None:
         async with gateways(tmp_path, 1, sessions={"ttl_default_ms": 2_000}) as (vpn,):
             session = await vpn.node.create("alice", binding=PHONE)
-            async with asyncio.timeout(60):
-                while (await vpn.node.get("alice")).expires_at_ms == session.expires_at_ms:  # noqa: ASYNC110
-                    await asyncio.sleep(0.005)
+
+            async def is_renewed() -> bool:
+                return (await vpn.node.get("alice")).expires_at_ms != session.expires_at_ms
+
+            await until(is_renewed)
 
     asyncio.run(main())
 

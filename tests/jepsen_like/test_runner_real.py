@@ -16,6 +16,7 @@ from jepsen_like import history, store
 from jepsen_like.cluster import cluster as clusters
 from jepsen_like.nemeses.upgrade import NEEDED
 from jepsen_like.runner import Plan, Run
+from raftstore.testing.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -141,9 +142,8 @@ def test_an_interrupted_run_leaves_nothing_behind(short_tmp: Path, tmp_path: Pat
     async def main() -> Path:
         run = Run(Plan("lease", ["pause"], 3, 60, 3, 30, seed=1, store=tmp_path), lambda _line: None)
         task = asyncio.create_task(run.run())
-        while run.nemeses is None or not run.nemeses.current:
-            await asyncio.sleep(0.02)
-            assert not task.done(), task.result()
+        await until(lambda: task.done() or bool(run.nemeses and run.nemeses.current), "a fault has begun")
+        assert not task.done(), task.result()
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from itertools import count as count_up
 from itertools import islice
 from typing import Any, cast
@@ -23,11 +23,12 @@ from raftstore.routing import Placement
 from raftstore.status import DrainProgress
 from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport
 from raftstore.system.clock import SystemClock
-from tests.support.waiting import until
+from raftstore.testing.waiting import until
 
 TIMING = {"lease_ttl_ms": 1_200}  # Some tests wait until a lost gateway may not act any more.
 PATIENCE_S = 60.0
 POLL_S = 0.02
+REFUSALS = (Rejected, Unavailable)
 now = SystemClock.now_ns
 
 
@@ -155,68 +156,79 @@ class DataPath(Gateway):
 
 
 async def until_session(path: DataPath, session_id: str, condition: Callable[[Session], bool]) -> Session:
-    async with asyncio.timeout(PATIENCE_S):
-        while True:
-            with contextlib.suppress(Unavailable):  # A busy machine can cause an election.
-                if condition(session := await path.node.get(session_id)):
-                    return session
-            await asyncio.sleep(POLL_S)
+    async def fitting() -> Session | None:
+        session = await path.node.get(session_id)
+        return session if condition(session) else None
+
+    # A busy machine can cause an election.
+    return await until(fitting, f"{session_id} fulfils {condition}", poll_s=POLL_S, forgiven=(Unavailable,))
+
+
+async def _until_accepted(attempt: Callable[[], Awaitable[object]], what: str) -> None:
+    """Repeat an attempt while the cluster refuses it, because somebody was faster or a leader is missing."""
+
+    async def is_accepted() -> bool:
+        await attempt()
+        return True
+
+    await until(is_accepted, what, poll_s=POLL_S, forgiven=REFUSALS)
 
 
 async def change(node: Node, changes: Mapping[str, bytes | None]) -> None:
     """Change the shared table. Gateways report there too, so somebody may be faster."""
-    while True:
+
+    async def is_changed() -> bool:
         version = node.table().version  # This raises an error if the node has stopped.
-        with contextlib.suppress(Rejected, Unavailable):
+        with contextlib.suppress(*REFUSALS):
             await node.change_table(version, changes)
-            return
+            return True
+        return False
+
+    await until(is_changed, "the table is changed")
 
 
 async def write_reserved(node: Node, node_id: str, entry: bytes) -> None:
     """Write an entry among the reports of gateways, as earlier releases let every caller do."""
-    while True:
-        with contextlib.suppress(Rejected, Unavailable):
-            request = node._requests.make(ops.change_table, (node.table().version, [(GATEWAYS + node_id, entry)]))
-            await node._propose(node._runtime, request)
-            return
-        await asyncio.sleep(POLL_S)
+
+    async def write() -> None:
+        request = node._requests.make(ops.change_table, (node.table().version, [(GATEWAYS + node_id, entry)]))
+        await node._propose(node._runtime, request)
+
+    await _until_accepted(write, f"the entry of {node_id} is written")
 
 
 async def end(node: Node, session_id: str) -> None:
     """End the session, as an operator does. Its gateway may change it at the same time, and a leader may be missing."""
-    while True:
-        with contextlib.suppress(Rejected, Unavailable):
-            session = await node.get(session_id, timeout_ms=10_000)
-            if session.state is not SessionState.TERMINATED:
-                await node.terminate(session_id, expected_version=session.state_version, operator=True)
-            return
-        await asyncio.sleep(POLL_S)
+
+    async def terminate() -> None:
+        session = await node.get(session_id, timeout_ms=10_000)
+        if session.state is not SessionState.TERMINATED:
+            await node.terminate(session_id, expected_version=session.state_version, operator=True)
+
+    await _until_accepted(terminate, f"{session_id} has ended")
 
 
 async def order_failover(node: Node, gone: str) -> None:
     """Order the others to take over from a node, as soon as the cluster has noted that its lease has ended."""
-    while True:
-        with contextlib.suppress(Rejected, Unavailable):
-            await node.failover_all(gone)
-            return
-        await asyncio.sleep(POLL_S)
+    await _until_accepted(lambda: node.failover_all(gone), f"the others take over from {gone}")
 
 
 async def drain(node: Node) -> DrainProgress:
     """Drain a node, as soon as it has a leader and knows another live node."""
-    async with asyncio.timeout(PATIENCE_S):
-        while True:
-            with contextlib.suppress(Rejected, Unavailable):
-                return await node.drain()
-            await asyncio.sleep(POLL_S)
+    return await until(node.drain, f"{node.node_id} is drained", poll_s=POLL_S, forgiven=REFUSALS)
 
 
 async def remove_member(node: Node, gone: str) -> None:
     """Remove a node that owns nothing from the cluster, and return when the cluster has forgotten it."""
-    while (cluster_map := node.cluster_map()) is not None and gone in cluster_map.node_ids:
-        with contextlib.suppress(Unavailable):
-            await node.change_map(cluster_map.without_member(gone))
-        await asyncio.sleep(POLL_S)
+
+    async def is_removed() -> bool:
+        cluster_map = node.cluster_map()
+        if cluster_map is None or gone not in cluster_map.node_ids:
+            return True
+        await node.change_map(cluster_map.without_member(gone))
+        return False
+
+    await until(is_removed, f"{gone} is removed", poll_s=POLL_S, forgiven=(Unavailable,))
     await until(lambda: all(row["node"] != gone for row in node.status()["nodes"]))
 
 

@@ -6,6 +6,7 @@ This is not consensus. When the master dies, it is a matter of luck which acknow
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import re
 import shutil
 import subprocess
@@ -18,6 +19,7 @@ from jepsen_like.bench.peers.base import NODES, POLL_S, BenchCluster, Presence, 
 from jepsen_like.bench.plan import Case
 from jepsen_like.bench.targets import redis_wire
 from raftstore.testing.files import free_ports
+from raftstore.testing.waiting import until
 
 HOW_TO_GET = "apt-get install redis-server"
 READY_WAIT_S = 20.0
@@ -80,21 +82,17 @@ def command(node: str, ports: Mapping[str, int], directory: Path) -> list[str]:
 
 async def _ready(port: int) -> None:
     """Wait until both replicas follow the master."""
-    loop = asyncio.get_running_loop()
-    end = loop.time() + READY_WAIT_S
-    while loop.time() < end:
-        try:
-            _, connection = await loop.create_connection(redis_wire.Connection, "127.0.0.1", port)
-        except OSError:
-            await asyncio.sleep(POLL_S)
-            continue
-        try:
-            told = await connection.ask(redis_wire.command(b"INFO", b"replication"))
-            if isinstance(told, bytes) and told.count(b"state=online") == len(NODES) - 1:
-                return
-        except redis_wire.RedisFailed:
-            pass  # The master is still loading.
-        finally:
-            connection.close()
-        await asyncio.sleep(POLL_S)
-    raise BenchFailed("Redis was not ready, or its replicas did not follow")
+    await until(
+        lambda: _replicas_follow(port),
+        within_s=READY_WAIT_S,
+        poll_s=POLL_S,
+        forgiven=(OSError, redis_wire.RedisFailed),  # The master does not listen yet, or is still loading.
+        error=lambda _: BenchFailed("Redis was not ready, or its replicas did not follow"),
+    )
+
+
+async def _replicas_follow(port: int) -> bool:
+    _, connection = await asyncio.get_running_loop().create_connection(redis_wire.Connection, "127.0.0.1", port)
+    with contextlib.closing(connection):
+        told = await connection.ask(redis_wire.command(b"INFO", b"replication"))
+    return isinstance(told, bytes) and told.count(b"state=online") == len(NODES) - 1

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from raftstore.errors import Unavailable
+from raftstore.testing.waiting import until
 from raftstore.types import OpId, Reason, Session
 from tests.store.node.one_node import PATIENCE_S, blocking_node, cancelled_create, config_in
 
@@ -54,8 +55,7 @@ def test_a_thread_that_is_interrupted_leaves_no_call_behind(tmp_path: Path) -> N
 
     async def wait() -> None:
         try:
-            while sys._current_frames()[caller].f_code.co_name != "wait":  # noqa: ASYNC110 - no event tells that
-                await asyncio.sleep(0.001)
+            await until(lambda: sys._current_frames()[caller].f_code.co_name == "wait", "the caller waits")
             signal.pthread_kill(caller, signal.SIGALRM)
             await asyncio.Event().wait()
         finally:

@@ -250,8 +250,8 @@ def test_a_hanging_name_server_does_not_keep_a_process_from_ending() -> None:
     """The process does not wait for lookups that it has begun."""
     code = """
         import asyncio, socket, time
+        from raftstore.testing.waiting import until
         from tests.support.links import NOWHERE, Endpoint, make
-        from tests.support.waiting import until
         asked = []
         def hang(host, *rest, **more):
             asked.append(host)
@@ -351,8 +351,8 @@ def test_running_out_of_descriptors_passes_by_itself(pki: Pki) -> None:
     code = """
         import asyncio, logging, os, resource, socket, sys
         from pathlib import Path
+        from raftstore.testing.waiting import until
         from tests.support.links import Pki, LinkEvent, TlsFiles, linked, make, running
-        from tests.support.waiting import until
         logging.basicConfig(stream=sys.stdout, level=logging.WARNING)
 
         class Given(Pki):

@@ -24,7 +24,7 @@ from raftstore.errors import TransportError
 from raftstore.store.transport import revocations
 from raftstore.store.transport.certs import OPERATOR, READ, Issued, create_ca, issue_client, issue_node, read_revoked
 from raftstore.store.transport.tls import TlsContexts, TlsFiles, check_files, client_context, renewal_of, server_context
-from raftstore.testing.waiting import PATIENCE_S, POLL_S
+from raftstore.testing.waiting import PATIENCE_S, wait_until
 from tests.support.links import CLUSTER, Pki
 
 BEGAN = {"notBefore": "Dec 20 10:00:00 2026 GMT"}
@@ -295,12 +295,14 @@ def test_a_long_list_is_read_while_the_node_goes_on(pki: Pki, monkeypatch: pytes
         seen = contexts.look_again()
         assert list(contexts.revocations.before) == ["alice"]
     may_end.set()
-    deadline_s = time.monotonic() + PATIENCE_S
-    while "carol" not in contexts.revocations.before:
-        assert time.monotonic() < deadline_s
-        time.sleep(POLL_S)
-        former, seen = seen, contexts.look_again()
-    assert seen != former  # So the connections that are open get checked again.
+    looks = [seen]
+
+    def knows_carol() -> bool:
+        looks.append(contexts.look_again())
+        return "carol" in contexts.revocations.before
+
+    wait_until(knows_carol)
+    assert looks[-1] != looks[-2]  # So the connections that are open get checked again.
     listed.unlink()
 
 
