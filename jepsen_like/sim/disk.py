@@ -11,145 +11,45 @@ from __future__ import annotations
 import errno
 import posixpath
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from random import Random
-from typing import Any, NamedTuple
+from typing import Any
 
+from jepsen_like.sim.memory_disk import (
+    ROOMY_BYTES,
+    Change,
+    Inode,
+    MemoryDisk,
+    NameChange,
+    apply_change,
+    apply_name,
+    apply_torn,
+)
 from jepsen_like.sim.virtual_time import Scheduler, SimLoop
 from raftstore.store.storage.worker import MARK_AFTER_S, Job, Worker
 
-TORN_STEPS = (1, 7, 64, 512)  # sizes of the pieces of a torn write that survive
 WAKE_NS = 15_000  # how long a sleeping thread needs to wake up
 PAUSE_NS = 500_000  # between two steps of a snapshot
-ROOMY_BYTES = 1 << 40  # the size of a disk that is not running full
 
 
-class Change(NamedTuple):
-    """One change of a file's bytes: a write, a growth or a cut."""
-
-    kind: str
-    offset: int
-    data: bytes
-    at: int
-
-
-class NameChange(NamedTuple):
-    """One change of a directory. `inode` is None for a removal, and `old` is the name that a rename took away."""
-
-    path: str
-    inode: Inode | None
-    old: str | None
-    at: int
-
-
-class Inode:
-    """A file: what survives for sure, what a reader sees, and the changes between the two."""
-
-    __slots__ = ("current", "durable", "syncing", "unsynced")
-
-    def __init__(self) -> None:
-        self.durable = bytearray()
-        self.current = bytearray()
-        self.unsynced: list[Change] = []
-        self.syncing: list[tuple[int, list[Change]]] = []  # (when the sync is done, what it covers)
-
-    def settle(self, now: int) -> None:
-        """Make durable what was synced by `now`."""
-        while self.syncing and self.syncing[0][0] <= now:
-            for change in self.syncing.pop(0)[1]:
-                apply_change(self.durable, change)
-
-    def pending(self) -> list[Change]:
-        """The changes that a reader sees and that are not durable yet, oldest first."""
-        return [change for _, covered in self.syncing for change in covered] + self.unsynced
-
-
-def apply_change(content: bytearray, change: Change) -> None:
-    """Carry out one change of a file's bytes."""
-    kind, offset, data, _ = change
-    if kind == "write":
-        if len(content) < offset + len(data):
-            content.extend(bytes(offset + len(data) - len(content)))
-        content[offset : offset + len(data)] = data
-    elif kind == "grow":
-        content.extend(bytes(max(0, offset - len(content))))
-    else:
-        del content[offset:]
-        content.extend(bytes(offset - len(content)))
-
-
-class SimFile:
-    """One open file (ports.File)."""
-
-    def __init__(self, disk: SimDisk, path: str, inode: Inode, *, read_only: bool) -> None:
-        self._disk, self._path, self._inode, self._read_only = disk, path, inode, read_only
-
-    def _change(self, kind: str, offset: int, data: bytes, end: int) -> None:
-        if self._read_only:
-            raise OSError(errno.EBADF, "not open for writing")
-        inode, disk = self._inode, self._disk
-        disk.need(end - len(inode.current))
-        try:
-            disk.may_fail("write", self._path)
-        except OSError:
-            data = data[: disk.rng.randint(0, len(data))]  # a failed write leaves any part of its data behind
-            raise
-        finally:
-            change = Change(kind, offset, data, disk.cursor)
-            apply_change(inode.current, change)
-            inode.unsynced.append(change)
-
-    def pwrite(self, data: bytes, offset: int) -> None:
-        self._change("write", offset, bytes(data), offset + len(data))
-
-    def pread(self, size: int, offset: int) -> bytes:
-        return bytes(self._inode.current[offset : offset + size])
-
-    def preallocate(self, size: int) -> None:
-        self._change("grow", size, b"", size)
-
-    def truncate(self, size: int) -> None:
-        self._change("cut", size, b"", size)
-
-    def datasync(self) -> None:
-        inode, disk = self._inode, self._disk
-        covered, inode.unsynced = inode.unsynced, []
-        inode.settle(disk.began)
-        through = disk.sync_time(self._path)
-        disk.may_fail("sync", self._path)
-        inode.syncing.append((through, covered))
-
-    def size(self) -> int:
-        return len(self._inode.current)
-
-    def close(self) -> None:
-        """There is nothing to release."""
-
-
-class SimDisk:
+class SimDisk(MemoryDisk):
     """The disk of one node (ports.Disk). It survives the node's processes."""
 
     def __init__(self, rng: Random) -> None:
+        super().__init__()
         self.rng = rng
-        self.cursor = 0  # the virtual time that the calling thread has reached
         self.began = 0  # when the thread's present piece of work began; syncs that were done by then survive a crash
         self.usual_ns = (100_000, 2_000_000)  # how long a sync takes while nothing is wrong
         self.sync_min_ns, self.sync_max_ns = self.usual_ns
         self.hangs_until = 0  # no sync ends before that
         self.hangs_below = "/"  # syncs in other directories do not hang
-        self.capacity_bytes = ROOMY_BYTES
         self.told_free: int | None = None  # the free bytes that the system reports, if it reports something else
         self.fail_in: dict[str, int] = {}  # for a kind of call, how many still succeed before one fails
         self.fails_below = "/"  # calls for other directories neither count nor fail
         self.failures = 0
         self._had_trouble = False
-        self.names: dict[str, Inode] = {}
-        self._durable_names: dict[str, Inode] = {}
-        self._directories: dict[str, None] = {"/": None}
-        self._unsynced_names: dict[str, list[NameChange]] = {}
         self._syncing_names: list[tuple[int, list[NameChange]]] = []
-        self._locked: dict[str, None] = {}
         # What the world knows about the node's data on this disk.
         self.store_id = 0  # of the data directory, or 0 if no process has run on it yet
         self.cluster_id = ""  # to which it belongs, or "" if the node knows none
@@ -170,9 +70,11 @@ class SimDisk:
         return self.cursor
 
     def need(self, more_bytes: int) -> None:
-        if more_bytes > 0 and more_bytes > self._room_bytes():
+        try:
+            super().need(more_bytes)
+        except OSError:
             self.failures += 1
-            raise OSError(errno.ENOSPC, "no space left on device")
+            raise
 
     def may_fail(self, kind: str, path: str) -> None:
         """Raise OSError if this is the call that was chosen to fail."""
@@ -214,7 +116,7 @@ class SimDisk:
     def kill(self, now: int) -> None:
         """The process has ended, and the machine runs on. What was written by `now` can be read, durable or not."""
         self._settle(now)
-        self._locked.clear()
+        self.locked.clear()
         names = dict(self._durable_names)
         pending = [change for _, covered in self._syncing_names for change in covered]
         pending += [change for changes in self._unsynced_names.values() for change in changes]
@@ -259,19 +161,10 @@ class SimDisk:
         inode.current = bytearray(inode.durable)
 
     def _survive_torn(self, content: bytearray, change: Change) -> None:
-        rng = self.rng
-        if change.kind != "write" or rng.random() < 0.4:
+        if change.kind != "write" or self.rng.random() < 0.4:
             apply_change(content, change)
-            return
-        step = rng.choice(TORN_STEPS)
-        starts = list(range(0, len(change.data), step))
-        if rng.random() < 0.5:
-            starts = starts[: rng.randint(0, len(starts))]
         else:
-            starts = [start for start in starts if rng.random() < 0.5]
-        for start in starts:
-            piece = change.data[start : start + step]
-            apply_change(content, Change("write", change.offset + start, piece, change.at))
+            apply_torn(content, change, self.rng)
 
     def wipe(self, but: str | None = None) -> None:
         """The disk was replaced by an empty one, to which somebody has copied the directory `but`."""
@@ -280,8 +173,8 @@ class SimDisk:
         self._durable_names = dict(kept)
         self._unsynced_names.clear()
         self._syncing_names.clear()
-        self._directories = {"/": None}
-        self._locked.clear()
+        self._directories = {"/"}
+        self.locked.clear()
         self.store_id, self.cluster_id = 0, ""
         if but is None:
             self.audited = 0
@@ -301,81 +194,45 @@ class SimDisk:
         inode = self.names[path]
         used = len(inode.current.rstrip(b"\0"))
         offset, bit = self.rng.randrange(used), 1 << self.rng.randrange(8)
-        inode.current[offset] ^= bit
-        if offset < len(inode.durable):
-            inode.durable[offset] ^= bit
+        inode.flip(offset, bit)
         return f"{path}:{offset}"
 
-    def used_bytes(self) -> int:
-        return sum(len(inode.current) for inode in self.names.values())
+    # --- what `MemoryDisk` leaves to this disk -----------------------------------------------------------------
+    def change_file(self, path: str, inode: Inode, change: Change) -> None:
+        try:
+            self.may_fail("write", path)
+        except OSError:  # A failed write leaves any part of its data behind.
+            change = change._replace(data=change.data[: self.rng.randint(0, len(change.data))])
+            raise
+        finally:
+            inode.change(change)
 
-    # --- ports.Disk ------------------------------------------------------------------------------------------
-    def open(self, path: str, *, create: bool = False, read_only: bool = False) -> SimFile:
-        inode = self.names.get(path)
-        if inode is None:
-            if not create:
-                raise FileNotFoundError(errno.ENOENT, "no such file", path)
-            self._check_directory(path)
-            inode = Inode()
-            self._rename(NameChange(path, inode, None, self.cursor))
-        return SimFile(self, path, inode, read_only=read_only)
+    def sync_file(self, path: str, inode: Inode) -> None:
+        inode.settle(self.began)
+        through = self.sync_time(path)
+        try:
+            self.may_fail("sync", path)
+        except OSError:
+            inode.fail_sync()
+            raise
+        inode.sync(through)
 
-    def exists(self, path: str) -> bool:
-        return path in self.names or path in self._directories
+    def change_directory(self, change: NameChange) -> None:
+        self.may_fail("write", change.path)
+        self._note_name(change)
 
-    def listdir(self, path: str) -> list[str]:
-        if path not in self._directories:
-            raise FileNotFoundError(errno.ENOENT, "no such directory", path)
-        inside = [name for name in [*self.names, *self._directories] if posixpath.dirname(name) == path and name != "/"]
-        return sorted(posixpath.basename(name) for name in inside)
-
-    def makedirs(self, path: str) -> None:
-        while path not in self._directories:
-            self._directories[path] = None
-            path = posixpath.dirname(path)
-
-    def rename(self, old: str, new: str) -> None:
-        if old not in self.names:
-            raise FileNotFoundError(errno.ENOENT, "no such file", old)
-        self._rename(NameChange(new, self.names[old], old, self.cursor))
-
-    def unlink(self, path: str) -> None:
-        if path not in self.names:
-            raise FileNotFoundError(errno.ENOENT, "no such file", path)
-        self._rename(NameChange(path, None, None, self.cursor))
-
-    def sync_dir(self, path: str) -> None:
-        if path not in self._directories:
-            raise FileNotFoundError(errno.ENOENT, "no such directory", path)
+    def sync_directory(self, path: str) -> None:
         through = self.sync_time(path)
         self.may_fail("sync", path)
         self._syncing_names.append((through, self._unsynced_names.pop(path, [])))
 
     def free_bytes(self, path: str) -> int:
-        return self._room_bytes() if self.told_free is None else self.told_free
+        return self.room_bytes() if self.told_free is None else self.told_free
 
-    def _room_bytes(self) -> int:
-        if self.capacity_bytes == ROOMY_BYTES:
-            return self.capacity_bytes
-        return self.capacity_bytes - self.used_bytes()
-
-    def lock(self, path: str) -> Callable[[], None]:
-        if path in self._locked:
-            raise BlockingIOError(errno.EAGAIN, "held by process 1")
-        self._check_directory(path)
-        self._locked[path] = None
-        return lambda: self._locked.pop(path, None)
+    def room_bytes(self) -> int:
+        return ROOMY_BYTES if self.capacity_bytes == ROOMY_BYTES else super().room_bytes()
 
     # --- inside ------------------------------------------------------------------------------------------------
-    def _check_directory(self, path: str) -> None:
-        if posixpath.dirname(path) not in self._directories:
-            raise FileNotFoundError(errno.ENOENT, "no such directory", posixpath.dirname(path))
-
-    def _rename(self, change: NameChange) -> None:
-        self.may_fail("write", change.path)
-        apply_name(self.names, change)
-        self._unsynced_names.setdefault(posixpath.dirname(change.path), []).append(change)
-
     def _settle(self, now: int) -> None:
         through = sorted((sync for sync in self._syncing_names if sync[0] <= now), key=lambda sync: sync[0])
         self._syncing_names = [sync for sync in self._syncing_names if sync[0] > now]
@@ -384,16 +241,6 @@ class SimDisk:
                 apply_name(self._durable_names, change)
         for inode in [*self.names.values(), *self._durable_names.values()]:
             inode.settle(now)
-
-
-def apply_name(names: dict[str, Inode], change: NameChange) -> None:
-    """Carry out one change of a directory."""
-    if change.old is not None:
-        names.pop(change.old, None)
-    if change.inode is None:
-        names.pop(change.path, None)
-    else:
-        names[change.path] = change.inode
 
 
 class SimWorker(Worker):

@@ -72,7 +72,7 @@ def test_the_only_good_copy_is_not_touched_before_the_other_is_good() -> None:
         disk.crash_at = stop
         with pytest.raises(PowerLoss):
             open_store(disk)
-    assert [offset for _, offset, _ in disk.names[PATH].unsynced] == [SLOT_BYTES]
+    assert [change.offset for change in disk.names[PATH].unsynced] == [SLOT_BYTES]
 
 
 def test_two_bad_copies_refuse_the_start() -> None:
