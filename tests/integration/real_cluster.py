@@ -20,6 +20,7 @@ import aiohttp
 
 from raftstore.client import Client
 from raftstore.config import ClusterConfig
+from raftstore.errors import RaftstoreError
 from raftstore.store.audit.lines import parse_line
 from raftstore.store.audit.read import list_files
 from raftstore.store.audit.verify import VerifyReport, compare, verify_files
@@ -152,6 +153,13 @@ class RealCluster(LocalProcesses):
         """A client for each node. All are closed at the end."""
         async with contextlib.AsyncExitStack() as stack:
             yield {n: await stack.enter_async_context(self.client(n)) for n in self.node_ids}
+
+    async def owned_epoch(self, node_id: str, session_id: str) -> int | None:
+        """The epoch under which the node owns the session, or None if it does not own it or does not answer."""
+        async with self.client(node_id) as client:
+            with contextlib.suppress(RaftstoreError):
+                return await client.owned_epoch(session_id)
+        return None
 
     # --- audit ----------------------------------------------------------------------------------------------------
     def audit_reports(self) -> list[VerifyReport]:

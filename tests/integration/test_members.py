@@ -14,13 +14,11 @@ import pytest
 
 from raftstore.testing.child import python_environment
 from raftstore.testing.files import free_ports
+from tests.integration.judged_load import judge_load_during
 from tests.integration.real_cluster import RealCluster
 from tests.integration.real_waiting import WAIT_S, created, until
-from tests.integration.storm import Storm, check
 
 pytestmark = pytest.mark.slow
-
-CALLERS = 6  # So few do not keep the machine so busy that new nodes and commands have to wait.
 
 
 @pytest.fixture
@@ -50,21 +48,18 @@ async def has_votes(cluster, *node_ids):
     assert {m["node_id"] for m in shown["members"] if int(m["store_id"], 16)} == set(node_ids)
 
 
-def under_load(cluster, work):
-    """Do the work while callers use vpn-1 to vpn-3, and check afterwards what they were told."""
+def under_load(cluster, work, added=()):
+    """Do the work while callers use all nodes, also those that it adds, and check afterwards what they were told."""
 
     async def main():
         async with cluster.connect() as nodes:
-            storm = Storm(cluster, nodes, 1, callers=CALLERS)
             try:
-                await storm.rage(work(nodes))
-                await cluster.audit_settled()
+                await judge_load_during(work(nodes), cluster, [*cluster.node_ids, *added])
             finally:
                 for client in nodes.values():  # The work may have added some.
                     await client.close()
-            return storm
 
-    check(asyncio.run(main()), "vpn-1")
+    asyncio.run(main())
 
 
 def test_a_cluster_grows_from_three_nodes_to_five(own):
@@ -82,7 +77,7 @@ def test_a_cluster_grows_from_three_nodes_to_five(own):
         await created(nodes["vpn-5"], "without-two")
         own.start("vpn-2", "vpn-3")
 
-    under_load(own, grow)
+    under_load(own, grow, added=["vpn-4", "vpn-5"])
 
 
 def test_a_dead_node_is_replaced_by_a_new_one(own):
@@ -103,7 +98,7 @@ def test_a_dead_node_is_replaced_by_a_new_one(own):
         await created(nodes["vpn-4"], "without-vpn-2")
         own.start("vpn-2")
 
-    under_load(own, replace)
+    under_load(own, replace, added=["vpn-4"])
 
 
 def test_a_disk_is_replaced_without_a_command(own):

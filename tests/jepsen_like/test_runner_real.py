@@ -74,6 +74,9 @@ def test_a_run_with_kills_pauses_and_partitions_passes(short_tmp: Path, tmp_path
     assert {e["value"]["kind"] for e in found if e["f"] == "fault" and e["value"]["effective"]} == set(faults)
     assert results["checkers"]["run"]["remark"] == ""
     assert sum(event["type"] == "ok" and isinstance(event["process"], int) for event in found) > 50
+    assert results["covered"]["refused"] > 10
+    for name in ("dual_owner", "acknowledged", "versions", "audit_chain"):
+        assert results["checkers"][name]["valid"] is True, name  # and not "not checked"
     assert (run.directory / "history.edn").read_text().count("\n") == len(found)
     assert sorted(path.stem for path in (run.directory / "final").iterdir()) == plan.node_ids
     assert (tmp_path / "latest").resolve() == run.directory
