@@ -20,7 +20,7 @@ from jepsen_like.tunnel.user import User, plug, udp
 from raftstore.system.programs import which
 from raftstore.testing.child import ChildProcess
 from raftstore.testing.devices import make_device
-from raftstore.testing.network import CLIENTS, PORT, SERVER_KEY, SHARED, SIDES, Network
+from raftstore.testing.network import CLIENTS, PORT, SERVER_KEY, SHARED, SIDES, GatewayNetwork
 from raftstore.testing.waiting import wait_until
 
 FAULTS = ("crash", "off")
@@ -48,7 +48,9 @@ vrrp_instance gateways {{
 class Host:
     """A gateway with keepalived."""
 
-    def __init__(self, net: Network, number: int, user: User, directory: Path, stack: contextlib.ExitStack) -> None:
+    def __init__(
+        self, net: GatewayNetwork, number: int, user: User, directory: Path, stack: contextlib.ExitStack
+    ) -> None:
         self.name = f"vpn-{number}"
         self._net = net
         self._host = net.gateways[number - 1]
@@ -96,7 +98,7 @@ def run(fault: str) -> Trial:
     """Break the gateway that serves the client, and wait until another one does. Raises WaitFailed if none does."""
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        net = Network(gateways=3)
+        net = GatewayNetwork(gateways=3)
         stack.callback(net.close)
         user = stack.enter_context(contextlib.closing(User(net, net.near)))
         for clients, gateway in zip(CLIENTS, INNER, strict=True):

@@ -13,7 +13,7 @@ from jepsen_like.tunnel.site import LAN, ROUTED, TRANSLATING, ModeSite, Order, S
 from raftstore import deploy
 from raftstore.config.tables import BALANCED, FLOATING, SHARED
 from raftstore.gateway_names import ADDRESS
-from raftstore.testing.network import CLIENTS, Network
+from raftstore.testing.network import CLIENTS, GatewayNetwork
 
 ANNOUNCE_ROUTE = deploy.path("announce-route")
 
@@ -26,7 +26,7 @@ class SharedSite(ModeSite):
     concern_one = ("move", *ModeSite.concern_one)
 
     def __init__(self, setup: Setup, timing: Mapping[str, int] | None) -> None:
-        super().__init__(setup, timing, Network(gateways=3))
+        super().__init__(setup, timing, GatewayNetwork(gateways=3))
 
     async def order_to_move(self, client: str, owner: str) -> Order:
         """Move this client alone."""

@@ -12,7 +12,7 @@ from abc import ABC, abstractmethod
 
 from jepsen_like.tunnel.user import NAT
 from raftstore.testing.namespace import Namespace
-from raftstore.testing.network import CLIENTS, INSIDE, SHARED, SIDES, Network
+from raftstore.testing.network import CLIENTS, INSIDE, SHARED, SIDES, GatewayNetwork
 
 CARD = "eth0"
 VXLAN = "vxlan0"
@@ -53,7 +53,7 @@ def _route_by_default(host: Namespace, device: str, router: tuple[str, str]) -> 
     host.ip(*(f"route add default via {address} dev {device}" for address in router))
 
 
-class OneCardNetwork(Network, ABC):
+class OneCardNetwork(GatewayNetwork, ABC):
     """The clients, their NAT and the router. A subclass says how the others are connected to the router."""
 
     cards = (CARD,)

@@ -12,7 +12,7 @@ import orjson
 from jepsen_like.tunnel.waiting import until
 from raftstore.config import Address, tables
 from raftstore.store.ownership.gateway_reports import GATEWAYS
-from raftstore.testing.network import PORT, SHARED, Network, Site
+from raftstore.testing.network import PORT, SHARED, GatewayNetwork, Site
 from raftstore.types import Session, SessionState
 from raftstore.wireguard.clients import entry as clients
 
@@ -48,7 +48,7 @@ class Setup:
 class LabSite(Site):
     """What is the same in all modes. The benchmark uses it too."""
 
-    def __init__(self, setup: Setup, timing: Mapping[str, int] | None, net: Network, **keys: object) -> None:
+    def __init__(self, setup: Setup, timing: Mapping[str, int] | None, net: GatewayNetwork, **keys: object) -> None:
         self.setup = setup
         super().__init__(timing, net, **{"mode": setup.mode, "address": setup.address, **keys})
 

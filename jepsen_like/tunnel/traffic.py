@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from jepsen_like.tunnel.user import Crowd, User, udp
-from raftstore.testing.network import INSIDE, Network
+from raftstore.testing.network import INSIDE, GatewayNetwork
 
 ECHO_PORT = 7
 SEND_EVERY_S = 0.005
@@ -43,7 +43,7 @@ class Traffic:
     One thread does everything, because threads that wait for each other would look like silences.
     """
 
-    def __init__(self, net: Network, user: User, crowd: Crowd | None = None) -> None:
+    def __init__(self, net: GatewayNetwork, user: User, crowd: Crowd | None = None) -> None:
         self.sent = 0
         self.arrived: list[tuple[int, bytes]] = []  # the number of each of the user's datagrams, and its gateway
         self.answers: list[float] = []  # when the answers to them came, by `time.monotonic`

@@ -16,7 +16,7 @@ from jepsen_like.cluster.namespaces import why_no_namespaces
 from raftstore.system.programs import which
 from raftstore.testing.devices import make_device, why_no_tunnel
 from raftstore.testing.namespace import Namespace
-from raftstore.testing.network import CLIENTS, INNER_NETWORKS, INSIDE, PORT, SERVER_KEY, SHARED, Network
+from raftstore.testing.network import CLIENTS, INNER_NETWORKS, INSIDE, PORT, SERVER_KEY, SHARED, GatewayNetwork
 from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients import entry as clients
 from raftstore.wireguard.clients.client_file import KEEPALIVE_S, configuration
@@ -51,7 +51,7 @@ def why_no_laboratory() -> str:
 class User:
     """A stock client, and a conversation with the inside host through the tunnel."""
 
-    def __init__(self, net: Network, host: Namespace) -> None:
+    def __init__(self, net: GatewayNetwork, host: Namespace) -> None:
         self._private = new_key()
         self.key = public_key(self._private)
         self.addresses = free_addresses(CLIENTS, [])
@@ -105,7 +105,7 @@ class Crowd:
     to its device.
     """
 
-    def __init__(self, net: Network, size: int, taken: tuple[str, ...]) -> None:
+    def __init__(self, net: GatewayNetwork, size: int, taken: tuple[str, ...]) -> None:
         self._host = net.near
         self._members: list[tuple[str, str, str]] = []  # device, private key and address
         self.entries: dict[str, clients.ClientEntry] = {}  # what the gateways have to know, by the client's name
@@ -180,12 +180,12 @@ class SlowPath:
         self._far_side.close()
 
 
-def plug(net: Network, host: Namespace, side: str, state: str) -> None:
+def plug(net: GatewayNetwork, host: Namespace, side: str, state: str) -> None:
     """Pull the cable of a gateway's device (down), or put it back (up)."""
     net.switch.run("ip", "link", "set", f"{side}-{net.gateways.index(host) + 1}", state)
 
 
-def behind_nat(net: Network) -> Namespace:
+def behind_nat(net: GatewayNetwork) -> Namespace:
     """Add a router with NAT to the outer network, and return a new host behind it.
 
     The router lets nobody in who was not called first. It has only IPv4, because IPv6 needs no NAT.

@@ -27,7 +27,7 @@ SERVER_KEY = new_key()  # the private key that all gateways share
 PEER_PORT = 7000  # where the nodes listen for each other
 
 
-class Network:
+class GatewayNetwork:
     """The hosts. Their devices are called `outer` and `inner`, as in the picture."""
 
     cards: tuple[str, ...] = tuple(SIDES)  # the network devices of each gateway
@@ -78,8 +78,10 @@ class Site(LocalProcesses):
     gateways than that of the picture.
     """
 
-    def __init__(self, timing: Mapping[str, int] | None = None, net: Network | None = None, **keys: object) -> None:
-        self.net = net or Network(gateways=3)
+    def __init__(
+        self, timing: Mapping[str, int] | None = None, net: GatewayNetwork | None = None, **keys: object
+    ) -> None:
+        self.net = net or GatewayNetwork(gateways=3)
         self.hosts = dict(zip(default_ids(3), self.net.gateways, strict=True))
         self.tunnels = {node_id: make_device(host) for node_id, host in self.hosts.items()}
         nodes = {node_id: {"peer": f"10.20.0.{n}:{PEER_PORT}"} for n, node_id in enumerate(self.hosts, 1)}

@@ -20,7 +20,7 @@ from raftstore import SessionState
 from raftstore.system.programs import run, which
 from raftstore.testing.child import ChildProcess
 from raftstore.testing.files import CONFIG_NAME, default_ids
-from raftstore.testing.network import PEER_PORT, SIDES, Namespace, Network
+from raftstore.testing.network import PEER_PORT, SIDES, GatewayNetwork, Namespace
 from raftstore.testing.processes import LocalProcesses
 from raftstore.testing.waiting import wait_until
 
@@ -62,7 +62,7 @@ class OpenVpnGateways(LocalProcesses):
     """Three nodes with `--hook`, each beside an OpenVPN on a host of its own."""
 
     def __init__(self) -> None:
-        self.net = Network(gateways=3)
+        self.net = GatewayNetwork(gateways=3)
         self.hosts = dict(zip(default_ids(3), self.net.gateways, strict=True))
         super().__init__(
             {name: {"peer": f"{SIDES['inner'][0]}.{n}:{PEER_PORT}"} for n, name in enumerate(self.hosts, 1)}

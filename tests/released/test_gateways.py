@@ -7,7 +7,7 @@ import pytest
 
 from jepsen_like.tunnel.user import why_no_laboratory
 from raftstore.testing.devices import make_device
-from raftstore.testing.network import CLIENTS, INNER_NETWORKS, SHARED, Network
+from raftstore.testing.network import CLIENTS, INNER_NETWORKS, SHARED, GatewayNetwork
 from tests.released import audit_files
 from tests.released.api import PATIENCE_S, until
 from tests.released.cluster import SETTINGS, Cluster
@@ -24,7 +24,7 @@ def network(monkeypatch):
     if why := why_no_laboratory():
         pytest.skip(why)
     monkeypatch.setattr("raftstore.testing.namespace.READY_WAIT_S", PATIENCE_S)
-    with contextlib.closing(Network(gateways=3)) as made:
+    with contextlib.closing(GatewayNetwork(gateways=3)) as made:
         yield made
 
 

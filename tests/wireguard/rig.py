@@ -22,7 +22,7 @@ from raftstore.gateway.installed import InstalledClient
 from raftstore.system.programs import run
 from raftstore.testing.devices import make_device
 from raftstore.testing.files import loopback_nodes, write_config
-from raftstore.testing.network import CLIENTS, PORT, SERVER_KEY, SHARED, Namespace, Network
+from raftstore.testing.network import CLIENTS, PORT, SERVER_KEY, SHARED, GatewayNetwork, Namespace
 from raftstore.wireguard.clients import entry as clients
 from raftstore.wireguard.gateway import WireguardGateway
 from raftstore.wireguard.kernel.device import Peer
@@ -146,7 +146,7 @@ class Site:
     """Gateways in their network, which have not been started, and what a test adds to it."""
 
     def __init__(self, stack: contextlib.ExitStack, directory: Path, gateways: int) -> None:
-        self.net = Network(gateways)
+        self.net = GatewayNetwork(gateways)
         stack.callback(self.net.close)
         self.gateways = [self.add(stack, Gateway(host, directory)) for host in self.net.gateways]
         self.first, self.second = self.gateways[0], self.gateways[-1]

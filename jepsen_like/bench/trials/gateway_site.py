@@ -29,14 +29,14 @@ from raftstore.gateway import ASLEEP
 from raftstore.system.programs import run
 from raftstore.testing.child import dies_with_parent, python_environment
 from raftstore.testing.files import CONFIG_NAME
-from raftstore.testing.network import CLIENTS, PORT, SERVER_KEY, SIDES, Network
+from raftstore.testing.network import CLIENTS, PORT, SERVER_KEY, SIDES, GatewayNetwork
 from raftstore.types import Binding
 from raftstore.wireguard.clients.keys import new_key, public_key
 
 T = TypeVar("T")
 
 CLIENTS_MAX = 30_000  # Their range has room for a few more.
-CLIENTS_HOST = f"{SIDES['outer'][0]}.201"  # the address of `Network.near`
+CLIENTS_HOST = f"{SIDES['outer'][0]}.201"  # the address of `GatewayNetwork.near`
 FIRST_PORT = 1_024
 ENDPOINTS_AT_ONCE = 16
 PATIENCE_S = 600.0  # for a command, and for all clients to arrive in devices
@@ -63,7 +63,7 @@ class GatewaySite(LabSite):
     """The gateways, the commands that an operator types on one of them, and a look into their devices."""
 
     def __init__(self, mode: str, timing: Mapping[str, int] | None, *, has_gate: bool = True) -> None:
-        super().__init__(Setup(mode), timing, Network(gateways=3))
+        super().__init__(Setup(mode), timing, GatewayNetwork(gateways=3))
         self._has_gate = has_gate
         self._keys: set[str] = set()  # of the clients in the server's file
         self._own_routes: dict[str, int] = {}  # how many routes each host has without clients
