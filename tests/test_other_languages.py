@@ -12,6 +12,8 @@ from raftstore.system.clock import SystemClock
 from raftstore.testing.processes import LocalProcesses
 from raftstore.testing.waiting import PATIENCE_S
 
+pytestmark = pytest.mark.slow
+
 GUIDE = Path(__file__).parents[1] / "docs" / "other-languages.md"
 
 

@@ -208,6 +208,7 @@ def test_another_node_fills_a_gap(config: Path) -> None:
     assert owner(config, "21:35", *(str(config.parent / f"data/vpn-{i}/audit") for i in (1, 2))) == whole
 
 
+@pytest.mark.slow
 def test_a_search_finds_the_same_in_blocks_of_any_size(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A block can end within a batch, before a gap, or in half a line that a crash has left."""
     write(tmp_path, skipped=[5], file_bytes_max=100_000)

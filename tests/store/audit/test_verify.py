@@ -71,6 +71,7 @@ def write_trail(
     return list_files(directory)
 
 
+@pytest.mark.slow
 def test_every_changed_byte_is_found(tmp_path: Path) -> None:
     """Whichever single byte of a file changes, the verifier names the file."""
     (path,) = write_trail(tmp_path / "a", batches=4, skipped=range(2, 3), file_bytes_max=1 << 20)

@@ -9,9 +9,13 @@ from __future__ import annotations
 
 from random import Random
 
+import pytest
+
 from tests.store.core.test_cluster_schedules import Told, judge
 from tests.support.effort import some_of
 from tests.support.virtual_cluster import BINDING, MS, VirtualNode, World, requests_of
+
+pytestmark = pytest.mark.slow
 
 SEEDS = some_of(range(1, 41))
 JUDGED_MIN = len(SEEDS) // 3  # About half of the clusters find a leader, and only these have a history to judge.

@@ -14,7 +14,7 @@ PATIENCE_MS = 20_000
 ROUNDS = 10
 CALM = {"lease_ttl_ms": 10_000}
 
-pytestmark = pytest.mark.usefixtures("without_tls")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("without_tls")]
 
 
 def address(number):

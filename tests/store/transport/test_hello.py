@@ -144,6 +144,7 @@ def test_each_field_is_checked(field: str) -> None:
         assert refusal == Refusal(RefusalReason.MALFORMED_HELLO, f"the hello has an invalid value in its field {field}")
 
 
+@pytest.mark.slow
 @settings(max_examples=500, deadline=None)
 @given(st.binary(max_size=300))
 def test_any_bytes_are_a_hello_or_a_refusal(payload: bytes) -> None:
