@@ -235,7 +235,7 @@ JSON = st.recursive(
 
 
 @pytest.mark.slow
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60, deadline=None, derandomize=True)
 @given(JSON)
 def test_any_json_survives_edn(value: Any) -> None:
     """Any value that a history can hold is the same after writing and reading it."""

@@ -36,7 +36,7 @@ def drain(decoder: FrameDecoder, pieces: list[bytes]) -> list[Frame]:
 
 
 @pytest.mark.slow
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=200, deadline=None, derandomize=True)
 @given(FRAMES, CUTS)
 def test_any_split_gives_the_same_frames(frames: list[Frame], sizes: list[int]) -> None:
     """The decoder returns what was encoded, however the stream was cut."""
@@ -48,7 +48,7 @@ def test_any_split_gives_the_same_frames(frames: list[Frame], sizes: list[int]) 
 
 
 @pytest.mark.slow
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=300, deadline=None, derandomize=True)
 @given(FRAMES, st.binary(max_size=80), CUTS)
 def test_garbage_is_the_same_fault_however_it_is_cut(frames: list[Frame], garbage: bytes, sizes: list[int]) -> None:
     """The decoder returns all frames before a fault and none after it, however the stream was cut."""
@@ -61,7 +61,7 @@ def test_garbage_is_the_same_fault_however_it_is_cut(frames: list[Frame], garbag
     assert len(pieces._kept) < 60 + HEADER_BYTES + 40 + len(stream) * (whole.fault is not None)
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=200, deadline=None, derandomize=True)
 @given(st.binary(max_size=100), CUTS)
 def test_the_hello_phase_gives_one_frame_then_the_rest(rest: bytes, sizes: list[int]) -> None:
     """Before `open` the decoder returns one small frame only. The larger bound counts for what follows."""

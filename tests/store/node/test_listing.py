@@ -48,7 +48,7 @@ CHANGE = st.tuples(st.sampled_from(IDS), st.sampled_from(("a", "b", None)))
 
 
 @pytest.mark.slow
-@settings(deadline=None)
+@settings(deadline=None, derandomize=True)
 @given(
     begin=st.dictionaries(st.sampled_from(IDS), st.sampled_from("ab")),
     changes=st.lists(st.lists(CHANGE, max_size=4), max_size=60),

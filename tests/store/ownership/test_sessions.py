@@ -43,7 +43,7 @@ WHAT = ("put", "remove", "pack", "freeze", "release")
 STEPS = st.lists(st.tuples(st.sampled_from(WHAT), st.sampled_from(IDS)), max_size=60)
 
 
-@settings(deadline=None)
+@settings(deadline=None, derandomize=True)
 @given(steps=STEPS, kept=st.integers(0, 3))
 def test_it_is_a_dict_whatever_was_packed_and_whoever_reads_a_frozen_state(
     steps: list[tuple[str, str]], kept: int

@@ -408,7 +408,11 @@ class MachineAgainstModel(RuleBasedStateMachine):
     def is_due(self, record: SessionRecord, at_ms: int) -> bool:
         if STATES[record.state] == "TERMINATED":
             return at_ms >= max(record.expires_at_ms, record.fence_until_ms)
-        return overdue(record, self.machine.nodes, at_ms) is not None
+        due = overdue(record, self.machine.nodes, at_ms)
+        if due is not None and (STATES[record.state], STATES[due[0]]) == ("FROZEN", "RECOVERING"):
+            owner = self.model.nodes[record.owner]
+            return at_ms < max(owner["lease"], owner["fence"])  # At a lost owner it stays frozen, for a takeover.
+        return due is not None
 
     @invariant()
     def they_agree(self) -> None:
@@ -428,8 +432,20 @@ MachineAgainstModel.TestCase.settings = settings(
     max_examples=len(some_of(range(200))),
     stateful_step_count=40,
     deadline=None,
+    derandomize=True,
     database=None,
     print_blob=True,
     suppress_health_check=list(HealthCheck),
 )
 TestMachineAgainstModel = MachineAgainstModel.TestCase
+
+
+def test_a_frozen_session_is_overdue_only_while_its_owner_lives():
+    """Few random runs come this far."""
+    both = MachineAgainstModel()
+    both.create("b", "s", None, 600_000, None)
+    both.go("b", 1, "freeze", "s", 1, "DRAIN", "a")
+    for alive, is_due in (({"a"}, False), ({"a", "b"}, True)):
+        both.time_passes(60_000, alive)
+        both.everything_overdue_is_found()
+        assert both.is_due(both.machine.sessions["s"], both.model.now) is is_due

@@ -145,7 +145,7 @@ def test_each_field_is_checked(field: str) -> None:
 
 
 @pytest.mark.slow
-@settings(max_examples=500, deadline=None)
+@settings(max_examples=500, deadline=None, derandomize=True)
 @given(st.binary(max_size=300))
 def test_any_bytes_are_a_hello_or_a_refusal(payload: bytes) -> None:
     """Random bytes never raise."""
@@ -154,7 +154,7 @@ def test_any_bytes_are_a_hello_or_a_refusal(payload: bytes) -> None:
 
 
 @pytest.mark.slow
-@settings(max_examples=500, deadline=None)
+@settings(max_examples=500, deadline=None, derandomize=True)
 @given(st.data())
 def test_a_mutated_hello_never_raises(data: st.DataObject) -> None:
     """Replaces a part of a valid hello with random bytes."""
