@@ -52,9 +52,10 @@ Finding = tuple[str, str]  # the kind of error, and what the call did
 class Call:
     """One event `attach`, with the moves of its session to its node."""
 
-    def __init__(self, event: Event, freezes: Sequence[Fields]) -> None:
+    def __init__(self, event: Event, freezes: Sequence[Fields], *, has_rotted: bool) -> None:
         value = event["value"]
         self.event = event
+        self.has_rotted = has_rotted  # The fault `rot` changes the time of creation, which tells two lives apart.
         self.asked: Fields = value["asked"]
         self.nonce: int | None = self.asked["nonce"]
         self.has_looked: bool = value["looked"]
@@ -97,8 +98,14 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
     freezes: dict[tuple[str, str], list[Fields]] = {}  # by session and target
     for move in moves:
         freezes.setdefault((move["key"], move["value"]["to"]), []).append(move["value"])
+    faults = [event["value"] for event in history if event["f"] == "fault" and isinstance(event["value"], Mapping)]
+    rotted = {fault["detail"] for fault in faults if fault.get("kind") == "rot"}
     calls = {
-        event["index"]: Call(event, freezes.get((event["key"], event["node"]), ()))
+        event["index"]: Call(
+            event,
+            freezes.get((event["key"], event["node"]), ()),
+            has_rotted=f"{event['key']} at {event['node']}" in rotted,
+        )
         for event in history
         if event["process"] == "observer" and event["f"] == "attach"
     }
@@ -127,7 +134,7 @@ def _ends(call: Call) -> Iterator[Finding]:
         if step["op"] == "failover" and step["seen"]["policy"] == "terminate":
             yield UNDID_AN_END, "asked for the failover of a session with the policy terminate"
     life_ms = call.first["created_at_ms"] if call.first is not None and has_lived else None
-    if call.outcome == "ok" and life_ms not in (None, call.end["session"]["created_at_ms"]):
+    if call.outcome == "ok" and not call.has_rotted and life_ms not in (None, call.end["session"]["created_at_ms"]):
         yield UNDID_AN_END, "returned another life of the session than that of its first look"
 
 

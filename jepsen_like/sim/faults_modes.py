@@ -85,11 +85,15 @@ class ModeFaults(GatewayFaults):
     def _blackout(self, rng: Random, target: SimMachine) -> str | None:
         """The busiest gateway loses its power. Some clients only listen from now on, so nothing tells where they are.
 
-        In the last scene of a run the machine stays off, if the others can take its place.
+        In the last scene of a run the machine stays off, if the others can take its place. If they are all drained,
+        nothing happens: the sessions would expire, and with them all knowledge of where the listeners are.
         """
         if len(self._busiest()) < len(self.world.machine_list):
             return None
-        lost = self._busiest()[0].machine
+        busiest, *others = self._busiest()
+        if others and all(process.is_drained for process in others):
+            return None
+        lost = busiest.machine
         settled_at = self.world.scheduler.now - SETTLED_MS * MS
         clients = [one for one in self._some_clients(rng, 0.5) if one.served_since and one.served_since < settled_at]
         self._change_habit(rng, lost, clients, Habit.LISTENS, FOR_GOOD_MS)

@@ -48,8 +48,7 @@ class FetchingGateway(SimGateway, ABC):
 
     @property
     def is_drained(self) -> bool:
-        record = self.process.core.replica.machine.nodes.get(self.process.node_id)
-        return record is not None and bool(record.draining)
+        return self.process.is_drained
 
     @property
     def takes_clients(self) -> bool:

@@ -333,6 +333,11 @@ class Process:
             self.world.network.forget(self.node_id)
 
     @property
+    def is_drained(self) -> bool:
+        record = self.core.replica.machine.nodes.get(self.node_id)
+        return record is not None and bool(record.draining)
+
+    @property
     def has_lease(self) -> bool:
         return self.node.lease_until_ns > self.loop.clock()
 
