@@ -7,8 +7,8 @@ from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from raftstore.routing import Placement
-from raftstore.store.ownership import TERMINATED, StateMachine
-from raftstore.store.ownership.gateway_reports import GatewayReport
+from raftstore.store.ownership import TERMINATED
+from raftstore.store.ownership.gateway_reports import Fitness, GatewayReport
 
 if TYPE_CHECKING:
     from raftstore.store.node.runtime import Runtime
@@ -18,16 +18,31 @@ def successors(node: Runtime, without: str = "", well_for_ms: int | None = None)
     """Return who gets the sessions of a node that stops or is gone. All nodes find the same, unless one lags behind.
 
     These are the nodes that can be given sessions now, with their weights. If all weights are 0, the shares are equal.
-    If there are gateways among them that report themselves well, only those count. With `well_for_ms` there must be
-    some that have been well for so long, or nobody is returned.
+    If there are gateways among them, only the fittest count. With `well_for_ms` there must be some that have been
+    healthy for so long, or nobody is returned.
     """
-    cluster_map = node.machine.cluster_map
-    members = () if cluster_map is None else cluster_map.members
-    able = {m.node_id: m.weight for m in members if m.node_id != without and node.is_node_live(m.node_id)}
-    well = {node_id: weight for node_id, weight in able.items() if _is_well(node.machine, node_id, well_for_ms or 0)}
-    if well or well_for_ms is not None:
-        able = well
-    weights = {node_id: weight for node_id, weight in able.items() if weight} or dict.fromkeys(able, 1)
+    if well_for_ms is not None:
+        return fittest(node, without, lambda report: 0 < report.well_since_ms <= node.machine.clock_ms - well_for_ms)
+    return fittest(node, without, lambda report: True)
+
+
+def fittest(node: Runtime, without: str, counts: Callable[[GatewayReport], bool]) -> Placement:
+    """Return the fittest of the nodes that can be given sessions now, and whose reports count.
+
+    Only the report of a node's present process tells something. A node without one ranks last.
+    """
+    machine = node.machine
+    members = () if machine.cluster_map is None else machine.cluster_map.members
+    by_fitness: dict[Fitness, dict[str, int]] = {}
+    for member in members:
+        if member.node_id != without and node.is_node_live(member.node_id):
+            report = GatewayReport.read(machine.table, member.node_id)
+            if not report.is_from(machine.nodes[member.node_id].incarnation):
+                report = GatewayReport()
+            if counts(report):
+                by_fitness.setdefault(report.fitness, {})[member.node_id] = member.weight
+    best = by_fitness[max(by_fitness)] if by_fitness else {}
+    weights = {node_id: weight for node_id, weight in best.items() if weight} or dict.fromkeys(best, 1)
     return placement_of(tuple(weights.items()))
 
 
@@ -45,12 +60,6 @@ def owner_of(node: Runtime, session_id: str) -> str | None:
     """Return who owns a session, or None if there is none or it has ended."""
     record = node.machine.sessions.get(session_id)
     return None if record is None or record.state == TERMINATED else record.owner
-
-
-def _is_well(machine: StateMachine, node_id: str, for_ms: int) -> bool:
-    """Return whether the present process of that node is a gateway that has been well for so long."""
-    report = GatewayReport.read(machine.table, node_id)
-    return report.is_from(machine.nodes[node_id].incarnation) and 0 < report.well_since_ms <= machine.clock_ms - for_ms
 
 
 @lru_cache(maxsize=8)

@@ -6,6 +6,7 @@ Every replica reads these entries when it applies the log. So reading one never 
 from __future__ import annotations
 
 from collections.abc import Container, Mapping
+from enum import IntEnum
 from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -18,18 +19,44 @@ if TYPE_CHECKING:
     from raftstore.store.ownership.machine import StateMachine
 
 GATEWAYS = "gateway/"  # Each gateway reports about itself in the entry of the shared table with this and its node's id.
+_LATER = ("released_ms", "rank", "ill_since_ms", "checked_ms")  # the fields that an entry has only if they are not 0
 PARSED_MAX = 256  # how many entries are kept in parsed form
+FITNESS_LEVEL = 3  # From this protocol level on, reports have the last three fields of `GatewayReport`.
+
+
+class Fitness(IntEnum):
+    """How good a place for clients a gateway is. Clients go to the highest rank."""
+
+    UNABLE = 0  # It cannot begin to serve a client.
+    DOUBTFUL = 1  # A check fails, but packets may pass all the same.
+    STRAINED = 2  # Packets pass, but its disk is short of space or slow, so the node may have to stop.
+    HEALTHY = 3
 
 
 class GatewayReport(NamedTuple):
     """What a gateway tells about itself."""
 
     run: str = ""  # the incarnation of its node
-    well_since_ms: int = 0  # in cluster time, or 0 if it cannot serve clients
+    well_since_ms: int = 0  # in cluster time, or 0 if it is not healthy
     has_gate: bool = True  # whether its packets stop when its node has no lease
     clients: str = ""  # without a gate: the sum over the entries of all clients with which its data path agrees
     # Without a gate, from protocol level 2 on: it has released each of its ended sessions whose fence is before this.
     released_ms: int = 0
+    rank: int = 0  # its `Fitness` while it is not healthy
+    ill_since_ms: int = 0  # since when it has had that rank because of a trouble. This asks the others how they are.
+    checked_ms: int = 0  # It has run all its checks anew after it saw this `ill_since_ms` in another report.
+
+    @property
+    def fitness(self) -> Fitness:
+        """How fit the gateway is. Before `FITNESS_LEVEL` it is either healthy or unable."""
+        if self.well_since_ms > 0:
+            return Fitness.HEALTHY
+        return Fitness(self.rank) if Fitness.UNABLE < self.rank < Fitness.HEALTHY else Fitness.UNABLE
+
+    @property
+    def since_ms(self) -> int:
+        """Since when the gateway has had its fitness."""
+        return self.well_since_ms or self.ill_since_ms
 
     @classmethod
     def read(cls, table: Table, node_id: str) -> GatewayReport:
@@ -62,11 +89,8 @@ class GatewayReport(NamedTuple):
         return self.run == self.run_of(incarnation)
 
     def encode(self) -> bytes:
-        """Return the entry for the shared table. Without `released_ms` it has the form of protocol level 1."""
-        fields = self._asdict()
-        if not self.released_ms:
-            del fields["released_ms"]
-        return orjson.dumps(fields)
+        """Return the entry for the shared table. Without the later fields it has the form of protocol level 1."""
+        return orjson.dumps({name: value for name, value in self._asdict().items() if value or name not in _LATER})
 
 
 def entries_without_gate(table: Table) -> Mapping[str, bytes]:
@@ -107,4 +131,8 @@ def _parse(entry: bytes) -> GatewayReport | None:
         fields = found["run"], found["well_since_ms"], found["has_gate"], found["clients"], found.get("released_ms", 0)
     except (KeyError, TypeError, ValueError):
         return None
-    return GatewayReport(*fields) if tuple(map(type, fields)) == (str, int, bool, str, int) else None
+    if tuple(map(type, fields)) != (str, int, bool, str, int):
+        return None
+    # Earlier releases ignore these fields. So a wrong one must not damage the report, or the replicas would differ.
+    of_fitness = [value if type(value := found.get(name)) is int else 0 for name in _LATER[1:]]
+    return GatewayReport._make((*fields, *of_fitness))
