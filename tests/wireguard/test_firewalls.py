@@ -107,7 +107,8 @@ CHAINS = {
     f"policy drop; {ANSWERS}; iifname wg0 accept": "download stalls",
     'policy drop; ct state vmap { established : accept, invalid : drop }; iifname "wg*" accept': "download stalls",
     f"policy drop; {ANSWERS}; iifname wg0 oifname outer accept": "lets no client",
-    "policy drop; iifname wg0 accept": "drops the packets",
+    "policy drop; iifname wg0 accept": "only each other",
+    "policy drop; iifname wg0 oifname inner accept": "drops the packets",
     f"policy drop; {ANSWERS}; meta l4proto 1 accept; iifname docker0 accept": "drops the packets",
     f"policy drop; {ANSWERS}; ip saddr 172.17.0.0/16 accept": "lets no client",  # Such a host could reach clients.
     "policy accept; jump other; counter reject": "drops the packets",
@@ -161,6 +162,30 @@ def test_clients_may_be_meant_to_reach_only_the_internet():
     rules = ":FORWARD DROP [0:0]\n-A FORWARD -i wg0 -o eth0 -j ACCEPT\n-A FORWARD -i eth0 -o wg0 -j ACCEPT"
     [finding] = findings_in([parse_table("iptables", 4, rules)], settings, ["eth1", "eth0"])
     assert finding.severity is Severity.NOTE
+
+
+HUB = "-A FORWARD -i wg0 -o wg0 -j ACCEPT"
+TUNNEL_ADDRESS = {"tunnel_addresses": ("10.8.0.1",)}
+
+
+@pytest.mark.parametrize(
+    ("keys", "rules", "severity"),
+    [
+        ({}, HUB, Severity.NOTE),
+        ({"networks": ("10.8.0.0/25",)}, HUB, Severity.NOTE),
+        ({"networks": ("10.0.0.0/24",)}, HUB, Severity.WARNS),
+        (TUNNEL_ADDRESS, "", Severity.NOTE),
+        ({**TUNNEL_ADDRESS, "networks": ("0.0.0.0/0",)}, "", Severity.WARNS),
+        ({"networks": ("198.51.100.10/32",)}, "", Severity.NOTE),
+        (TUNNEL_ADDRESS, "-A INPUT -i wg0 -j DROP", Severity.UNHEALTHY),
+        ({"networks": ("10.0.0.0/24",)}, "", Severity.UNHEALTHY),
+    ],
+)
+def test_clients_may_be_meant_to_reach_only_each_other_or_the_gateway(keys, rules, severity):
+    settings = WireguardTable(address="198.51.100.10", clients=("10.8.0.0/24",), **keys)
+    table = parse_table("iptables", 4, f":INPUT ACCEPT [0:0]\n:FORWARD DROP [0:0]\n{rules}")
+    found = findings_in([table], settings, ["eth1", "eth0"])
+    assert [finding.severity for finding in found] == [severity]
 
 
 ONLY_ANSWERS = "-A FORWARD -i wg0 -j ACCEPT\n-A FORWARD -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT"

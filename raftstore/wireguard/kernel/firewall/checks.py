@@ -12,7 +12,7 @@ from raftstore.system.programs import CommandError
 from raftstore.wireguard.kernel.findings import Finding, Severity
 from raftstore.wireguard.kernel.firewall import iptables, nftables
 from raftstore.wireguard.kernel.firewall.model import Packet, RuleTable
-from raftstore.wireguard.kernel.state import EVERYWHERE, Network, ip_versions, links
+from raftstore.wireguard.kernel.state import EVERYWHERE, Network, covers, ip_versions, links
 
 _DNS_PORT = 53
 _GUIDE = 'the page "Firewalls" of the manual shows how to keep that'
@@ -111,8 +111,8 @@ def _forward_findings(
     tunnel = settings.device
     anybody = EVERYWHERE[clients.version]
 
-    def from_clients(devices: Collection[str], state: str) -> Drop | None:
-        ways = [Packet("forward", tunnel, device, clients, anybody, "tcp", state) for device in devices]
+    def from_clients(devices: Collection[str], state: str, destination: Network = anybody) -> Drop | None:
+        ways = [Packet("forward", tunnel, device, clients, destination, "tcp", state) for device in devices]
         return _drop(tables, [*ways, *(way._replace(protocol="udp") for way in ways)])
 
     def to_clients(devices: Collection[str], state: str) -> Drop | None:
@@ -124,8 +124,14 @@ def _forward_findings(
     inwards = to_clients(exits, "new") or from_clients(exits, "established")
     severity = Severity.WARNS
     if drop := inwards and outwards:
-        severity = Severity.UNHEALTHY
         problem = f"drops the packets that are forwarded for {clients}"
+        if from_clients([tunnel], "new", clients) and not _reach_the_gateway(tables, settings, clients):
+            severity = Severity.UNHEALTHY
+        elif beyond := _networks_beyond(settings, clients.version):
+            problem = f"lets no client of {clients} reach {beyond[0]}, which wireguard.networks names"
+        else:
+            severity = Severity.NOTE  # That may be meant. What imported clients send into the tunnel is not known.
+            problem = f"lets the clients of {clients} reach only each other or the gateway"
     elif drop := from_clients([settings.inner], "new") or to_clients([settings.inner], "established"):
         problem = f"lets no client of {clients} connect to a host behind {settings.inner}"
         if str(anybody) in settings.networks:  # The clients may be meant to reach only the Internet.
@@ -135,6 +141,26 @@ def _forward_findings(
     else:
         return
     yield Finding(severity, f"{drop} {problem}", f"run {_forward_rules(drop, settings)}; {_GUIDE}")
+
+
+def _reach_the_gateway(tables: Sequence[RuleTable], settings: WireguardTable, clients: Network) -> bool:
+    """Return whether clients can connect to an address of the gateway that is meant for them.
+
+    An open `input` chain alone shows no such intent. A machine on which Docker has shut `forward` has one, too.
+    """
+    is_named = settings.address and ip_network(settings.address) in map(ip_network, settings.networks)
+    meant = map(ip_network, (*settings.tunnel_addresses, *([settings.address] if is_named else [])))
+    ways = [
+        Packet("input", settings.device, "", clients, to, "tcp", "new") for to in meant if to.version == clients.version
+    ]
+    return bool(ways) and not _drop(tables, [*ways, *(way._replace(protocol="udp") for way in ways)])
+
+
+def _networks_beyond(settings: WireguardTable, version: int) -> list[Network]:
+    """Return what clients send into the tunnel that is neither a client nor the gateway."""
+    within = [ip_network(text) for text in (*settings.clients, *settings.tunnel_addresses, settings.address) if text]
+    named = (network for network in map(ip_network, settings.networks) if network.version == version)
+    return [network for network in named if not any(covers(known, network) for known in within)]
 
 
 def _drop(tables: Sequence[RuleTable], packets: Sequence[Packet]) -> Drop | None:
