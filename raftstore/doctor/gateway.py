@@ -54,7 +54,8 @@ def wireguard_jobs(settings: WireguardTable, node_id: str, *, has_gate: bool) ->
     yield inspect("devices", inspection.check_links, f"there is a link on {links}")
     check_device = partial(inspection.check_device, node_id=node_id)
     yield inspect("devices", check_device, f"no other program uses the name {settings.device}")
-    yield inspect("port", inspection.check_port, f"no other program uses UDP port {settings.port}")
+    check_port = partial(inspection.check_port, node_id=node_id)
+    yield inspect("port", check_port, f"no other program uses UDP port {settings.port}")
     if settings.health_port:
         yield Job("port", partial(check_health_port, settings.health_port))
     yield Job("firewall", partial(_check_firewall, settings))

@@ -123,17 +123,26 @@ def _check_virtual_ip(settings: WireguardTable, links: Iterable[Link]) -> list[F
     ]
 
 
-def check_port(settings: WireguardTable) -> list[Finding]:
-    """Look whether something other than `device` listens on the UDP port."""
-    link = kernel.links().get(settings.device)
-    if link is not None and link.is_up and link.kind in _WIREGUARD_KINDS:
-        with contextlib.suppress(CommandError):  # `check_device` tells.
-            if int(run("wg", "show", link.name, "listen-port")) == settings.port:
-                return []
+def check_port(settings: WireguardTable, node_id: str = "") -> list[Finding]:
+    """Look whether something listens on the UDP port other than `device`, or the device of a former configuration."""
     if not is_port_in_use("udp", settings.port):
         return []
+    for link in kernel.links().values():
+        is_ours = link.name == settings.device or link.alias == ALIAS + node_id
+        if is_ours and link.is_up and link.kind in _WIREGUARD_KINDS:
+            try:
+                if listen_port(link.name) == settings.port:
+                    return []
+            except CommandError as problem:
+                if link.alias.startswith(ALIAS):  # Of another device, `check_device` tells.
+                    return [Finding(Severity.WAITS, str(problem), f"find out why `wg show {link.name}` fails")]
     remedy = "stop what `ss -ulpn` or `wg` shows there, or set wireguard.port on all gateways to a port that is free"
     return [Finding(Severity.REFUSES, f"UDP port {settings.port} is in use", remedy)]
+
+
+def listen_port(device: str) -> int:
+    """Ask a WireGuard device for its UDP port."""
+    return int(run("wg", "show", device, "listen-port"))
 
 
 def is_port_in_use(protocol: Literal["udp", "tcp"], port: int) -> bool:
