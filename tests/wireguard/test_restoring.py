@@ -25,7 +25,7 @@ STATE = """
 """
 DAMAGE = [
     "cd /proc/sys/net; for v in 1 0; do echo $v | tee ipv4/ip_forward ipv6/conf/all/forwarding; done",
-    "cd /proc/sys/net; echo 0 | tee ipv6/conf/*/proxy_ndp ipv4/conf/outer/arp_ignore ipv4/conf/outer/arp_announce",
+    "cd /proc/sys/net; echo 0 | tee ipv6/conf/*/proxy_ndp ipv4/conf/all/arp_ignore ipv4/conf/all/arp_announce",
     "cd /proc/sys/net; echo 80 | tee ipv4/neigh/inner/proxy_delay ipv6/neigh/inner/proxy_delay",
     f"ip address del {SHARED[0]}/32 dev lo",
     "ip maddress del 03:bf:cb:00:71:64 dev outer",

@@ -1,4 +1,4 @@
-"""The packets of ARP and NDP, by which hosts learn the MAC address that belongs to an IP address."""
+"""ARP and NDP, by which hosts learn the MAC address that belongs to an IP address: packets, and the kernel's part."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import socket
 import struct
 from ipaddress import ip_address
 
+from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.state import Address
 
 ARP = 0x0806
@@ -19,6 +20,20 @@ OVERRIDE = 0x20000000
 _ICMP6_FILTER = 1
 _SOLICITATION = 135
 _ADVERTISEMENT = 136
+_STRICT_ARP_IGNORE = (1, 2, 8)  # With other values, a card answers for the addresses of other devices.
+
+
+def restore_strict_arp() -> list[str]:
+    """Let each card answer ARP, and ask, only in the name of its own addresses. Returns what had to be changed.
+
+    NDP does that anyway. The settings of `all` also cover a card that appears when this process is dead. The kernel
+    takes the greater of that value and the card's own, so a greater one that is less strict must go.
+    """
+    changed = kernel.ensure_setting("ipv4/conf/all/arp_ignore", 1, or_one_of=_STRICT_ARP_IGNORE)
+    for name in kernel.settings_like("ipv4/conf/*/arp_ignore"):
+        if kernel.setting(name) not in (None, 0, *_STRICT_ARP_IGNORE):
+            changed += kernel.ensure_setting(name, 1)
+    return changed + kernel.ensure_setting("ipv4/conf/all/arp_announce", 2)
 
 
 def arp(operation: int, mac: bytes, address: bytes, target_mac: bytes, target: bytes) -> bytes:

@@ -81,8 +81,9 @@ def _virtual_ip_steps(settings: WireguardTable) -> Iterator[PlannedStep]:
 
 def present_sysctls(settings: WireguardTable) -> dict[str, int]:
     """Return the values of the sysctls that a gateway may change, by their paths below /proc/sys/net."""
-    outer, inner = settings.outer, settings.inner
-    names = [f"ipv4/conf/{device}/{name}" for device in (outer, inner) for name in ("arp_ignore", "arp_announce")]
+    inner = settings.inner
+    names = [*kernel.settings_like("ipv4/conf/*/arp_ignore"), "ipv4/conf/all/arp_announce"]
+    names += [f"ipv4/conf/{device}/arp_announce" for device in (settings.outer, inner)]  # Released gateways set these.
     names += [f"ipv{version}/neigh/{inner}/proxy_delay" for version in (4, 6)]
     names += [f"ipv6/conf/{device}/proxy_ndp" for device in (inner, "all")]
     names += ["ipv4/conf/all/send_redirects"]  # The kernel's WireGuard clears it whenever a device comes up.

@@ -14,6 +14,7 @@ from raftstore.system import error_texts
 from raftstore.system.programs import run
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.device import host_network
+from raftstore.wireguard.kernel.neighbours import restore_strict_arp
 from raftstore.wireguard.kernel.state import MARK
 
 
@@ -45,7 +46,5 @@ def _restore_settings(settings: WireguardTable) -> list[str]:
     if any(":" in address for address in settings.tunnel_addresses):
         changed += kernel.ensure_setting(f"ipv6/conf/{settings.device}/disable_ipv6", 0)
     if any(":" not in address for address in settings.tunnel_addresses):
-        for device in (settings.inner, settings.outer):
-            changed += kernel.ensure_setting(f"ipv4/conf/{device}/arp_ignore", 1, or_one_of=(2, 8))  # stricter
-            changed += kernel.ensure_setting(f"ipv4/conf/{device}/arp_announce", 2)
+        changed += restore_strict_arp()
     return changed

@@ -23,6 +23,7 @@ from raftstore.wireguard.kernel.neighbours import (
     advertisement,
     arp,
     ndp_socket,
+    restore_strict_arp,
 )
 
 
@@ -36,10 +37,7 @@ class VirtualIp:
 
     def restore(self) -> list[str]:
         """Make sure that the machine takes packets for the address, and return what had to be changed."""
-        changed = []
-        if self._address.version == 4:  # The kernel must neither answer for the address nor ask in its name.
-            changed += kernel.ensure_setting(f"ipv4/conf/{self._outer}/arp_ignore", 1, or_one_of=(2, 8))  # stricter
-            changed += kernel.ensure_setting(f"ipv4/conf/{self._outer}/arp_announce", 2)
+        changed = restore_strict_arp() if self._address.version == 4 else []
         if self._address not in (address.ip for address in kernel.links()["lo"].addresses):
             # Without "nodad", an IPv6 address can be no source of a route until the kernel has looked for duplicates.
             flags = ["nodad"] if self._address.version == 6 else []
