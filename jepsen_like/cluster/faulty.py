@@ -31,6 +31,7 @@ RUN_S = 0.02
 HALT_S = 0.08
 REFUSAL_CHARS = 600
 REFUSAL = "move the data directory away"  # part of the message of a node that refuses damaged files
+REPLACED = "to join the new cluster"  # part of the message of a node that has met the successor of its cluster
 TOO_OLD = "RELEASE_TOO_OLD"  # stands in the message of a node whose release does not speak the protocol level
 
 
@@ -148,6 +149,8 @@ class FaultyCluster(Cluster):
             said = self.log_end(node)[-REFUSAL_CHARS:]
             if node in self.damaged and REFUSAL in said:
                 self.refused[node] = said
+            elif self.restoration is not None and node == self.restoration.former and REPLACED in said:
+                continue
             elif node not in self.may_end | self.removed and not (self._is_outdated(node) and TOO_OLD in said):
                 self.surprises.append(f"{node} ended with status {child.returncode}: {said}")
 

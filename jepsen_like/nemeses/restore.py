@@ -4,7 +4,7 @@ With the form `snapshot`, a backup is saved, the disks are lost a moment later, 
 backup. With `recover`, it begins with the disk of one survivor.
 
 One other node of the former cluster keeps its disk. It may live on beside the new cluster, cut off from all others.
-Then it acts for its sessions until its lease ends. Later it comes back with its old disk, and must be refused. After
+Then it acts for its sessions until its lease ends. Later it comes back with its old disk, and must stop. After
 that it gets an empty disk, and joins the new cluster.
 """
 
@@ -32,7 +32,7 @@ from raftstore.testing.waiting import WaitFailed, until
 
 BEGINS_WAIT_S = 45.0  # how long to wait for a restored cluster, which waits for the leases of the former one
 POLL_S = 0.1
-REFUSED = "OTHER_FOUNDING"  # stands in the log of a node that meets another cluster of the same name
+REFUSED = "REPLACED"  # stands in the log of a node that meets the successor of its cluster
 
 
 class Restore:
@@ -105,7 +105,7 @@ class Restore:
 
 
 async def return_with_old_disk(cluster: FaultyCluster, former: str) -> None:
-    """Start a node again with its disk of the former cluster. The new cluster must refuse it."""
+    """Start a node again with its disk of the former cluster. The new cluster must refuse it, and it must stop."""
     cluster.kill(former)
     await cluster.isolate(None)
     await started_to_be_refused(cluster, former, REFUSED)

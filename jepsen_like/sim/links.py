@@ -25,8 +25,10 @@ from raftstore.store.transport.hello import (
     dials_first,
     judge,
     replaces,
+    says_replaced,
 )
 from raftstore.store.transport.interfaces import Endpoint, LinkHandler, LinkLimits, PeerInfo
+from raftstore.store.transport.tls import PeerName
 
 
 class SimLinks:
@@ -277,6 +279,8 @@ class SimLinks:
         if end.is_open and end.doomed is None:
             if refusal.reason is RefusalReason.REMOVED:
                 self.handler.removed_by(end.peer_id, refusal.map_version)
+            elif says_replaced(refusal, self.local, PeerName(self.local.cluster, end.peer_id)):
+                self.handler.replaced_by(end.peer_id)
             self.close_end(end, LinkEvent.REFUSED_BY_PEER)
 
     def _is_better(self, connection: SimConnection, hello: Hello) -> bool:

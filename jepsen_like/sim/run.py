@@ -179,6 +179,7 @@ class Simulation:
             is_allowed = {
                 "STORAGE_FAILED": disk_failed,
                 "STATE_DIVERGENCE": machine.disk.is_wrong,
+                "CLUSTER_REPLACED": self.world.is_lost(process),
                 "RELEASE_TOO_OLD": own is not None and own.level > process.release,
                 "NODE_REMOVED": own is not None
                 and (
@@ -192,6 +193,8 @@ class Simulation:
         # A pause during a hook's first `reset` uses up the program's time. `raftstore run` then asks for a restart.
         was_paused = max(process.life.paused_until, process.life.stalled_until) > 0
         if isinstance(machine.refused, HookError) and was_paused:
+            return
+        if "CLUSTER_REPLACED" in str(machine.refused) and machine.disk.cluster_id in self.world.lost:
             return
         if machine.refused is not None and not (machine.disk.is_damaged or disk_failed):
             self.world.violation("cannot_start", f"{machine.node_id}: {machine.refused}")

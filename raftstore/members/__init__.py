@@ -13,6 +13,8 @@ vote twice, because its votes do not count.
 Two sets of seats that differ by one have no majorities without a common member. So the map changes by one seat at a
 time, and then no two leaders can both commit. `why_not_change` has all rules.
 
+The id of a restored cluster names the former one (`lineage.py`).
+
 The map also holds the public addresses of the nodes (`public_addresses.py`) and the revoked certificates
 (`revoked_names.py`). `raftstore/store/transport/revocations.py` has the file of those, and
 `raftstore/manage/certificates/revocation.py` the procedure.
@@ -102,7 +104,7 @@ class ClusterMap(NamedTuple):
     """Who belongs to the cluster, and the settings that all nodes share."""
 
     version: int  #: 1 at the bootstrap, and one more with each change.
-    cluster_id: str  #: 32 random hex digits that tell this cluster from any other one of the same name.
+    cluster_id: str  #: 32 hex digits that tell this cluster from any other one of the same name.
     level: int  #: The protocol level that all nodes speak.
     members: tuple[Member, ...]  #: Sorted by their ids.
     settings: tuple[tuple[str, Setting], ...]  #: Sorted by their names, such as "timing.lease_ttl_ms".
@@ -283,6 +285,7 @@ class KnownMap(NamedTuple):
     members: frozenset[str] = frozenset()  # the ids in that map, and in the newest one of its log
     level: int = LEVEL_MIN  # the protocol level that the cluster speaks
     newest: int = 0  # the version of the newest map in its log, which may never come true
+    has_led: bool = False  # whether the node knows that its cluster has had a leader
 
 
 class Hello(NamedTuple):

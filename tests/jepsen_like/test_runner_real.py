@@ -131,7 +131,7 @@ def test_a_cluster_is_restored_under_load(
         pytest.skip(why)
     assert results["valid"] is True, results["checkers"]
     assert [fault["form"] for fault in faults_of(run)] == ["snapshot", "recover"]
-    assert all("OTHER_FOUNDING" in (run.directory / f"{fault['former']}.log").read_text() for fault in faults_of(run))
+    assert all("REPLACED" in (run.directory / f"{fault['former']}.log").read_text() for fault in faults_of(run))
     assert results["checkers"]["eras"]["stats"]["eras"] == 3
 
 

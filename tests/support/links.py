@@ -64,6 +64,9 @@ class Recorder:
     def removed_by(self, peer_id: str, map_version: int) -> None:
         self.events.append(("removed", peer_id, map_version))
 
+    def replaced_by(self, peer_id: str) -> None:
+        self.events.append(("replaced", peer_id, None))
+
     def end_of_inputs(self) -> None:
         self.batches += 1
 

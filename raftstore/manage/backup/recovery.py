@@ -8,6 +8,9 @@ There must not be two restored clusters of which each has owners. So after `rest
 others have connected with empty directories and have stored the new cluster id, as at a founding
 (raftstore/store/raft/election.py). After `recover` it leads at once, because somebody has said that the others are
 gone.
+
+If the former nodes come back all the same, they stop when they meet the new cluster, whose id names theirs
+(raftstore/members/lineage.py). That is a second line of defence only, because they may never meet it.
 """
 
 import getpass
@@ -28,6 +31,7 @@ from raftstore.manage.backup.saving import DISK, SavedState, load_backup, stoppe
 from raftstore.manage.errors import ProcedureError
 from raftstore.manage.progress import Progress, silent
 from raftstore.members import CLIENT_ADDRESSES, ClusterMap, Member, addressed, keeping_unsaid
+from raftstore.members.lineage import successor_id
 from raftstore.ops import NUMBER_MAX
 from raftstore.store.audit.read import read_events
 from raftstore.store.audit.trail import AuditTrail
@@ -186,7 +190,7 @@ def make_directory(
     With `leads_at_once` the node does not wait for the others.
     """
     members = (node_id,) if config.is_sticky else config.node_ids
-    cluster_id = entropy(16).hex()
+    cluster_id = successor_id(found.cluster_map.cluster_id, entropy(16).hex())
     if is_converted(found.cluster_map.cluster_id):
         cluster_id = as_converted(cluster_id)
     seatless = _keeping_privacy(config, found).first_map(cluster_id, found.cluster_map.level, dict.fromkeys(members, 0))

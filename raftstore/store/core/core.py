@@ -47,6 +47,7 @@ from raftstore.store.raft.journal import HardenedJournal
 from raftstore.store.raft.messages import Outbox
 from raftstore.store.raft.seams import InvariantViolation, RaftTiming
 from raftstore.store.raft.snapshots import SnapshotStore
+from raftstore.store.storage import replaced_mark
 from raftstore.system.clock import Clock
 from raftstore.types import Reason
 
@@ -59,6 +60,7 @@ PATIENCE_GRACE_MS = 150  # A caller waits so long after the deadline, because th
 TIMER_EARLY_NS = 20_000_000  # The timer may fire so much too early, because setting it at each step would cost more.
 STAYS_MS = 5_000  # so long a session stays at a new owner if only the place of its client speaks for another one
 INCARNATION_BITS = 62
+FIRST_MAP_VERSION_MAX = 2  # of the map with which a cluster begins
 
 
 class ReleaseTooOld(Exception):  # noqa: N818 - names what happened
@@ -114,6 +116,7 @@ class Core:
         self.stopped: str | None = None  # why this node has stopped serving, or None while it serves
         self.is_stopping = False  # whether callers' operations are refused because the node is about to leave
         self.why_storage_refuses: Callable[[], str | None] = lambda: None
+        self.mark_replaced: Callable[[str], None] = lambda text: None  # keeps this node from starting again
         self._loop = loop
         self._links = links = make_links(self)
         self.cluster_clock = ClusterClock(clock, machine.clock_ms)
@@ -226,7 +229,17 @@ class Core:
             return KnownMap()
         version, members = (0, ()) if applied is None else (applied.version, applied.node_ids)
         all_members = frozenset((*members, *newest.node_ids))
-        return KnownMap(newest.cluster_id, version, all_members, newest.level, newest.version)
+        return KnownMap(newest.cluster_id, version, all_members, newest.level, newest.version, self._has_led(newest))
+
+    def _has_led(self, newest: ClusterMap) -> bool:
+        """Return whether the log holds something that only a leader of this cluster can have written.
+
+        Until then it ends with the first map, which `recover` gives the version 2 (raftstore/store/founding.py).
+        """
+        journal = self.journal
+        return (
+            newest.version > FIRST_MAP_VERSION_MAX or not journal.base_index < journal.map_index == journal.last_index
+        )
 
     def _use_settings(self, cluster_map: ClusterMap | None) -> RaftTiming:
         """Go by the settings of the newest cluster map in the log, in place of those in cluster.conf."""
@@ -475,6 +488,18 @@ class Core:
     def forgotten(self) -> None:
         """Stop for good, because this node was removed, and the cluster has forgotten what this process has asked."""
         self.fail("NODE_REMOVED", f"{self.node_id} was removed from the cluster; if it is a member again, restart it")
+
+    def replaced_by(self, peer_id: str) -> None:
+        """Stop for good, also after a restart, because that node belongs to a successor of this cluster that has led.
+
+        Both clusters would give out the same sessions. To stop grants nothing, so it is safe at any moment. The node
+        says no goodbye, so its former peers cannot take its sessions over before its lease has ended.
+        """
+        news = f"{peer_id} belongs to a cluster that `raftstore recover` or `snapshot restore` has made from this one"
+        directory = str(self.file_config.node(self.node_id).data_dir)
+        detail = f"{news}; {replaced_mark.remedy(directory)}"
+        self._guard(self.mark_replaced, detail)
+        self.fail(replaced_mark.CLUSTER_REPLACED, detail)
 
     def upgrade_needed(self, detail: str) -> None:
         """Stop for good if this node belongs to no cluster, because the one that it has met cannot take it.

@@ -35,6 +35,7 @@ from raftstore.store.raft.entries import check_entry_formats
 from raftstore.store.raft.hardened import HardenedSyncObj
 from raftstore.store.raft.journal import DiskState, HardenedJournal
 from raftstore.store.raft.seams import LEADER
+from raftstore.store.storage.replaced_mark import check_not_replaced
 from raftstore.store.storage.store import Store
 from raftstore.store.storage.values import Entry, HardState, Limits, SnapshotInfo, StoredState
 from raftstore.store.storage.worker import CLOSE_MAX_S, Worker
@@ -118,6 +119,7 @@ class Persistence:
         return machine
 
     def _open_store(self) -> tuple[Store, StoredState]:
+        check_not_replaced(self._node.environment.disk(), self._directory)
         store, recovered = Store.open(
             self._node.environment.disk(),
             self._directory,
@@ -168,6 +170,10 @@ class Persistence:
             await self._loop.run_in_executor(None, store.close)
         except StorageError as problem:
             self._node.report("STORAGE_FAILED", str(problem))
+
+    def mark_replaced(self, text: str) -> None:
+        """Queue the mark that keeps this node from starting again. `close` waits for it."""
+        self._worker.submit(lambda store: store.mark_replaced(text))
 
     # --- the journal's storage (LogStorage) ----------------------------------------------------------------------
     @property

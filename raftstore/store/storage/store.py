@@ -3,6 +3,7 @@
     DATA/lock            held by the process that uses the directory
     DATA/identity        to which node the directory belongs (identity.py)
     DATA/first_start     the mark of `raftstore init`, until the node belongs to a cluster (start_mark.py)
+    DATA/replaced        the mark that a restored cluster has replaced the one of this node (replaced_mark.py)
     DATA/hard_state      term and vote (hard_state.py)
     DATA/wal/*.wal       the log (wal.py)
     DATA/snapshots/*     the newest snapshots (snapshot.py)
@@ -34,6 +35,7 @@ from contextlib import ExitStack, contextmanager
 from raftstore.errors import CorruptionError, StorageError
 from raftstore.store.storage import identity as identities
 from raftstore.store.storage.hard_state import HardStateFile
+from raftstore.store.storage.replaced_mark import write_replaced_mark
 from raftstore.store.storage.snapshot import SnapshotDirectory, SnapshotReader, SnapshotReceiver, SnapshotWriter
 from raftstore.store.storage.start_mark import read_mark, remove_mark
 from raftstore.store.storage.survey import check_formats
@@ -349,6 +351,11 @@ class Store:
         """Remove the mark of `raftstore init`, because this node belongs to a cluster now."""
         with self._guard("removing the mark of raftstore init"):
             remove_mark(self._disk, self.directory)
+
+    def mark_replaced(self, text: str) -> None:
+        """Keep every node from starting on this directory, because its cluster has a successor. `text` says which."""
+        with self._guard("storing that the cluster was replaced"):
+            write_replaced_mark(self._disk, self.directory, text)
 
     def free_bytes(self) -> int:
         """Return how many bytes are free on the disk of the data directory."""

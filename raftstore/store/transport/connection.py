@@ -60,6 +60,7 @@ class Connection(Accepted):
         self._queue_bytes_max = owner.limits.send_queue_bytes_max
         self._paused = False  # whether asyncio has asked not to write more for now
         self.doomed: LinkEvent | None = None  # why the connection has ended or is about to, see `doom`
+        self.has_asked_back = False  # see `ask_back`
         self._is_closed = False
 
     # --- what asyncio calls
@@ -171,6 +172,14 @@ class Connection(Accepted):
             self.generation = hello.generation
             self._write_control(FrameType.HELLO, encode_hello(self._owner.local.hello(self.generation)))
 
+    def ask_back(self, hello: Hello) -> None:
+        """Answer a hello without accepting its sender, only to hear why that one refuses this node in turn.
+
+        The connection never opens. It ends with the next frame, or when the time for the greeting is over.
+        """
+        self.has_asked_back = True
+        self._write_control(FrameType.HELLO, encode_hello(self._owner.local.hello(hello.generation)))
+
     def refuse(self, refusal: Refusal) -> None:
         """Tell the other side why this node does not talk to it, and close the connection."""
         if not self._is_closed:
@@ -209,13 +218,15 @@ class Connection(Accepted):
         if not frames:
             return []
         frame_type, payload = frames[0]
-        if frame_type == FrameType.REFUSE and self.dialed is not None:
+        if frame_type == FrameType.REFUSE and (self.dialed is not None or self.has_asked_back):
             self._owner.refused_by_peer(self, decode_refusal(payload))
             self.close(LinkEvent.REFUSED_BY_PEER)
-        elif frame_type != FrameType.HELLO:
+        elif frame_type != FrameType.HELLO or self.has_asked_back:
             self.close(LinkEvent.BAD_FRAME)
         else:
             self._owner.hello_received(self, decode_hello(payload))
+            if self.has_asked_back:
+                return self._greet(self._decoder.open())
         return [] if self.peer is None else self._decoder.open()
 
     def _deliver(self, frames: list[tuple[int, bytes]]) -> None:

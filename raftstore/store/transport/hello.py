@@ -11,6 +11,9 @@ they must be able to reach it all the same.
 A node that refuses the other one sends the reason before it closes the connection. So the logs of both nodes say what
 is wrong, and an operator may read either.
 
+A node of a restored cluster that has led refuses the nodes of the former one as REPLACED, and these stop then.
+Releases that do not know this reason only log it.
+
 Both nodes may open a connection to each other at the same moment. The function `replaces` decides which one stays.
 """
 
@@ -26,6 +29,7 @@ import msgpack
 
 from raftstore.config import CLUSTER_NAME, NODE_ID
 from raftstore.members import LEVEL_MAX, LEVEL_MIN, Hello, KnownMap
+from raftstore.members.lineage import is_successor
 from raftstore.store.codec import is_u64
 from raftstore.store.formats import DATA_FORMAT, FIRST_DATA_FORMAT, UPGRADE
 from raftstore.store.transport.tls import PeerName
@@ -49,6 +53,7 @@ class RefusalReason(StrEnum):
     IDENTITY_MISMATCH = "IDENTITY_MISMATCH"
     SELF_CONNECTION = "SELF_CONNECTION"
     OTHER_FOUNDING = "OTHER_FOUNDING"
+    REPLACED = "REPLACED"
     PROTOCOL_LEVEL = "PROTOCOL_LEVEL"
     REMOVED = "REMOVED"
     REVOKED = "REVOKED"
@@ -202,6 +207,17 @@ def judge(
     )
 
 
+def says_replaced(refusal: Refusal, local: LocalIdentity, certified: PeerName | None) -> bool:
+    """Return whether a node of this cluster's name refuses `local` because its cluster has a successor.
+
+    `certified` is the name in the sender's certificate. Without one, anybody could stop the cluster.
+    """
+    cluster_id = local.known().cluster_id
+    names_this_cluster = bool(cluster_id) and cluster_id in refusal.detail
+    is_authenticated = certified is not None and certified.cluster == local.cluster
+    return refusal.reason is RefusalReason.REPLACED and names_this_cluster and is_authenticated
+
+
 def _wrong_cluster(hello: Hello, local: LocalIdentity, certified: PeerName | None) -> Refusal | None:
     for what, cluster in (("belongs to", hello.cluster), ("has a certificate for", certified and certified.cluster)):
         if cluster is not None and cluster != local.cluster:
@@ -233,6 +249,12 @@ def _own_name(hello: Hello, local: LocalIdentity) -> Refusal | None:
 def _other_founding(hello: Hello, local: LocalIdentity, known: KnownMap) -> Refusal | None:
     if "" in (hello.cluster_id, known.cluster_id) or hello.cluster_id == known.cluster_id:
         return None
+    if known.has_led and is_successor(known.cluster_id, of=hello.cluster_id):
+        detail = (
+            f"{hello.node_id} has the data of cluster {hello.cluster_id}, which cluster {known.cluster_id} of "
+            f"{local.node_id} has replaced"
+        )
+        return Refusal(RefusalReason.REPLACED, f"{detail} (start {hello.node_id} with an empty data directory)")
     detail = (
         f"{hello.node_id} belongs to another founding of the same cluster name {local.cluster}: its cluster id begins "
         f"with {hello.cluster_id[:8]}, and that of {local.node_id} with {known.cluster_id[:8]}"

@@ -99,6 +99,12 @@ class LinkHandler(Protocol):
         This may happen at any time, whether or not the peer is connected.
         """
 
+    def replaced_by(self, peer_id: str) -> None:
+        """Called when a node with a valid certificate says that its cluster has replaced this one, and has led.
+
+        This may happen at any time, and more than once.
+        """
+
     def end_of_inputs(self) -> None:
         """Called after all messages that arrived together. This is the best moment to send the answers."""
 

@@ -26,6 +26,7 @@ from math import inf
 
 from raftstore.errors import TransportError
 from raftstore.members import Hello
+from raftstore.members.lineage import is_successor
 from raftstore.members.revoked_names import NOBODY
 from raftstore.store.transport.connection import FAREWELL_S, Connection
 from raftstore.store.transport.counters import LinkEvent, Notices
@@ -38,6 +39,7 @@ from raftstore.store.transport.hello import (
     RefusalReason,
     judge,
     replaces,
+    says_replaced,
 )
 from raftstore.store.transport.interfaces import Endpoint, LinkHandler, LinkLimits, PeerInfo
 from raftstore.store.transport.listener import Listener
@@ -298,7 +300,9 @@ class PeerLinks:
                 self.handler.upgrade_needed(hello.detail)
             return
         refusal = judge(hello, self.local, self._founders, certified=connection.certified, dialed=connection.dialed)
-        if refusal is not None:
+        if refusal is not None and self._is_called_by_successor(connection, hello, refusal):
+            connection.ask_back(hello)
+        elif refusal is not None:
             self._refuse(connection, refusal)
         elif hello.node_id in self._isolated:
             connection.close(LinkEvent.ISOLATED)
@@ -308,12 +312,14 @@ class PeerLinks:
             connection.leave(LinkEvent.SUPERSEDED)
 
     def refused_by_peer(self, connection: Connection, refusal: Refusal) -> None:
-        """Log why the other node does not want to talk to this one."""
-        peer_id = connection.dialed or (connection.peer.node_id if connection.peer else _host(connection))
+        """Log why the other node does not want to talk to this one, and tell the handler what it must know."""
+        peer_id = connection.peer.node_id if connection.peer else _name(connection)
         text = f"the other node refuses the connection, {refusal.reason}: {refusal.detail}"
         self.notices.say(_answer(peer_id), text, level=logging.ERROR)
         if refusal.reason is RefusalReason.REMOVED:
             self.handler.removed_by(peer_id, refusal.map_version)
+        elif says_replaced(refusal, self.local, connection.certified):
+            self.handler.replaced_by(peer_id)
         elif refusal == NEEDS_UPGRADE:
             self.handler.upgrade_needed(refusal.detail)
 
@@ -332,6 +338,14 @@ class PeerLinks:
             self.handler.peer_disconnected(peer.node_id, reason)
 
     # --- inside
+
+    def _is_called_by_successor(self, connection: Connection, hello: Hello, refusal: Refusal) -> bool:
+        """Whether a node of a successor of this cluster has dialed. Only its refusal tells whether it has led.
+
+        This node may never dial it, because it may have another address or another id than any former member.
+        """
+        is_of_other_cluster = connection.dialed is None and refusal.reason is RefusalReason.OTHER_FOUNDING
+        return is_of_other_cluster and is_successor(hello.cluster_id, of=self.local.known().cluster_id)
 
     def _is_better(self, connection: Connection, hello: Hello) -> bool:
         """Whether a new connection takes the place of the current one with that peer, if there is one."""
@@ -377,9 +391,8 @@ class PeerLinks:
         self.count(f"{LinkEvent.HELLO_REFUSED}.{refusal.reason}")
         if refusal.reason is RefusalReason.IDENTITY_MISMATCH and self.tls is not None:
             self.count(LinkEvent.UNAUTHENTICATED_PEER)  # A node has used the name of another one.
-        who = connection.dialed or (connection.certified.name if connection.certified else _host(connection))
         text = f"this node refuses the connection, {refusal.reason}: {refusal.detail}"
-        self.notices.say(_subject(who), text, level=logging.ERROR)
+        self.notices.say(_subject(_name(connection)), text, level=logging.ERROR)
         connection.refuse(refusal)
 
     def _refuse_revoked(self, connection: Connection) -> bool:
@@ -444,6 +457,11 @@ def _subject(peer_id: str) -> str:
 def _answer(peer_id: str) -> str:
     """A subject of its own, because two nodes may refuse each other. They would log that again and again."""
     return f"answer of {peer_id}"
+
+
+def _name(connection: Connection) -> str:
+    """What to call the other side of a connection that has not opened."""
+    return connection.dialed or (connection.certified.name if connection.certified else _host(connection))
 
 
 def _host(connection: Connection) -> str:

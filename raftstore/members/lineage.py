@@ -1,0 +1,27 @@
+"""The id of a restored cluster names the clusters that it replaces.
+
+`recover` and `snapshot restore` make a *successor*. Its id has ten random hex digits, and then the first twenty of the
+former id. So it also names the cluster before that one, unless its ending says that it was converted
+(raftstore/store/converted.py).
+
+The id is the one thing that every member knows, at every protocol level, and that every hello and every backup holds.
+Two clusters get the same ten digits with a chance of one in 2^40.
+"""
+
+from __future__ import annotations
+
+OWN_DIGITS = 10  # of a cluster id. They stand for the cluster in the ids of its successors.
+PREDECESSORS_MAX = 2  # how many clusters an id names besides its own
+
+
+def successor_id(former_id: str, random_id: str) -> str:
+    """Return the id of a cluster that replaces the one with `former_id`. `random_id` has 32 random hex digits."""
+    named = random_id[:OWN_DIGITS] + former_id[: PREDECESSORS_MAX * OWN_DIGITS]
+    return named + random_id[len(named) :]
+
+
+def is_successor(cluster_id: str, *, of: str) -> bool:
+    """Return whether the first cluster was restored from the cluster `of`, or from a successor of that one."""
+    starts = range(OWN_DIGITS, (PREDECESSORS_MAX + 1) * OWN_DIGITS, OWN_DIGITS)
+    named = [cluster_id[start : start + OWN_DIGITS] for start in starts]
+    return bool(of) and cluster_id != of and of[:OWN_DIGITS] in named

@@ -1,0 +1,40 @@
+"""The file `replaced`: the mark that keeps a node from starting, after it has met the successor of its cluster.
+
+The successor may be out of reach at the next start, and the former nodes could then form a majority again. Only the
+existence of the file counts, so it has no format. Its text is for people, and deleting it undoes it.
+"""
+
+from __future__ import annotations
+
+from raftstore.errors import StorageError
+from raftstore.system.disk import Disk, replace_file
+
+FILE_NAME = "replaced"
+CLUSTER_REPLACED = "CLUSTER_REPLACED"  # the reason with which the node stops, and refuses to start
+
+
+def remedy(directory: str) -> str:
+    """Return what an operator can do about a node with this mark."""
+    return (
+        f"to join the new cluster, move {directory} away and start the node again; to go back to the former cluster "
+        f"instead, stop all nodes of the new one for good, delete {directory}/{FILE_NAME} and start the node again"
+    )
+
+
+def write_replaced_mark(disk: Disk, directory: str, text: str) -> None:
+    """Leave the mark in the directory. It is durable on return."""
+    replace_file(disk, f"{directory}/{FILE_NAME}", f"{text}\n".encode())
+
+
+def has_replaced_mark(disk: Disk, directory: str) -> bool:
+    """Return whether the directory has the mark."""
+    return disk.exists(f"{directory}/{FILE_NAME}")
+
+
+def check_not_replaced(disk: Disk, directory: str) -> None:
+    """Raise StorageError if the directory has the mark, so that no node may run on it."""
+    if has_replaced_mark(disk, directory):
+        raise StorageError(
+            f"{CLUSTER_REPLACED}: {directory} has the data of a cluster that `raftstore recover` or `snapshot restore` "
+            f"has replaced; {remedy(directory)}"
+        )
