@@ -324,6 +324,7 @@ _POLICY: Final = Choice("policy", POLICIES, optional=True)
 join: Final = Operation(2, "join")  # a new process runs as this node, and the machine refuses its older ones
 renew_lease: Final = Operation(3, "renew_lease")  # the node asks for the right to act for one more lease
 drain: Final = Operation(4, "drain")  # the node takes no new sessions from now on
+undrain: Final = Operation(27, "undrain", level=3)  # the node takes sessions again
 leave: Final = Operation(5, "leave")  # the process has stopped acting for all sessions and will never act again
 sweep: Final = Operation(20, "sweep", Candidates("candidates"))  # end or release what is overdue
 

@@ -243,6 +243,12 @@ class DrainAnswer(DrainProgress):
     outcome: Literal["draining", "drained"]  #: It is "drained" if no session remains.
 
 
+class UndrainAnswer(TypedDict):
+    """The answer to `POST /v1/node/undrain`, which `Client.undrain` returns."""
+
+    outcome: Literal["undrained"]  #: Always the same.
+
+
 class FailoverAnswer(FailoverResult):
     """The answer to `POST /v1/failover`, which `Client.failover_all` returns."""
 

@@ -44,7 +44,7 @@ _ADVICE = {
     Reason.SESSION_FROZEN: "The session is being moved. Wait until its new owner resumes it or the move is undone",
     Reason.INVALID_TRANSITION: "The session does not allow this now. For example, it cannot move to its present owner",
     Reason.OWNER_STILL_LIVE: "Its owner may still act for the session. Try again when timing.lease_ttl_ms have passed",
-    Reason.NODE_DRAINING: "A draining node takes no sessions until it is restarted. Use another one with --node",
+    Reason.NODE_DRAINING: "A draining node takes no sessions. Use another one with --node, or `raftstore undrain`",
     Reason.NODE_NOT_LIVE: "A node that this needs is down or has no lease. `raftstore status` shows which",
     Reason.NODE_FENCED: "A newer process runs under this node's id. Find both and stop one of them",
     Reason.REPLAY_DETECTED: "The nonce must be greater than every one before it",

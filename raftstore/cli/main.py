@@ -64,6 +64,7 @@ COMMANDS = (
     LazyCommand("session", "raftstore.cli.session", "Look at sessions, and create, move or end them."),
     LazyCommand("snapshot", "raftstore.cli.snapshot", "Save the state of a cluster to a file, and restore it."),
     LazyCommand("status", "raftstore.cli.status", "Show the state of every node, and what needs attention."),
+    LazyCommand("undrain", "raftstore.cli.node", "Let a drained node take sessions again."),
     LazyCommand("uninstall", "raftstore.cli.install", "Remove the node from this machine, and keep its data."),
     LazyCommand("upgrade", "raftstore.cli.upgrade", "Convert the data of the first release."),
     LazyCommand("wal", "raftstore.cli.wal", "Look into the data directory of a node, even while it runs."),

@@ -8,6 +8,7 @@ from collections.abc import Callable
 import click
 from rich.table import Table
 
+from raftstore.cli.node import force_drain
 from raftstore.cli.output import print_progress, show, table_of
 from raftstore.cli.target import Target, api_command, slow_command
 from raftstore.config import Address
@@ -106,14 +107,15 @@ def add(target: Target, member_id: str, address: str, role: str, weight: int, pu
 @member.command()
 @member_id
 @click.option("--lost", is_flag=True, help="The node is gone for good, so its sessions cannot be moved away first.")
+@force_drain
 @slow_command
-def remove(target: Target, member_id: str, lost: bool) -> None:
+def remove(target: Target, member_id: str, lost: bool, force: bool) -> None:
     """Remove the node ID. Its sessions move to the others first, and so does the leadership if it leads.
 
     The sessions of a lost node wait until somebody takes them over with `raftstore failover`. After the removal of a
     gateway without a gate, new clients wait for that command too. Stop its VPN first.
     """
-    removed = asyncio.run(membership.remove_member(target, member_id, lost=lost, progress=print_progress))
+    removed = asyncio.run(membership.remove_member(target, member_id, lost=lost, progress=print_progress, force=force))
     news = _joined(
         f"{member_id} does not belong to the cluster any more.",
         removed.file_note,
@@ -128,8 +130,9 @@ def remove(target: Target, member_id: str, lost: bool) -> None:
 @member_id
 @address_of_member
 @click.option("--lost", is_flag=True, help="OLD is gone for good, so its sessions cannot be moved away first.")
+@force_drain
 @slow_command
-def replace(target: Target, old: str, member_id: str, address: str, lost: bool) -> None:
+def replace(target: Target, old: str, member_id: str, address: str, lost: bool, force: bool) -> None:
     """Put the node ID in the place of OLD. Start the new node while this command waits.
 
     If OLD still runs, it leaves when the new node has its vote. If it is lost, it leaves at once, because its vote is
@@ -139,7 +142,7 @@ def replace(target: Target, old: str, member_id: str, address: str, lost: bool) 
       raftstore member replace vpn-3 vpn-4 10.0.0.4:7400
     """
     removed = asyncio.run(
-        membership.replace_member(target, old, member_id, address, lost=lost, progress=print_progress)
+        membership.replace_member(target, old, member_id, address, lost=lost, progress=print_progress, force=force)
     )
     news = _joined(
         f"{member_id} has taken the place of {old}.", removed.file_note, _failover_hint(old, removed.sessions_left)

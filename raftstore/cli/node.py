@@ -1,4 +1,4 @@
-"""Commands about a node as a whole: `raftstore drain`, `failover`, `leader` and `outcome`."""
+"""Commands about a node as a whole: `raftstore drain`, `undrain`, `failover`, `leader` and `outcome`."""
 
 from __future__ import annotations
 
@@ -9,12 +9,16 @@ import click
 from raftstore.cli.exits import Failure
 from raftstore.cli.output import print_progress, show, shown, table_of_one
 from raftstore.cli.target import Target, api_command, slow_command
-from raftstore.manage.maintenance import drain_node, fail_over, transfer_leadership
+from raftstore.manage.maintenance import drain_node, fail_over, transfer_leadership, undrain_node
 from raftstore.ops import NUMBER_MAX
 from raftstore.system.durations import format_duration
 from raftstore.system.time_options import Duration
 from raftstore.system.wording import counted
 from raftstore.types import OpId
+
+force_drain = click.option(
+    "--force", is_flag=True, help="Empty a working gateway even if no other one can serve its clients."
+)
 
 
 @click.command()
@@ -23,12 +27,16 @@ from raftstore.types import OpId
     type=Duration("ms", 0, NUMBER_MAX, whole=True, needs_unit=True),
     help="With strategy sticky: end the remaining sessions after this time, such as 30m.",
 )
+@force_drain
 @slow_command
-def drain(target: Target, end_in: int | None) -> None:
+def drain(target: Target, end_in: int | None, force: bool) -> None:
     """Move all sessions off a node before you stop it.
 
-    Name the node with --node. It takes no new sessions until it is restarted. If some sessions could not be moved, the
-    exit status is 1. To move very many sessions, allow more time with --timeout.
+    Name the node with --node. It takes no new sessions until `raftstore undrain` or a restart. If some sessions could
+    not be moved, the exit status is 1. To move very many sessions, allow more time with --timeout.
+
+    A working gateway refuses if no other one can serve its clients. If that comes about during the drain, the remaining
+    clients stay, and the drain takes itself back.
 
     With strategy "sticky" sessions cannot move. The node renews none of them, so it is empty when the last time to live
     has expired, or after --end-in. The command says when that will be and returns at once. `raftstore status` shows how
@@ -41,7 +49,7 @@ def drain(target: Target, end_in: int | None) -> None:
     if target.node_id is None:
         raise click.UsageError("Say which node to drain with --node ID.")
 
-    done = asyncio.run(drain_node(target, target.node_id, end_in_ms=end_in, progress=print_progress))
+    done = asyncio.run(drain_node(target, target.node_id, end_in_ms=end_in, progress=print_progress, force=force))
     pairs: list[tuple[str, object]]
     if "empty_in_ms" in done:
         empty_in = f"{format_duration(done['empty_in_ms'])}, at the latest"
@@ -52,6 +60,23 @@ def drain(target: Target, end_in: int | None) -> None:
     if done.get("failed"):
         stayed = f"{target.node_id} still has {counted(done['failed'], 'session')} that could not be moved"
         raise Failure(f"{stayed}. The last problem was {shown(done['last_problem'])}")
+
+
+@click.command()
+@slow_command
+def undrain(target: Target) -> None:
+    """Let a drained node take sessions again.
+
+    Name the node with --node. A drain that is under way ends. Sessions that have moved stay where they are. This needs
+    protocol level 3. Below that, restart the node.
+
+    \b
+      raftstore undrain --node vpn-1
+    """
+    if target.node_id is None:
+        raise click.UsageError("Say with --node ID which node shall take sessions again.")
+    done = asyncio.run(undrain_node(target, target.node_id))
+    show(target.output, done, f"{target.node_id} takes sessions again")
 
 
 @click.command()

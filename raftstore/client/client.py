@@ -50,6 +50,7 @@ from raftstore.status import (
     Ownership,
     Status,
     TransferAnswer,
+    UndrainAnswer,
 )
 from raftstore.types import Binding, OpId, Session, SessionState, Table
 
@@ -230,13 +231,25 @@ class Client(SessionOps):
         """What the node knows about itself and the cluster."""
         return cast(Status, await self._json("GET", "/v1/status"))
 
-    async def drain(self, *, end_in_ms: int | None = None) -> DrainAnswer:
+    async def drain(self, *, end_in_ms: int | None = None, force: bool = False) -> DrainAnswer:
         """Take no new sessions at the node and move all to the other nodes, or let them end with strategy "sticky".
 
         The answer comes when all sessions have moved. For very many sessions, make the client with a longer
-        `timeout_s`.
+        `timeout_s`. With `force` a working gateway is emptied even if no other one can serve its clients.
         """
-        return cast(DrainAnswer, await self._json("POST", "/v1/node/drain", {"end_in_ms": end_in_ms}))
+        body: dict[str, object] = {"end_in_ms": end_in_ms}
+        if force:
+            try:
+                return cast(DrainAnswer, await self._json("POST", "/v1/node/drain", body | {"force": force}))
+            except InvalidArgument as problem:
+                # An earlier release does not know the field, and forces each drain.
+                if problem.field != "force" or force is not True:
+                    raise
+        return cast(DrainAnswer, await self._json("POST", "/v1/node/drain", body))
+
+    async def undrain(self) -> UndrainAnswer:
+        """Take a drain back, as `Node.undrain` does, so that the node takes sessions again."""
+        return cast(UndrainAnswer, await self._json("POST", "/v1/node/undrain", {}))
 
     async def failover_all(self, owner: str) -> FailoverAnswer:
         """Take over all sessions of a node that is gone. The answer comes when that is done, as for `drain`."""

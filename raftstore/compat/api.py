@@ -101,6 +101,7 @@ def old_metrics(status: Mapping[str, Any]) -> Iterator[Metric]:
 # The operators' routes that plain TCP serves. No cluster could start or lose a node without the last two.
 _PLAIN_OPERATOR_PATHS = (
     "/v1/node/drain",
+    "/v1/node/undrain",
     "/v1/leader/transfer",
     "/v1/debug/isolate",
     "/v1/mapping",

@@ -71,7 +71,7 @@ class Lifecycle:
     async def _leave_gracefully(self, drain: bool) -> None:
         if drain:
             try:
-                await self._node.drain()
+                await self._store.drain_before_stop()
             except RaftstoreError as problem:
                 log.warning("%s stops, but its clients did not move: %s", self._node.node_id, problem)
         with contextlib.suppress(RaftstoreError):  # While the gate is shut, nobody should have to wait for an election.

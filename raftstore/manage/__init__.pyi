@@ -32,6 +32,7 @@ from raftstore.manage.health import check_health as check_health
 from raftstore.manage.maintenance import drain_node as drain_node
 from raftstore.manage.maintenance import fail_over as fail_over
 from raftstore.manage.maintenance import transfer_leadership as transfer_leadership
+from raftstore.manage.maintenance import undrain_node as undrain_node
 from raftstore.manage.members.membership import Added as Added
 from raftstore.manage.members.membership import Bootstrapped as Bootstrapped
 from raftstore.manage.members.membership import MemberList as MemberList

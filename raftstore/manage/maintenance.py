@@ -5,14 +5,16 @@ from __future__ import annotations
 import asyncio
 import time
 
+from raftstore import ops
 from raftstore.client import Client
-from raftstore.errors import InvalidArgument, Rejected
+from raftstore.errors import InvalidArgument, Rejected, Unavailable
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.cluster_map import present_map, was_removed
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, reporting, silent
 from raftstore.manage.views import best_of, lease_of
-from raftstore.status import DrainAnswer, FailoverAnswer, TransferAnswer
+from raftstore.members import why_level_too_low
+from raftstore.status import DrainAnswer, FailoverAnswer, TransferAnswer, UndrainAnswer
 from raftstore.system.wording import counted, sessions_wait
 from raftstore.types import Reason
 
@@ -21,12 +23,14 @@ OTHER_DRAIN_MAX_S = 600.0  # how long a drain waits for one of the same node tha
 
 
 async def drain_node(
-    cluster: Cluster, node_id: str, *, end_in_ms: int | None = None, progress: Progress = silent
+    cluster: Cluster, node_id: str, *, end_in_ms: int | None = None, progress: Progress = silent, force: bool = False
 ) -> DrainAnswer:
-    """Move all sessions off a node before you stop it. It takes no new ones until it is restarted.
+    """Move all sessions off a node before you stop it. It takes no new ones until `undrain_node` or a restart.
 
     A session that cannot be moved raises no error, so look at "failed" in the answer. Sticky sessions cannot move. Then
     the answer comes at once and says when the node will be empty, which is after `end_in_ms` at the latest.
+
+    A working gateway raises Unavailable if no other one can serve its clients, unless you `force` it.
 
     If an earlier call was interrupted, the node goes on with its drain. Then this waits for that, and moves the rest.
     """
@@ -39,18 +43,31 @@ async def drain_node(
             return f"{counted(drain['remaining'], 'session still has', 'sessions still have')} to move"
 
         async with reporting(progress, remaining):
-            return await _drain_in_turn(client, end_in_ms)
+            return await _drain_in_turn(client, end_in_ms, force)
 
 
-async def _drain_in_turn(client: Client, end_in_ms: int | None) -> DrainAnswer:
+async def _drain_in_turn(client: Client, end_in_ms: int | None, force: bool) -> DrainAnswer:
     deadline = time.monotonic() + OTHER_DRAIN_MAX_S
     while True:
         try:
-            return await client.drain(end_in_ms=end_in_ms)
+            return await client.drain(end_in_ms=end_in_ms, force=force)
         except Rejected as refusal:
             if refusal.reason is not Reason.NODE_DRAINING or time.monotonic() >= deadline:
                 raise
         await asyncio.sleep(POLL_S)
+
+
+async def undrain_node(cluster: Cluster, node_id: str) -> UndrainAnswer:
+    """Take the drain of a node back, also while it is under way. Sessions that have moved stay where they are.
+
+    Raises Unavailable below protocol level 3, where only a restart ends the draining. The call may be repeated.
+    """
+    async with cluster.client(cluster.config.node(node_id)) as client:
+        # A node of an earlier release would only answer that it has no such path.
+        now = await client.cluster_map()
+        if now is not None and (too_low := why_level_too_low(now, ops.undrain.level, ops.undrain.name)):
+            raise Unavailable(too_low.reason, f"{too_low.detail}. Until then, restart {node_id} to end its draining")
+        return await client.undrain()
 
 
 async def fail_over(cluster: Cluster, owner: str, *, progress: Progress = silent) -> FailoverAnswer:

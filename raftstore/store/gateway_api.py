@@ -7,7 +7,7 @@ may call the public methods of `Node`. All else that they ask a node or tell it 
 |---|---|
 | attaches itself, and tells what the node must heed | `attach`, `steer`, `declare_no_gate`, `allow_goodbye` |
 | reads leases, owners and the node's condition | `leases`, `not_held`, `owner_of`, `why_drained` and their kin |
-| changes sessions | `upkeep`, `fetch`, and the function `take_up` |
+| changes sessions | `upkeep`, `fetch`, `drain_before_stop`, and the function `take_up` |
 | tells the other nodes about itself | `report` |
 
 The node keeps what it is told in one `AttachedGateway`. Nothing here lets a node act for a session. That follows only
@@ -178,7 +178,7 @@ class GatewayApi:
         """Return a sentence if the node is drained, or None."""
         record = self._runtime.machine.nodes.get(self.node.node_id)
         is_drained = record is not None and record.draining
-        return "it is drained, and takes no clients until it is restarted" if is_drained else None
+        return "it is drained, and takes no clients until `raftstore undrain` or a restart" if is_drained else None
 
     # --- changing sessions --------------------------------------------------------------------------------------------
     @property
@@ -190,6 +190,11 @@ class GatewayApi:
         """Bring a session here as `Node.attach` does, even if it has only just come to its owner."""
         timeout_ms = self.node.config.timing.op_timeout_ms
         await Attachment(self.upkeep, session_id, binding, None, is_certain=True).run(timeout_ms)
+
+    async def drain_before_stop(self) -> None:
+        """Drain the node because it is about to stop. So the drain is forced, and nobody can take it back."""
+        self._runtime.drain.note_stop()
+        await self.node.drain()
 
 
 def _read_leases(runtime: Runtime) -> Leases:

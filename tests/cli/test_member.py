@@ -16,12 +16,13 @@ import pytest
 
 from raftstore.cli.target import Target
 from raftstore.config import ClusterConfig
-from raftstore.errors import ChangeUnknown
+from raftstore.errors import ChangeUnknown, Unavailable
 from raftstore.manage import progress
 from raftstore.manage.members.node_files import forget, prepare
 from raftstore.members import LEARNER, VOTER, WITNESS, ClusterMap, Member
 from raftstore.service.process import _notify_when_ready
 from raftstore.store.transport.tls import TlsFiles, check_files
+from raftstore.types import Reason
 from tests.support.fake_cluster import CONFIG, cli
 from tests.support.fake_node import first_map
 
@@ -257,10 +258,31 @@ def test_a_sticky_node_is_not_removed_here(begun: FakeCluster) -> None:
     assert begun.path.read_text() == before != CONFIG
 
 
+@pytest.mark.parametrize("command", [("remove", "vpn-3"), ("replace", "vpn-3", "vpn-4", NEW)])
+def test_the_only_working_gateway_leaves_only_by_force(begun: FakeCluster, command: tuple[str, ...]) -> None:
+    node = begun.nodes["vpn-3"]
+    drain = node.drain
+
+    async def refusing(*, force: bool = False) -> dict[str, Any]:
+        if not force:
+            raise Unavailable(Reason.CHANGE_REFUSED, "vpn-3 is a working gateway")
+        return await drain()
+
+    node.drain = refusing  # type: ignore[method-assign]
+    for other in begun.nodes.values():
+        other.gives_seats = True
+    refused = begun.run("member", *command)
+    assert refused.exit_code == 1 and "vpn-3 is a working gateway" in refused.stderr
+    assert ("vpn-4 stays a member" if "replace" in command else "Nothing was changed") in refused.stderr
+    assert "vpn-3" in begun.maps[-1].node_ids and "vpn-3" in begun.path.read_text()
+    assert begun.run("member", *command, "--force").exit_code == 0
+    assert node.drained and "vpn-3" not in begun.maps[-1].node_ids
+
+
 def test_sessions_that_cannot_move_keep_their_node(begun: FakeCluster) -> None:
     """The node stays a member, and the message says what the last problem was."""
 
-    async def stuck(*, end_in_ms: int | None = None) -> dict[str, Any]:
+    async def stuck(**options: object) -> dict[str, Any]:
         return {"moved": 1, "failed": 2, "remaining": 0, "last_problem": "s: SESSION_FROZEN"}
 
     begun.nodes["vpn-3"].drain = stuck  # type: ignore[method-assign]

@@ -21,7 +21,7 @@ from raftstore.system.times import format_timestamp
 from raftstore.testing.waiting import until
 from raftstore.types import OpId
 from tests.support.fake_cluster import CONFIG, cli
-from tests.support.fake_node import FakeNode
+from tests.support.fake_node import FakeNode, first_map
 from tests.support.serving import Api, Pki
 
 if TYPE_CHECKING:
@@ -230,6 +230,24 @@ def test_drain_moves_sessions_or_says_which_could_not(cluster: FakeCluster) -> N
     assert "moved   1" in cluster.run("drain", "-n", "vpn-1").stdout
     assert cluster.nodes["vpn-1"].drained
     assert cluster.json("drain", "-n", "vpn-2")["moved"] == 0
+
+
+def test_a_drain_is_forced_only_with_the_flag(cluster: FakeCluster) -> None:
+    for flags in ((), ("--force",)):
+        assert cluster.run("drain", "-n", "vpn-1", *flags).exit_code == 0
+        assert cluster.nodes["vpn-1"].calls[-1] == ("drain", "", {"force": bool(flags)})
+
+
+def test_undrain_needs_a_node_and_level_3(cluster: FakeCluster) -> None:
+    cluster.maps.append(first_map())
+    cluster.run("drain", "-n", "vpn-1")
+    assert cluster.run("undrain").exit_code == 2
+    refused = cluster.run("undrain", "-n", "vpn-1")
+    assert refused.exit_code == 1 and "config set level 3" in refused.stderr and "restart vpn-1" in refused.stderr
+    assert cluster.nodes["vpn-1"].drained
+    cluster.maps.append(first_map()._replace(level=3))
+    assert cluster.json("undrain", "-n", "vpn-1") == {"outcome": "undrained"}
+    assert not cluster.nodes["vpn-1"].drained
 
 
 def test_failover_says_who_has_taken_how_many_sessions(cluster: FakeCluster) -> None:

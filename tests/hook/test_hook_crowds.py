@@ -199,6 +199,24 @@ def test_a_drain_serves_each_client_until_its_release_has_its_turn() -> None:
     asyncio.run(main())
 
 
+def test_a_drain_that_is_taken_back_releases_none_of_the_clients_that_wait_for_their_turn() -> None:
+    async def main() -> None:
+        async with gateways(lease_ms=10_000) as (first, _, _):
+            names = await first.connect(3 * PROGRAMS_AT_ONCE)
+            first.holds_releases = True
+            drain = asyncio.create_task(first.node.drain())
+            await until(lambda: len(first.may_end) == PROGRAMS_AT_ONCE)
+            undrain = asyncio.create_task(first.node.undrain())
+            await until(lambda: not any(row["draining"] for row in first.node.status()["nodes"]))
+            first.let_releases_end()
+            await undrain
+            done = await drain
+            assert (done["moved"], done["failed"]) == (PROGRAMS_AT_ONCE, len(names) - PROGRAMS_AT_ONCE)
+            assert sum(map(first.node.owns, names)) == len(first.clients) == done["failed"]
+
+    asyncio.run(main())
+
+
 def test_a_stop_without_a_gate_needs_no_release_for_each_client() -> None:
     async def main() -> None:
         async with gateways(has_gate=False, lease_ms=10_000) as (first, second, _):

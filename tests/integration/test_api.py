@@ -204,7 +204,7 @@ def test_the_command_line_says_what_happened_by_exit_status(cluster):
 
 
 def test_a_drained_node_has_no_session_and_takes_none(cluster):
-    """Other nodes resume its sessions. It refuses new ones until it is restarted."""
+    """Other nodes resume its sessions. It refuses new ones."""
 
     async def main():
         async with cluster.connect() as nodes:

@@ -156,10 +156,14 @@ class FakeNode(SessionOps):
         found = [s for _, s in sorted(self.sessions.items()) if after is None or s.session_id > after]
         return [s for s in found if owner in (None, s.owner) and state in (None, s.state)][:limit]
 
-    async def drain(self, *, end_in_ms: int | None = None) -> dict[str, Any]:
-        await self._op("drain", "", {"end_in_ms": end_in_ms})
+    async def drain(self, *, end_in_ms: int | None = None, force: bool = False) -> dict[str, Any]:
+        await self._op("drain", "", {"end_in_ms": end_in_ms, "force": force})
         self.drained = True
         return {"moved": len(self.sessions), "failed": 0, "remaining": 0, "last_problem": None}
+
+    async def undrain(self) -> None:
+        await self._op("undrain", "", {})
+        self.drained = False
 
     async def failover_all(self, owner: str) -> dict[str, Any]:
         await self._op("failover_all", "", {"owner": owner})

@@ -119,11 +119,11 @@ class ReplicaRig:
         data = encode_batch(self.stamp_ms, self.clock.wall, jump, groups)
         self.replica.apply(self.index, 1, data)
 
-    def configure(self, members: Sequence[Member] = MEMBERS, **settings: int | str) -> None:
+    def configure(self, members: Sequence[Member] = MEMBERS, level: int = 1, **settings: int | str) -> None:
         """Apply a cluster map with these settings, such as `lease_ttl_ms`. The others have their defaults."""
         self.index += 1
         self.raft.received_ns = self.clock.ns
-        self.replica.apply(self.index, 1, encode_map(1, members, settings, stamp_ms=self.stamp_ms))
+        self.replica.apply(self.index, 1, encode_map(1, members, settings, level=level, stamp_ms=self.stamp_ms))
 
     def submit(self, request: Request, *, timeout_ms: int = 2_000) -> Told:
         """Submit an operation of a caller, as the core does it."""

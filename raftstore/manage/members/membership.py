@@ -11,7 +11,7 @@ from typing import NamedTuple
 from raftstore.client import Client
 from raftstore.config import Address
 from raftstore.config.pasted_addresses import read_address, read_public_address
-from raftstore.errors import InvalidArgument
+from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.cluster_map import (
     Edit,
@@ -135,25 +135,35 @@ async def add_member(
     return Added(now, steps)
 
 
-async def remove_member(cluster: Cluster, node_id: str, *, lost: bool = False, progress: Progress = silent) -> Removed:
+async def remove_member(
+    cluster: Cluster, node_id: str, *, lost: bool = False, progress: Progress = silent, force: bool = False
+) -> Removed:
     """Drain a node, move the leadership off it, and remove it from the cluster and from cluster.conf.
 
     Say with `lost` that it is gone for good. Then its sessions wait for `fail_over`. Raises RefusedError if `lost` is
-    not true to the facts, if sessions cannot be moved, or if the rest of the cluster would have no majority.
+    not true to the facts, if sessions cannot be moved, or if the rest of the cluster would have no majority. A working
+    gateway raises Unavailable if no other one can serve its clients, unless you `force` it.
     """
     async with _connect(cluster, avoid=node_id) as client:
-        now = await take_out(cluster, client, node_id, lost=lost, progress=progress)
+        now = await take_out(cluster, client, node_id, lost=lost, force=force, progress=progress)
     return await _after_removal(cluster, now, node_id, lost)
 
 
 async def replace_member(
-    cluster: Cluster, old: str, node_id: str, address: str, *, lost: bool = False, progress: Progress = silent
+    cluster: Cluster,
+    old: str,
+    node_id: str,
+    address: str,
+    *,
+    lost: bool = False,
+    progress: Progress = silent,
+    force: bool = False,
 ) -> Removed:
     """Put a new node in the place of `old`, with the same role and weight. Start the new node while this waits.
 
     `progress` gets the steps for that. If `old` still runs, it leaves when the new node has its vote. If it is `lost`,
     it leaves at once, because its vote is missing in any case. Raises RefusedError as `remove_member` does, and if the
-    new node has not caught up after ten minutes.
+    new node has not caught up after ten minutes. `force` is as for `remove_member`.
     """
     if old == node_id:
         raise RefusedError(
@@ -162,7 +172,7 @@ async def replace_member(
         )
     wanted = _new_member(cluster, Member(node_id, address))
     async with _connect(cluster, avoid=old) as client:
-        now = await _replace(cluster, client, old, wanted, lost, progress)
+        now = await _replace(cluster, client, old, wanted, progress, lost=lost, force=force)
     return await _after_removal(cluster, now, old, lost)
 
 
@@ -279,7 +289,7 @@ def _adding(cluster: Cluster, wanted: Member, public_address: str | None = None)
 
 
 async def _replace(
-    cluster: Cluster, client: Client, old: str, wanted: Member, lost: bool, progress: Progress
+    cluster: Cluster, client: Client, old: str, wanted: Member, progress: Progress, *, lost: bool, force: bool
 ) -> ClusterMap:
     now = await present_map(client, progress)
     former = now.member(old)
@@ -295,10 +305,14 @@ async def _replace(
     steps = node_files.prepare(cluster, wanted, revoked=now.revoked, progress=progress)
     progress(f"{wanted.node_id} belongs to the cluster now. {steps}")
     if lost:
-        await take_out(cluster, client, old, lost=lost, progress=progress)
+        await take_out(cluster, client, old, lost=lost, force=force, progress=progress)
         return await _wait_for_vote(client, wanted.node_id, progress)
     await _wait_for_vote(client, wanted.node_id, progress)
-    return await take_out(cluster, client, old, lost=lost, progress=progress)
+    try:
+        return await take_out(cluster, client, old, lost=lost, force=force, progress=progress)
+    except Unavailable as refusal:
+        refusal.add_note(f"{wanted.node_id} stays a member. Run this again to remove {old}")
+        raise
 
 
 async def _wait_for_vote(client: Client, node_id: str, progress: Progress) -> ClusterMap:

@@ -14,7 +14,9 @@ from raftstore.status import Status
 from raftstore.system.wording import counted
 
 
-async def take_out(cluster: Cluster, client: Client, node_id: str, *, lost: bool, progress: Progress) -> ClusterMap:
+async def take_out(
+    cluster: Cluster, client: Client, node_id: str, *, lost: bool, force: bool, progress: Progress
+) -> ClusterMap:
     """Drain the member unless it is lost, remove it from the cluster map, and return the map."""
     now = await present_map(client, progress)
     if await was_removed(cluster, client, now, node_id):
@@ -24,7 +26,7 @@ async def take_out(cluster: Cluster, client: Client, node_id: str, *, lost: bool
     status = await client.status()
     _check_majority(now, node_id, connected_to(status))
     if await probe(cluster, status, node_id, lost=lost):
-        await _hand_over(cluster, member, progress)
+        await _hand_over(cluster, member, force, progress)
     elif not lost:
         _check_drained(status, node_id)
 
@@ -81,10 +83,10 @@ def _check_drained(status: Status, node_id: str) -> None:
         )
 
 
-async def _hand_over(cluster: Cluster, member: Member, progress: Progress) -> None:
+async def _hand_over(cluster: Cluster, member: Member, force: bool, progress: Progress) -> None:
     """Let a node that runs give away its sessions and the leadership."""
     if member.owns:
-        done = await drain_node(cluster, member.node_id, progress=progress)
+        done = await drain_node(cluster, member.node_id, progress=progress, force=force)
         if done.get("failed"):
             raise RefusedError(
                 f"{counted(done['failed'], 'session')} of {member.node_id} did not move, so it stays in the cluster. "

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import orjson
 from aiohttp import web
 
 from raftstore import ops
-from raftstore.status import DrainAnswer, IsolateAnswer, Status
+from raftstore.status import DrainAnswer, IsolateAnswer, Status, UndrainAnswer
 from raftstore.store.admin import bodies, values
 from raftstore.store.admin.answers import answer
 from raftstore.store.admin.metrics import ApiMetrics
@@ -58,20 +58,42 @@ class NodeHandlers(Handlers):
         "/v1/node/drain",
         OPERATOR,
         ApiAnswer(200, "How far the drain is.", DrainAnswer),
-        description="The node takes no new sessions until it is restarted. The answer comes when the sessions have "
-        "moved. Those of a sticky node cannot move, so it renews none any more, and answers at once.",
+        description="The node takes no new sessions until the drain is taken back or the node is restarted. The answer "
+        "comes when the sessions have moved. Those of a sticky node cannot move, so it renews none any more, and "
+        "answers at once.",
         takes={
             "end_in_ms": Argument(
                 checked(ops.Number("end_in_ms")), "A sticky node ends all its sessions after so long.", nullable=True
-            )
+            ),
+            "force": Argument(
+                checked(ops.Flag("force")),
+                "Empty a working gateway even if no other one can serve its clients. Without this, such a drain is "
+                "refused with `CHANGE_REFUSED`.",
+                nullable=True,
+            ),
         },
         errors=(REJECTED, UNKNOWN),
     )
-    async def drain(self, request: web.Request, **options: int) -> web.Response:
+    async def drain(self, request: web.Request, **options: Any) -> web.Response:
         """Move all sessions away from this node."""
         progress = await asked(self._node, request).drain(**options)
         body: DrainAnswer = {"outcome": "draining" if progress["remaining"] else "drained", **progress}
         return answer(body)
+
+    @route(
+        "undrainNode",
+        "POST",
+        "/v1/node/undrain",
+        OPERATOR,
+        ApiAnswer(200, "The node takes sessions again.", UndrainAnswer),
+        description="Sessions that have moved stay where they are. A drain that is under way ends first. This needs "
+        "protocol level 3.",
+        errors=(REJECTED, UNKNOWN),
+    )
+    async def undrain(self, request: web.Request) -> web.Response:
+        """Take the drain of this node back."""
+        await asked(self._node, request).undrain()
+        return answer(UndrainAnswer(outcome="undrained"))
 
     @route(
         "getOpenApi",

@@ -160,6 +160,7 @@ class BlockingNode:
     read_table = _waits(Node.read_table)
     change_table = _waits(Node.change_table)
     drain = _waits(Node.drain)
+    undrain = _waits(Node.undrain)
     failover_all = _waits(Node.failover_all)
     bootstrap = _waits(Node.bootstrap)
     cluster_map = _same(Node.cluster_map)

@@ -256,6 +256,7 @@ class Releases:
             if refusal := why_not_taken(node.core, request):
                 node.count_refusal(refusal.reason)
                 raise refusal
+            node.drain.check_still_wanted(request)
             if node.core.replica.will_refuse(request):
                 return await node.execute(request)  # The session stays, so the application need not notice.
             node.core.owned.begin_release(session_id)

@@ -1,13 +1,23 @@
-"""Empties a node. Its sessions move to the others, or in the sticky strategy they end where they are."""
+"""Empties a node. Its sessions move to the others, or in the sticky strategy they end where they are.
+
+**A working gateway is not emptied into one that cannot serve,** unless the drain is forced or the node is stopping. The
+gateways' reports decide that: before the drain begins, and again before each move. The last fit gateway may fail
+meanwhile, or be drained at the same moment. Then the drain is broken off and takes itself back, because a drained
+gateway takes no clients, and so none would. Nodes without a gateway have no report, and are never refused for this.
+
+A drain only chooses which ordinary migrations begin. So to refuse it, to break it off or to take it back can give no
+session a second owner.
+"""
 
 from __future__ import annotations
 
 import asyncio
+from abc import ABC, abstractmethod
 from functools import partial
 from typing import TYPE_CHECKING
 
 from raftstore import ops
-from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
+from raftstore.errors import InvalidArgument, OutcomeUnknown, RaftstoreError, Rejected, Unavailable
 from raftstore.status import DrainProgress
 from raftstore.store.core.proposals import Request, Requests
 from raftstore.store.node.migration import migrate
@@ -20,6 +30,7 @@ from raftstore.store.node.session_lists import (
 from raftstore.store.node.successors import owner_of, successors
 from raftstore.store.node.upkeep import why_not_taken
 from raftstore.store.ownership import to_session
+from raftstore.store.ownership.gateway_reports import Fitness, GatewayReport
 from raftstore.store.ownership.records import FROZEN, SessionRecord
 from raftstore.types import Reason
 
@@ -34,27 +45,69 @@ THAW_GRACE_S = 5.0  # how long it waits for that beyond sessions.freeze_timeout_
 CHANGED_MEANWHILE = (Reason.VERSION_MISMATCH, Reason.OWNERSHIP_CONFLICT, Reason.NODE_DRAINING, Reason.NODE_NOT_LIVE)
 ENDED = (Reason.SESSION_EXPIRED, Reason.SESSION_TERMINATED)
 END_AGAIN_S = 1.0  # how long a sticky node waits before it tries again to end the sessions that are left
+TAKEN_BACK = "the drain was taken back"
+HOW_TO_FORCE = "Mend that first, or empty it all the same with --force (`force` in the API)"
 
 
-class Drain:
-    """Moves every session of this node to the others, as often as somebody asks for it."""
+class DrainBase(ABC):
+    """What the drains of both strategies offer to their node."""
 
     def __init__(self, node: Runtime) -> None:
         self._node = node
+        self._is_stopping = False
+        # `drain` and `undrain` are proposed under this lock, so that the last one that was asked for counts.
+        self._orders = asyncio.Lock()
+
+    @abstractmethod
+    def progress(self) -> DrainProgress | None:
+        """Return what the node's status tells about the drain."""
+
+    @abstractmethod
+    async def run(self, requests: Requests, end_in_ms: int | None, *, force: bool = False) -> DrainProgress:
+        """Let the node take no new sessions, and empty it."""
+
+    @abstractmethod
+    async def undo(self, requests: Requests) -> None:
+        """Let the node take sessions again. When this returns, no session leaves any more because of a drain."""
+
+    def note_stop(self) -> None:
+        """Take note that the node is about to stop. From now on each drain is forced, and none is taken back."""
+        self._is_stopping = True
+
+    def check_still_wanted(self, request: Request) -> None:  # noqa: B027 - a sticky node moves no sessions
+        """Raise if this request is a move of the drain that has waited for its release, and shall not begin now."""
+
+    def _is_drained(self) -> bool:
+        record = self._node.machine.nodes.get(self._node.node_id)
+        return record is not None and record.draining
+
+    async def _undrain(self, requests: Requests) -> None:
+        if self._is_stopping:
+            raise Unavailable(Reason.NODE_STOPPING, f"{self._node.node_id} is stopping, so its drain goes on")
+        await self._node.execute(requests.for_upkeep().make(ops.undrain))
+
+
+class Drain(DrainBase):
+    """Moves every session of this node to the others, as often as somebody asks for it."""
+
+    def __init__(self, node: Runtime) -> None:
+        super().__init__(node)
         self._requests = node.requests
         self._progress: DrainProgress | None = None
+        self._has_ended = asyncio.Event()  # whether the last drain has ended
+        self._has_ended.set()
+        self._is_forced = False
+        self._lacks_successor: str | None = None  # why the last drain was broken off, if no fit gateway was left
 
     def progress(self) -> DrainProgress | None:
         """Return how far the last drain is, for the node's status. None means that there was none."""
         return None if self._progress is None else self._progress.copy()
 
-    async def run(self, requests: Requests, end_in_ms: int | None) -> DrainProgress:
+    async def run(self, requests: Requests, end_in_ms: int | None, *, force: bool = False) -> DrainProgress:
         """Let the node take no new sessions, and move the ones that it has to the live nodes.
 
-        Raises Rejected if there is no other live node. A session that cannot be moved is counted as failed.
-
-        The machine gives a draining node no more sessions. So the list is whole if it is made after that commit. It
-        includes sessions that are just arriving from another node.
+        Raises Rejected if there is no other live node, and Unavailable if none of them is fit for this gateway's
+        clients. A session that cannot be moved is counted as failed.
         """
         node = self._node
         if end_in_ms is not None:
@@ -65,20 +118,109 @@ class Drain:
             raise refusal
         if not successors(node, without=node.node_id).weights:
             raise Rejected(Reason.NODE_NOT_LIVE, detail="no other node can take sessions now")
+        self._is_forced = force
+        self._lacks_successor = None
+        if why := self._why_no_fit_successor():
+            raise _refusal(why)
         self._requests = requests.for_upkeep()
         progress: DrainProgress = {"running": True, "moved": 0, "failed": 0, "remaining": 0, "last_problem": None}
         self._progress = progress
+        self._has_ended = asyncio.Event()
         try:
-            await node.execute(self._requests.make(ops.drain))
-            mine = [record.session_id async for record in living_sessions(node, node.node_id)]
-            progress["remaining"] = len(mine)
-            if node.gateway.steering.anchor is None:
-                await for_each(await self._await_fetches(progress, mine), partial(self._hand_over, progress))
-            else:
-                await self._let_follow_anchor(progress, mine, node.gateway.steering.anchor)
+            async with self._orders:
+                was_drained = self._is_drained()
+                await node.execute(self._requests.make(ops.drain))
+            self._lacks_successor = self._why_no_fit_successor()  # Of two drains at once, the later one sees both now.
+            await self._move_all(progress)
+            is_done = progress["moved"] and not progress["failed"]
+            if self._lacks_successor and not is_done and not was_drained:
+                await self._take_itself_back(progress, self._lacks_successor)
         finally:
             progress["running"] = False
+            self._has_ended.set()
         return progress
+
+    async def undo(self, requests: Requests) -> None:
+        """Let the node take sessions again, and wait for the moves that have begun.
+
+        A drain that is under way reads from the machine that it was taken back. So it goes on if this is refused, and
+        ends if the operation is committed after its caller has given up.
+        """
+        has_ended = self._has_ended
+        async with self._orders:
+            await self._undrain(requests)
+        await has_ended.wait()
+
+    def check_still_wanted(self, request: Request) -> None:
+        """Raise if this request is a move of the drain that has waited for its release, and shall not begin now."""
+        if request.op is not ops.freeze or request.field("reason") != "DRAIN":
+            return
+        self._check_goes_on()
+        target = request.field("to")
+        if self._is_too_unfit(_fitness_of(self._node, target)):  # Another one is fit, so the drain chooses anew.
+            raise Rejected(Reason.NODE_NOT_LIVE, detail=f"{target} cannot serve clients any more")
+
+    # --- whether sessions may leave -----------------------------------------------------------------------------------
+    def _is_too_unfit(self, fitness: Fitness) -> bool:
+        """Return whether clients that are served here might not be served at a gateway of this fitness."""
+        if self._is_forced or self._is_stopping:
+            return False
+        return fitness < min(Fitness.STRAINED, _fitness_of(self._node, self._node.node_id))
+
+    def _why_no_fit_successor(self) -> str | None:
+        """Return why the clients are better off here than at each other node, or None."""
+        node = self._node
+        if not self._is_too_unfit(Fitness.UNABLE):  # A node without a gateway need not look at the others.
+            return None
+        fittest = sorted(successors(node, without=node.node_id).weights)
+        if not fittest:
+            return f"{node.node_id} is a working gateway, and all other nodes are drained or down"
+        fitness = _fitness_of(node, fittest[0])
+        if not self._is_too_unfit(fitness):
+            return None
+        trouble = "cannot serve them" if fitness is Fitness.UNABLE else "fails a health check"
+        return (
+            f"{node.node_id} is a working gateway, and its clients would go to {' or '.join(fittest)}, which {trouble}"
+        )
+
+    def _why_broken_off(self) -> str | None:
+        """Return why no further session shall leave, or None. A drain that is broken off stays so."""
+        if not self._is_drained():
+            return TAKEN_BACK
+        self._lacks_successor = self._lacks_successor or self._why_no_fit_successor()
+        return self._lacks_successor
+
+    def _check_goes_on(self) -> None:
+        if why := self._why_broken_off():
+            raise Unavailable(Reason.CHANGE_REFUSED, why)
+
+    async def _take_itself_back(self, progress: DrainProgress, why: str) -> None:
+        """Let this gateway take clients again. If none has left, the drain has had no effect and is refused."""
+        try:
+            async with self._orders:
+                await self._undrain(self._requests)
+        except RaftstoreError as problem:
+            advice = f"Type `raftstore undrain --node {self._node.node_id}` or restart it, to let it take clients again"
+            progress["last_problem"] = f"{why}. The drain could not take itself back ({problem}). {advice}"
+            return
+        progress["last_problem"] = f"{why}, so {TAKEN_BACK}"
+        if not progress["moved"]:
+            raise _refusal(why)
+
+    # --- moving them --------------------------------------------------------------------------------------------------
+    async def _move_all(self, progress: DrainProgress) -> None:
+        """Move each session, or count it as failed.
+
+        The machine gives a draining node no more sessions. So the list is whole if it is made after that commit. It
+        includes sessions that are just arriving from another node.
+        """
+        node = self._node
+        mine = [record.session_id async for record in living_sessions(node, node.node_id)]
+        progress["remaining"] = len(mine)
+        if node.gateway.steering.anchor is None:
+            await for_each(await self._await_fetches(progress, mine), partial(self._hand_over, progress))
+        else:
+            await self._let_follow_anchor(progress, mine, node.gateway.steering.anchor)
 
     async def _let_follow_anchor(self, progress: DrainProgress, mine: list[str], anchor: str) -> None:
         """Move only the anchor. Its next owner fetches the others as soon as it can serve them.
@@ -92,7 +234,8 @@ class Drain:
             left = await self._await_fetches(progress, left)
         if left and not progress["failed"]:
             holder = owner_of(self._node, anchor) or "nobody"
-            progress["last_problem"] = f"{left[0]}: {holder} has {anchor} and has not fetched it; see its status"
+            why = self._why_broken_off() or f"{holder} has {anchor} and has not fetched it; see its status"
+            progress["last_problem"] = f"{left[0]}: {why}"
         progress["failed"] += len(left)
         progress["remaining"] -= len(left)
 
@@ -110,7 +253,8 @@ class Drain:
                 progress["moved"] += sum(s not in left and owner_of(node, s) is not None for s in mine)
                 progress["remaining"] -= len(mine) - len(records)
                 mine = [record.session_id for record in records]
-            if not any(node.gateway.steering.is_fetched(to_session(record)) for record in records):
+            is_awaited = any(node.gateway.steering.is_fetched(to_session(record)) for record in records)
+            if not is_awaited or self._why_broken_off():
                 break
             await asyncio.sleep(FETCH_LOOK_S)
         return mine
@@ -157,23 +301,38 @@ class Drain:
     async def _when_movable(self, session_id: str) -> SessionRecord | None:
         """Return the session as soon as it is not frozen, or None if this node does not have it any more.
 
-        A frozen session is resumed here, or transferred, or it thaws when its freeze timeout ends.
+        A frozen session is resumed here, or transferred, or it thaws when its freeze timeout ends. Raises if the drain
+        is broken off.
         """
         node = self._node
         wait_s = int(node.machine.params["freeze_timeout_ms"]) / 1_000 + THAW_GRACE_S
         for _ in range(round(wait_s / THAW_LOOK_S)):
             record = living(node, session_id, node.node_id)
-            if record is None or record.state != FROZEN:
+            if record is None:
+                return None
+            self._check_goes_on()
+            if record.state != FROZEN:
                 return record
             await asyncio.sleep(THAW_LOOK_S)
         raise Rejected(Reason.SESSION_FROZEN, detail="it is still frozen for another move")
 
 
-class StickyDrain:
+def _fitness_of(node: Runtime, node_id: str) -> Fitness:
+    """Return what the present process of a node has reported. A node without a gateway counts as unable."""
+    record = node.machine.nodes.get(node_id)
+    report = GatewayReport.read(node.machine.table, node_id)
+    return report.fitness if record is not None and report.is_from(record.incarnation) else Fitness.UNABLE
+
+
+def _refusal(why: str) -> Unavailable:
+    return Unavailable(Reason.CHANGE_REFUSED, f"{why}. {HOW_TO_FORCE}")
+
+
+class StickyDrain(DrainBase):
     """Empties a sticky node. Its sessions cannot move, so they end with their time to live, or at a given time."""
 
     def __init__(self, node: Runtime) -> None:
-        self._node = node
+        super().__init__(node)
         self._has_begun = False  # whether the node takes no new sessions any more
         self._last_end_ms = 0  # when the last time to live ends, in cluster time
         self._end_at_ms: int | None = None  # when the node ends the sessions that are left then, in cluster time
@@ -197,11 +356,28 @@ class StickyDrain:
             "last_problem": self._last_problem,
         }
 
-    async def run(self, requests: Requests, end_in_ms: int | None) -> DrainProgress:
+    async def run(self, requests: Requests, end_in_ms: int | None, *, force: bool = False) -> DrainProgress:
         """Take no new sessions, and end the others after `end_in_ms` milliseconds.
 
         With None the others keep their time to live. Returns at once. It may be called again, and the last call counts.
+        `force` changes nothing, because no other node gets the sessions.
         """
+        async with self._orders:
+            return await self._begin(requests, end_in_ms)
+
+    async def undo(self, requests: Requests) -> None:
+        """Take new sessions again, prolong the others, and end none of them early."""
+        async with self._orders:
+            try:
+                await self._undrain(requests)
+            except OutcomeUnknown:
+                self.cancel()  # The drain may be taken back, and an ended session cannot be brought back.
+                raise
+            self.cancel()
+            self._has_begun = self._node.is_draining = False
+            self._last_problem = None
+
+    async def _begin(self, requests: Requests, end_in_ms: int | None) -> DrainProgress:
         # From here on no renewal is proposed. Earlier ones stand in the log before the drain. So after the drain no
         # session gets more time, and the longest time to live can be looked up once.
         self._node.is_draining = True

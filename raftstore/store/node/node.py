@@ -447,15 +447,27 @@ class Node(SessionOps):
         return expected_version + 1
 
     # --- steering ----------------------------------------------------------------------------------------------------
-    async def drain(self, *, end_in_ms: int | None = None) -> DrainProgress:
+    async def drain(self, *, end_in_ms: int | None = None, force: bool = False) -> DrainProgress:
         """Take no new sessions and move all to the other nodes. Returns how many moved and failed.
+
+        A working gateway raises Unavailable (CHANGE_REFUSED) if no other one can serve its clients, unless you `force`
+        it. If that comes about during the drain, the remaining sessions stay, and the drain takes itself back.
 
         With strategy "sticky" sessions cannot move. The node prolongs none, so they end with the time to live that they
         have, or all at once after `end_in_ms` milliseconds. Returns at once: how many remain, and in how many
-        milliseconds the node is empty at the latest (`status` shows both). A restart ends the draining.
+        milliseconds the node is empty at the latest (`status` shows both). `undrain` or a restart ends the draining.
         """
         ops.Number("end_in_ms", optional=True).validate(end_in_ms)
-        return await self._bridge.run(self._opened().drain.run(self._requests, end_in_ms))
+        ops.Flag("force").validate(force)
+        return await self._bridge.run(self._opened().drain.run(self._requests, end_in_ms, force=force))
+
+    async def undrain(self) -> None:
+        """Take a drain back, so that the node takes sessions again. Those that have moved stay where they are.
+
+        A drain that is under way ends first, and counts the sessions that stay as failed. A sticky node prolongs its
+        sessions again. Raises Unavailable below protocol level 3 (CHANGE_REFUSED), and if the node is stopping.
+        """
+        await self._bridge.run(self._opened().drain.undo(self._requests))
 
     async def failover_all(self, owner: str) -> FailoverResult:
         """Take over all sessions of a node that is gone, and spread them over the living nodes by their weights.

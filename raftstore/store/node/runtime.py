@@ -286,6 +286,7 @@ class Runtime(Admission):
         return True
 
     async def _drain_before_stop(self) -> None:
+        self.drain.note_stop()
         try:
             progress = await self.drain.run(self.requests, None)
         except RaftstoreError as problem:

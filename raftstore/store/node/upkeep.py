@@ -33,6 +33,7 @@ DESPITE_THE_DISK = (
     ops.freeze,
     ops.resume,
     ops.drain,
+    ops.undrain,
 )
 
 

@@ -51,6 +51,7 @@ Kind = Literal[
     "Revived",
     "TableChanged",
     "ValueChanged",
+    "NodeUndrained",
 ]
 EVENT_NAMES: Final[tuple[str, ...]] = ("", *get_args(Kind))
 EVENT_CODES: Final = {name: code for code, name in enumerate(get_args(Kind), 1)}

@@ -67,6 +67,7 @@ HANDLERS: Final[dict[int, Handler]] = {
     ops.join.number: nodes.join_again,
     ops.renew_lease.number: nodes.renew_lease,
     ops.drain.number: nodes.drain,
+    ops.undrain.number: nodes.undrain,
     ops.leave.number: nodes.leave,
     ops.create.number: create,
     ops.create_with_value.number: create,

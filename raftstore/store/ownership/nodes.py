@@ -85,9 +85,16 @@ def renew_lease(step: Step, actor: NodeRecord, op: Op) -> Result:
 
 
 def drain(step: Step, actor: NodeRecord, op: Op) -> Result:
-    """Give the node no more sessions, until a new process joins for it."""
+    """Give the node no more sessions, until it takes that back or a new process joins for it."""
     _put(step, actor._replace(draining=True))
     step.note("NodeDraining", op[NUMBER_AT], op[SEQ_AT])
+    return _OK
+
+
+def undrain(step: Step, actor: NodeRecord, op: Op) -> Result:
+    """Let the node be given sessions again. This moves no session and changes no lease, so it makes nobody an owner."""
+    _put(step, actor._replace(draining=False))
+    step.note("NodeUndrained", op[NUMBER_AT], op[SEQ_AT])
     return _OK
 
 

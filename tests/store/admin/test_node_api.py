@@ -39,6 +39,9 @@ def test_drain_failover_and_leader_transfer(tmp_path: Path) -> None:
                 {"outcome": "drained", "moved": 0, "failed": 0, "remaining": 0, "last_problem": None},
             )
             assert served.node.drained
+            assert await served.call("POST", "/v1/node/undrain") == (200, {"outcome": "undrained"})
+            assert not served.node.drained
+            assert (await served.call("POST", "/v1/node/drain", {"force": "yes"}))[1]["field"] == "force"
             answer = await served.call("POST", "/v1/leader/transfer", {"to": "vpn-3"})
             assert answer == (200, {"outcome": "transferred", "leader": "vpn-3"})
             assert (await served.call("POST", "/v1/leader/transfer", {"to": 3}))[1]["field"] == "to"

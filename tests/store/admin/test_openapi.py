@@ -35,7 +35,7 @@ OPERATION_IDS = """
     explainSession failoverNode failoverSession getAuditHead getLiveness getMap getMapping getMetrics getOpenApi
     getOutcome getReadiness getSession getSnapshot getStatus isolateNode listAuditFiles listSessions migrateSession
     newSession ownsSession readAuditFile readTable reattachSession renewSession resumeSession setSessionValue
-    streamAudit terminateSession transferLeadership
+    streamAudit terminateSession transferLeadership undrainNode
 """.split()  # noqa: SIM905
 
 

@@ -15,9 +15,9 @@ class SteppedNode:
 
     node_id = ME
 
-    def __init__(self) -> None:
+    def __init__(self, level: int = 3) -> None:
         self.rig = ReplicaRig()
-        self.rig.configure()
+        self.rig.configure(level=level)
         self.requests = REQUESTS
         self.core = SimpleNamespace(why_not_taken=lambda: None)
         self.gateway = AttachedGateway()

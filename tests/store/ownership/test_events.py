@@ -68,11 +68,12 @@ def story(driver):
 
 
 def test_every_kind_of_event_occurs_with_a_running_number(driver):
-    """Events are numbered without a gap over the whole history. test_recovery.py and test_values.py have the rest."""
+    """Events are numbered without a gap over the whole history. Other files test the remaining kinds."""
     first = driver.machine.event_seq + 1
     events = story(driver)
     assert [event[0] for event in events] == list(range(first, first + len(events)))
-    assert {event_as_dict(event)["event"] for event in events} == set(EVENT_NAMES[1:]) - {"Restored", "ValueChanged"}
+    elsewhere = {"Restored", "ValueChanged", "NodeUndrained"}
+    assert {event_as_dict(event)["event"] for event in events} == set(EVENT_NAMES[1:]) - elsewhere
     assert driver.machine.event_seq == events[-1][0]
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftstore import ops
 from raftstore.store.ownership import nodes
 
@@ -118,6 +120,24 @@ def test_a_second_join_of_the_same_incarnation_changes_nothing_but_the_lease(dri
     assert (node.incarnation, node.former, node.fence_until_ms, node.draining) == (101, (), 0, True)
     assert node.lease_until_ms == driver.now_ms + LEASE_MS
     assert driver.do("a", ops.reattach, "s", 1, B1)[0] == "OK"
+
+
+@pytest.mark.parametrize(("level", "answer"), [(2, "MALFORMED"), (3, "OK")])
+def test_from_level_3_on_a_node_takes_its_drain_back_and_nothing_else_changes(driver, level, answer):
+    driver.change_map(level=level)
+    before = driver.machine.nodes["b"]
+    assert driver.do("b", ops.drain)[0] == "OK"
+    assert driver.do("b", ops.undrain)[0] == answer
+    assert driver.machine.nodes["b"] == before._replace(draining=answer != "OK")
+    assert driver.do("b", ops.create, "s", B1, 1_000)[0] == ("OK" if answer == "OK" else "NODE_DRAINING")
+
+
+def test_a_former_process_cannot_take_back_the_drain_of_the_present_one(driver):
+    driver.change_map(level=3)
+    former = driver.machine.nodes["b"].incarnation
+    assert driver.do("b", ops.join, inc=222)[0] == driver.do("b", ops.drain, inc=222)[0] == "OK"
+    assert driver.do("b", ops.undrain, inc=former)[0] == "NODE_FENCED"
+    assert driver.machine.nodes["b"].draining
 
 
 def test_a_new_incarnation_no_longer_drains(driver):

@@ -1,0 +1,212 @@
+"""A drain leaves the clients at a working gateway if no other one can serve them, and it can be taken back."""
+
+import asyncio
+
+import pytest
+
+from raftstore import ops
+from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
+from raftstore.store.node.attached_gateway import Steering
+from raftstore.store.node.drain import Drain, StickyDrain
+from raftstore.store.ownership.gateway_reports import GATEWAYS, Fitness, GatewayReport
+from raftstore.testing.waiting import until
+from raftstore.types import OpId, Reason
+from tests.store.node.stepped_node import SteppedNode
+from tests.support.node_parts import INCARNATION, ME
+
+UNABLE, DOUBTFUL, STRAINED, HEALTHY = Fitness
+NAMES = "abcd"
+
+
+class Gateways(SteppedNode):
+    """vpn-1 with some sessions, and the reports of the three nodes. None stands for a node without a gateway."""
+
+    def __init__(self, *fitness, level=3):
+        super().__init__(level)
+        self.create(*NAMES)
+        self.drain = Drain(self)
+        self.before_release = {}  # what happens while a session waits for its release
+        for node_id, rank in zip((ME, "vpn-2", "vpn-3"), fitness, strict=True):
+            if rank is not None:
+                self.report(node_id, rank)
+
+    def report(self, node_id, fitness, incarnation=None):
+        run = GatewayReport.run_of(incarnation or self.machine.nodes[node_id].incarnation)
+        report = GatewayReport(run, well_since_ms=1) if fitness is HEALTHY else GatewayReport(run, rank=int(fitness))
+        self.rig.by("vpn-2", ops.change_table, self.machine.table.version, [(GATEWAYS + node_id, report.encode())])
+
+    async def give_up(self, request):
+        self.before_release.pop(request.session_id, lambda: None)()
+        self.drain.check_still_wanted(request)
+        return await self.execute(request)
+
+    def run(self, **options):
+        return asyncio.run(self.drain.run(self.requests, None, **options))
+
+    def owners(self):
+        return [self.rig.record(name).owner for name in NAMES]
+
+    def is_drained(self):
+        return self.machine.nodes[ME].draining
+
+
+@pytest.mark.parametrize(
+    ("own", "best", "cause"),
+    [
+        (HEALTHY, UNABLE, "vpn-2 or vpn-3, which cannot serve them"),
+        (HEALTHY, None, "vpn-2 or vpn-3, which cannot serve them"),
+        (HEALTHY, DOUBTFUL, "vpn-2, which fails a health check"),
+        (STRAINED, DOUBTFUL, "vpn-2, which fails a health check"),
+        (DOUBTFUL, UNABLE, "which cannot serve them"),
+    ],
+)
+def test_a_refusal_names_its_cause_and_has_no_effect(own, best, cause):
+    node = Gateways(own, best, UNABLE)
+    with pytest.raises(Unavailable, match=f"CHANGE_REFUSED: vpn-1 is a working gateway.*{cause}.*--force"):
+        node.run()
+    assert node.kinds == [] and node.drain.progress() is None
+    assert node.run(force=True)["moved"] == len(NAMES)
+
+
+@pytest.mark.parametrize(
+    ("own", "best"), [(HEALTHY, HEALTHY), (HEALTHY, STRAINED), (DOUBTFUL, DOUBTFUL), (UNABLE, UNABLE), (None, None)]
+)
+def test_clients_go_where_they_are_served_or_no_worse_off(own, best):
+    node = Gateways(own, best, None)
+    assert node.run()["moved"] == len(NAMES) and node.is_drained()
+
+
+@pytest.mark.parametrize("why", ["is down", "is drained", "has restarted"])
+def test_the_report_of_a_gateway_that_takes_no_clients_proves_nothing(why):
+    node = Gateways(HEALTHY, HEALTHY, UNABLE)
+    if why == "is down":
+        node.dead = {"vpn-2"}
+    elif why == "is drained":
+        node.rig.by("vpn-2", ops.drain)
+    else:
+        node.report("vpn-2", HEALTHY, incarnation=7)
+    with pytest.raises(Unavailable, match="cannot serve them"):
+        node.run()
+
+
+def test_the_drain_of_a_node_that_stops_is_neither_refused_nor_taken_back():
+    node = Gateways(HEALTHY, UNABLE, UNABLE)
+    node.drain.note_stop()
+    assert node.run()["moved"] == len(NAMES)
+    with pytest.raises(Unavailable, match="NODE_STOPPING"):
+        asyncio.run(node.drain.undo(node.requests))
+    assert node.is_drained()
+
+
+def test_a_drain_takes_itself_back_when_the_last_fit_gateway_fails():
+    node = Gateways(HEALTHY, HEALTHY, UNABLE)
+    node.before_release["b"] = lambda: node.report("vpn-2", UNABLE)
+    progress = node.run()
+    assert (progress["moved"], progress["failed"], progress["remaining"]) == (1, 3, 0)
+    assert progress["last_problem"].endswith("cannot serve them, so the drain was taken back")
+    assert node.owners() == ["vpn-2", ME, ME, ME] and not node.is_drained()
+    assert node.kinds.count("freeze") == 1
+
+
+def test_a_drain_chooses_another_target_if_the_first_fails_while_the_session_waits():
+    node = Gateways(HEALTHY, HEALTHY, STRAINED)
+    node.before_release["b"] = lambda: node.report("vpn-2", DOUBTFUL)
+    assert node.run()["failed"] == 0
+    assert node.owners() == ["vpn-2", "vpn-3", "vpn-3", "vpn-3"] and node.is_drained()
+
+
+@pytest.mark.parametrize("step", ["drain", "freeze"])
+@pytest.mark.parametrize("dead", [set(), {"vpn-3"}])
+def test_two_drains_at_once_leave_a_gateway_that_takes_clients(step, dead):
+    node = Gateways(HEALTHY, HEALTHY, UNABLE)
+    node.dead = dead
+    node.before[step] = [("vpn-2", ops.drain)]
+    with pytest.raises(Unavailable, match="vpn-1 is a working gateway"):
+        node.run()
+    assert set(node.owners()) == {ME} and not node.is_drained()
+
+
+def test_a_drain_does_not_take_back_an_earlier_one():
+    node = Gateways(HEALTHY, HEALTHY, UNABLE)
+    asyncio.run(node.execute(node.requests.make(ops.drain)))
+    node.before_release["a"] = lambda: node.report("vpn-2", UNABLE)
+    assert node.run()["failed"] == len(NAMES) and node.is_drained()
+
+
+def test_below_level_3_the_clients_stay_and_the_drain_says_that_the_node_is_still_drained():
+    node = Gateways(HEALTHY, HEALTHY, UNABLE, level=2)
+    node.before["drain"] = [("vpn-2", ops.drain)]
+    progress = node.run()
+    assert progress["failed"] == len(NAMES) and "could not take itself back" in progress["last_problem"]
+    assert set(node.owners()) == {ME} and node.is_drained()
+
+
+@pytest.mark.parametrize("anchor", [None, "a"])
+@pytest.mark.parametrize("end", ["undo", "failure"])
+def test_a_drain_that_waits_for_fetches_ends_at_once(anchor, end):
+    node = Gateways(HEALTHY, HEALTHY, UNABLE)
+    node.gateway.steering = Steering(anchor, lambda session: True, patience_s=3_600)
+    stay = len(NAMES) - bool(anchor)
+
+    async def main():
+        running = asyncio.create_task(node.drain.run(node.requests, None))
+        await until(lambda: (node.drain.progress() or {}).get("remaining") == stay)
+        if end == "undo":
+            await node.drain.undo(node.requests)
+            assert not node.drain.progress()["running"]
+        else:
+            node.report("vpn-2", UNABLE)
+        await asyncio.wait([running], timeout=30)
+        assert running.done() and isinstance(running.exception(), Unavailable) == (end == "failure" and not anchor)
+
+    asyncio.run(main())
+    progress = node.drain.progress()
+    assert progress["failed"] == stay == node.owners().count(ME) and "was taken back" in progress["last_problem"]
+    assert not node.is_drained()
+
+
+def test_a_node_without_a_gateway_is_drained_again_after_a_drain_was_taken_back_at_once():
+    node = Gateways(None, None, None)
+
+    async def main():
+        progress, _ = await asyncio.gather(node.drain.run(node.requests, None), node.drain.undo(node.requests))
+        assert progress["failed"] == len(NAMES) and node.kinds == ["drain", "undrain"]
+        assert (await node.drain.run(node.requests, None))["moved"] == len(NAMES)
+
+    asyncio.run(main())
+
+
+def test_a_drain_goes_on_if_its_undoing_is_refused():
+    node = Gateways(None, None, None, level=2)
+
+    async def main():
+        running = asyncio.create_task(node.drain.run(node.requests, None))
+        await asyncio.sleep(0)
+        with pytest.raises(Rejected):
+            await node.drain.undo(node.requests)
+        assert (await running)["moved"] == len(NAMES)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("is_known", [True, False])
+def test_a_sticky_node_ends_no_session_after_its_drain_was_taken_back(is_known):
+    node = SteppedNode()
+    node.create("s")
+    emptying = StickyDrain(node)
+
+    async def unanswered(request):
+        raise OutcomeUnknown(OpId(ME, INCARNATION, 1), Reason.DEADLINE_PASSED)
+
+    async def main():
+        await emptying.run(node.requests, 60_000)
+        if is_known:
+            await emptying.undo(node.requests)
+            assert emptying.progress() is None and not node.is_draining and not node.machine.nodes[ME].draining
+        else:
+            node.execute = unanswered
+            with pytest.raises(OutcomeUnknown):
+                await emptying.undo(node.requests)
+        await until(lambda: len(asyncio.all_tasks()) == 1, "nothing waits to end the sessions", within_s=10)
+
+    asyncio.run(main())
