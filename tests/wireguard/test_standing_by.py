@@ -7,8 +7,9 @@ from ipaddress import ip_address
 import pytest
 
 from raftstore.system.programs import NotReadyYet
-from raftstore.testing.network import SHARED
+from raftstore.testing.network import PORT, SHARED
 from raftstore.testing.waiting import wait_until
+from raftstore.wireguard.kernel import routes
 from raftstore.wireguard.kernel.neighbours import ANSWERS, ARP, ARP_LAYOUT, ASKS, BROADCAST, arp
 
 pytestmark = pytest.mark.slow
@@ -78,3 +79,60 @@ def test_a_failure_of_wg_is_not_taken_for_a_port_in_use(lone, tmp_path, monkeypa
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
     with pytest.raises(NotReadyYet, match="`wg show wg0 listen-port` failed: Cannot allocate memory"):
         lone.first.start()
+
+
+@pytest.mark.parametrize(
+    ("address", "route", "far"),
+    [
+        (SHARED[0], f"10.8.0.0/24 via {SHARED[0]}", "10.8.0.7"),
+        (SHARED[0], "10.8.0.0/24 via 203.0.113.1", "10.8.0.7"),
+        (SHARED[1], f"fd08::/64 via {SHARED[1]}", "fd08::7"),
+    ],
+)
+def test_a_route_by_way_of_an_own_address_is_copied_without_its_router(lone, address, route, far):
+    gateway = lone.first
+    gateway.sh(f"ip route add {route}")
+    gateway.start(address=address)
+    assert f"src {address} " in gateway.sh(f"ip route get {far} ipproto 17 sport {PORT}")
+    assert not gateway.path.warnings()
+
+
+def test_a_route_that_cannot_be_copied_is_left_out(lone, caplog):
+    """The kernel takes no router in a network that has become local, but keeps the route that had it before."""
+    gateway = lone.first
+    gateway.sh("ip route add 10.8.0.0/24 via 203.0.113.7; ip route add local 203.0.113.4/30 dev lo")
+    gateway.start()
+    for _ in range(2):
+        gateway.restore()
+    assert "10.8.0.0/24" not in gateway.sh("ip route show table 5182")
+    assert gateway.problem() is None and "has set again" not in caplog.text
+    assert f"src {SHARED[0]} " in gateway.sh(f"ip route get 203.0.113.201 ipproto 17 sport {PORT}")
+
+
+def test_a_large_routing_table_is_not_read_for_each_comparison(lone, monkeypatch):
+    """Its routes are wider than the LAN and the route to `networks`, which must count all the same."""
+    gateway = lone.first
+    add_second_card(lone)
+    many = (f"route add {11 + n // 256}.{n % 256}.0.0/16 via 203.0.113.7 dev outer" for n in range(routes.MANY_ROUTES))
+    gateway.host.ip(*many, "route add 192.168.9.0/24 dev outer", "route add 192.168.77.0/24 dev wlan")
+    sizes = []
+    dump = routes._dump
+
+    def counting_dump(*arguments):
+        found = dump(*arguments)
+        sizes.append(sum(map(len, found.values())))
+        return found
+
+    monkeypatch.setattr(routes, "_dump", counting_dump)
+    monkeypatch.setattr(routes, "REUSE_S", 3_600)
+    gateway.start(networks=("192.168.77.0/24",))
+    gateway.sh("ip route flush table 5182")
+    gateway.restore()
+    assert len([size for size in sizes if size >= routes.MANY_ROUTES]) == 1
+    assert "192.168.9.0/24 dev outer" in gateway.sh("ip route show table 5182")
+    assert gateway.sh("cat /proc/sys/net/ipv4/conf/wlan/forwarding") != "0\n"
+
+    gateway.sh("ip route add default via 203.0.113.8")
+    monkeypatch.setattr(routes, "REUSE_S", 0)
+    gateway.restore()
+    assert "default via 203.0.113.8" in gateway.sh("ip route show table 5182")

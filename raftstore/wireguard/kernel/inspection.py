@@ -21,6 +21,7 @@ from raftstore.wireguard.clients.keys import public_key, read_key
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.findings import Finding, Severity
 from raftstore.wireguard.kernel.firewall import firewall_findings
+from raftstore.wireguard.kernel.routes import machine_routes
 from raftstore.wireguard.kernel.senders import SenderWatch, without_senders
 from raftstore.wireguard.kernel.source_routes import source_routes_of
 from raftstore.wireguard.kernel.state import MAIN_TABLE, Link, Network
@@ -219,7 +220,7 @@ def inner_networks(settings: WireguardTable) -> list[Network]:
     return [
         route.destination
         for version in kernel.ip_versions()
-        for route in kernel.routes(version, without=settings.device)
+        for route in machine_routes(version, settings.device).outline()
         if route.table == MAIN_TABLE and (settings.inner, None) in route.next_hops
     ]
 
@@ -239,7 +240,6 @@ def exits(settings: WireguardTable) -> list[str]:
     networks = [ip_network(text) for text in settings.networks]
     devices = [settings.inner, settings.outer]
     for version in {network.version for network in networks}.intersection(kernel.ip_versions()):
-        for route in kernel.routes(version, without=settings.device):
-            if any(kernel.covers(n, route.destination) or kernel.covers(route.destination, n) for n in networks):
-                devices += [hop.device for hop in route.next_hops]
+        for route in machine_routes(version, settings.device).overlapping(networks, of_each_group=1):
+            devices += [hop.device for hop in route.next_hops]
     return [device for device in dict.fromkeys(devices) if device not in (settings.device, "lo")]

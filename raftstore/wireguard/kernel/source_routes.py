@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import socket
-from collections.abc import Iterable
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from ipaddress import ip_address
 
@@ -18,12 +18,13 @@ from raftstore.system import error_texts
 from raftstore.system.programs import run
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.findings import Finding, Severity
-from raftstore.wireguard.kernel.state import KEPT, LOCAL_TABLE, MAIN_TABLE, KernelRoute, Network, NextHop, Rule
+from raftstore.wireguard.kernel.routes import KernelRoute, NextHop, machine_routes, table_routes
+from raftstore.wireguard.kernel.state import KEPT, LOCAL_TABLE, MAIN_TABLE, Network, Rule
 
 SOURCE_TABLES = range(5182, 5198)  # The gateway takes the first one that nobody else uses.
 RULE_PRIORITY = 5182
 FIRST_PRIORITY = 1  # The rule moves here if another one takes WireGuard's packets away.
-COPIED_ROUTES_MAX = 1_000  # Of more routes, those for the largest networks are copied.
+COPIED_ROUTES_MAX = 1_000  # Of more routes, those for the LANs and for the largest networks are copied.
 PROBES_MAX = 16  # for how many of the routes the kernel is asked which source it chooses
 
 _FAR_AWAY = {4: "192.0.2.1", 6: "2001:db8::1"}  # These stand for the Internet. Nothing is sent to them.
@@ -41,28 +42,27 @@ class SourceRoutes:
 
     def restore(self) -> list[str]:
         """Make the table and the rule what they should be, and return what had to be changed."""
-        routes = kernel.routes(self._version, without=self._tunnel)
         rules = kernel.rules(self._version)
-        table = self._free_table(routes, rules)
+        table = self._free_table(rules)
         if table is None:
             return []  # `findings` tells.
-        wanted = self._copies(routes, table)
-        changed = self._set_routes(wanted, routes)
+        former = self._our_routes()
+        present = self._set_routes(self._copies(table), former)
+        changed = [] if present == former else ["the routes for handshake initiations"]
         priority = min((rule.priority for rule in rules if self._is_our_rule(rule)), default=RULE_PRIORITY)
         changed += self._set_rule(priority, table, rules)
-        if priority > FIRST_PRIORITY and self._misrouted(wanted):
+        if priority > FIRST_PRIORITY and self._misrouted(present):
             changed += self._set_rule(FIRST_PRIORITY, table, kernel.rules(self._version))
         return changed
 
     def findings(self) -> list[Finding]:
         """Return why some clients would hear no handshake initiation. Before the first `restore`, less is known."""
-        routes = kernel.routes(self._version, without=self._tunnel)
         rules = kernel.rules(self._version)
-        table = self._free_table(routes, rules)
+        table = self._free_table(rules)
         if table is None:
             problem = f"others use all routing tables from {SOURCE_TABLES[0]} to {SOURCE_TABLES[-1]}"
             return [Finding(Severity.WARNS, f"{problem}, so {self._consequence()}", "set one of them free")]
-        copies = self._copies(routes, table)
+        copies = self._copies(table)
         if not any(copy.next_hops[0].device == self._outer for copy in copies):
             problem = f"no IPv{self._version} route leads through {self._outer}, where the clients are"
             return [Finding(Severity.WARNS, problem, f"give {self._outer} an address, or set wireguard.outer")]
@@ -86,41 +86,55 @@ class SourceRoutes:
     def _is_our_route(self, route: KernelRoute) -> bool:
         return route.table in SOURCE_TABLES and route.source == self._source
 
-    def _free_table(self, routes: list[KernelRoute], rules: list[Rule]) -> int | None:
-        taken = {route.table for route in routes if not self._is_our_route(route)}
-        taken |= {int(rule.fields.get("table", 0)) for rule in rules if not self._is_our_rule(rule)}
-        return next((table for table in SOURCE_TABLES if table not in taken), None)
+    def _is_foreign_route(self, route: KernelRoute) -> bool:
+        return not self._is_our_route(route)
 
-    def _copies(self, routes: list[KernelRoute], table: int) -> list[KernelRoute]:
+    def _our_routes(self) -> set[KernelRoute]:
+        tables = (table_routes(self._version, table) for table in SOURCE_TABLES)
+        return {route for routes in tables for route in routes.where(self._is_our_route)}
+
+    def _free_table(self, rules: list[Rule]) -> int | None:
+        taken = {int(rule.fields.get("table", 0)) for rule in rules if not self._is_our_rule(rule)}
+        unused = (table for table in SOURCE_TABLES if table not in taken)
+        return next((t for t in unused if not table_routes(self._version, t).where(self._is_foreign_route)), None)
+
+    def _copies(self, table: int) -> list[KernelRoute]:
         """Return the routes that our table should have, one for each destination.
 
         Clients are behind `outer`, so its routes win, in whichever table they are. Those of other devices count only
         where `outer` has none, as on a machine whose default route leads through the inner network.
         """
-        best: dict[Network, KernelRoute] = {}
-        usable = [r for r in routes if r.table != LOCAL_TABLE and not self._is_our_route(r)]
+        routes = machine_routes(self._version, self._tunnel).where(self._is_foreign_route).outline()
+        own = {self._source, *(str(r.destination.network_address) for r in routes if r.table == LOCAL_TABLE)}
+        usable = [r for r in routes if r.table != LOCAL_TABLE]
         usable.sort(key=lambda route: (route.table != MAIN_TABLE, route.metric))
+        best: dict[Network, KernelRoute] = {}
         for route in usable:
             if hops := [hop for hop in route.next_hops if hop.device == self._outer]:
-                best.setdefault(route.destination, self._copy(route, hops[0], table))
-        by_outer = list(best)
+                best.setdefault(route.destination, self._copy(route, hops[0], table, own))
+        is_behind_outer = _coverage(best)
         for route in usable:
             hops = [hop for hop in route.next_hops if hop.device not in (self._tunnel, "lo")]
-            if hops and route.table == MAIN_TABLE and not any(kernel.covers(n, route.destination) for n in by_outer):
-                best.setdefault(route.destination, self._copy(route, hops[0], table))
-        return sorted(best.values(), key=lambda route: route.destination.prefixlen)[:COPIED_ROUTES_MAX]
+            if hops and route.table == MAIN_TABLE and not is_behind_outer(route.destination):
+                best.setdefault(route.destination, self._copy(route, hops[0], table, own))
+        return sorted(best.values(), key=_importance)[:COPIED_ROUTES_MAX]
 
-    def _copy(self, route: KernelRoute, hop: NextHop, table: int) -> KernelRoute:
-        return route._replace(table=table, source=self._source, next_hops=(hop,), is_kept=True)
+    def _copy(self, route: KernelRoute, hop: NextHop, table: int, own: Collection[str]) -> KernelRoute:
+        """The kernel refuses an `onlink` router that is one of the machine's `own` addresses. It stands for none."""
+        way = hop._replace(router=None) if hop.router in own else hop
+        return route._replace(table=table, source=self._source, next_hops=(way,), is_kept=True)
 
-    def _set_routes(self, wanted: list[KernelRoute], routes: list[KernelRoute]) -> list[str]:
-        """Add before removing, so that no packet finds the table empty."""
-        present = {route for route in routes if self._is_our_route(route)}
+    def _set_routes(self, wanted: list[KernelRoute], present: set[KernelRoute]) -> set[KernelRoute]:
+        """Add before removing, so that no packet finds the table empty. Returns the routes that we have then.
+
+        A copy that the kernel refuses is left out, because one odd route must not stop the gateway. `findings` tells if
+        that matters.
+        """
         places = {_place(route) for route in wanted}
         lines = [f"route replace {_place(r)} {_way(r)} {KEPT}" for r in wanted if r not in present]
         lines += [f"route del {_place(route)}" for route in present if _place(route) not in places]
-        kernel.ip_batch(self._version, lines)
-        return ["the routes for handshake initiations"] if lines else []
+        kernel.ip_batch(self._version, lines, ignore=error_texts.ANY_ERROR)
+        return self._our_routes() if lines else present
 
     # --- the rule -----------------------------------------------------------------------------------------------------
     def _is_our_rule(self, rule: Rule) -> bool:
@@ -139,7 +153,8 @@ class SourceRoutes:
     # --- what the kernel makes of it ----------------------------------------------------------------------------------
     def _misrouted(self, copies: Iterable[KernelRoute]) -> str | None:
         """Ask the kernel, and return an address to which WireGuard's packets would not go from the virtual IP."""
-        places = [self._sample(c.destination) for c in copies if not c.destination.is_link_local][:PROBES_MAX]
+        networks = sorted((copy.destination for copy in copies), key=lambda network: (network.prefixlen, network))
+        places = [self._sample(network) for network in networks if not network.is_link_local][:PROBES_MAX]
         questions = "\n".join(f"route get {place} {_selector(self._port)}" for place in places)
         # A place without a route is an error for `ip`. Here it is an answer, so every message is ignored.
         said = run("ip", "-Numeric", "-json", "-force", "-batch", "-", text=questions, ignore=error_texts.ANY_ERROR)
@@ -165,7 +180,7 @@ class NoSourceRoutes:
         for version in kernel.ip_versions():
             if rules := [rule for rule in kernel.rules(version) if _is_rule_for(self._port, rule)]:
                 tables = {int(rule.fields["table"]) for rule in rules} - _tables_of_others(version, self._port)
-                routes = [route for route in kernel.routes(version, without=self._tunnel) if route.table in tables]
+                routes = [route for table in tables for route in table_routes(version, table)]
                 lines = [f"route del {_place(route)}" for route in routes if route.source and route.is_kept]
                 lines += [f"rule del {_rule_words(self._port, rule.priority, rule.fields['table'])}" for rule in rules]
                 kernel.ip_batch(version, lines)
@@ -196,7 +211,7 @@ def is_source_for_others(address: str, port: int) -> bool:
     """Return whether a gateway on this machine sends from this virtual IP, and has another port."""
     version = ip_address(address).version
     tables = _tables_of_others(version, port)
-    return bool(tables) and any(route.table in tables and route.source == address for route in kernel.routes(version))
+    return any(route.source == address for table in tables for route in table_routes(version, table))
 
 
 def _tables_of_others(version: int, port: int) -> set[int]:
@@ -218,6 +233,24 @@ def _selector(port: int) -> str:
 
 def _rule_words(port: int, priority: int, table: int) -> str:
     return f"priority {priority} iif lo {_selector(port)} lookup {table}"
+
+
+def _coverage(networks: Iterable[Network]) -> Callable[[Network], bool]:
+    """Return a test of whether one of these networks covers another one. Its cost does not grow with their number."""
+    known = {(int(network.netmask), int(network.network_address)) for network in networks}
+    masks = {mask for mask, _ in known}
+
+    def is_covered(inner: Network) -> bool:
+        address = int(inner.network_address)
+        return any((mask, address & mask) in known for mask in masks if mask <= int(inner.netmask))
+
+    return is_covered
+
+
+def _importance(route: KernelRoute) -> tuple[bool, int]:
+    """The default route and the LANs come first, and then the largest networks."""
+    length = route.destination.prefixlen
+    return length > 0 and route.next_hops[0].router is not None, length
 
 
 def _place(route: KernelRoute) -> str:

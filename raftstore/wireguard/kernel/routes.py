@@ -1,0 +1,272 @@
+"""Reads the kernel's routes, in the network namespace of the thread, at a cost that suits a router with a full table.
+
+The routes come straight from netlink, because `ip` and its JSON take seconds for 200,000 of them. Routes that differ
+only in their destination's address form a group, which is parsed once.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import struct
+import time
+from bisect import bisect_left, bisect_right
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Mapping
+from ipaddress import IPv4Network, IPv6Network, ip_address
+from itertools import islice
+from typing import NamedTuple
+
+from raftstore.system.programs import COMMAND_TIMEOUT_S, NotReadyYet
+from raftstore.wireguard.kernel.state import Network
+
+MANY_ROUTES = 5_000  # A machine with so many routes is not asked for them again within `REUSE_S`.
+REUSE_S = 30.0
+OUTLINE_ROUTES = 2_000
+
+# These have the names and the numbers of <linux/netlink.h> and <linux/rtnetlink.h>.
+_NLMSG_ERROR = 2
+_NLMSG_DONE = 3
+_NLM_F_REQUEST_DUMP = 0x301
+_RTM_GETROUTE = 26
+_RTM_F_CLONED = 0x200
+_RTNH_F_DEAD = 1
+_RTN_UNICAST = 1
+_RTPROT_KERNEL = 2
+_RTA_DST = 1
+_RTA_OIF = 4
+_RTA_GATEWAY = 5
+_RTA_PRIORITY = 6
+_RTA_PREFSRC = 7
+_RTA_MULTIPATH = 9
+_RTA_TABLE = 15
+_RTA_VIA = 18
+_SOL_NETLINK = 270
+_NETLINK_GET_STRICT_CHK = 12
+_SO_NETNS_COOKIE = 71
+
+_HEADER = struct.Struct("=IH10x")  # nlmsghdr: length and type
+_ROUTE = struct.Struct("=BB3xBxBI")  # rtmsg: family, prefix length, protocol, type and flags
+_ATTRIBUTE = struct.Struct("=HH")  # rtattr: length and type
+_NEXT_HOP = struct.Struct("=HBxi")  # rtnexthop: length, flags and device
+_NUMBER = struct.Struct("=I")
+_FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
+_ADDRESS_BYTES = {4: 4, 6: 16}
+_RECEIVE_BYTES = 65_536
+
+
+class NextHop(NamedTuple):
+    """Where a route sends packets."""
+
+    device: str
+    router: str | None
+
+
+class KernelRoute(NamedTuple):
+    """An entry of a routing table."""
+
+    table: int
+    destination: Network
+    metric: int
+    source: str | None
+    next_hops: tuple[NextHop, ...]  # There are none if the route does not forward, as a local one or a blackhole.
+    is_kept: bool  # whether it has the protocol in `KEPT`
+
+
+class _Group(NamedTuple):
+    """Routes that differ only in the address of their destination."""
+
+    first: KernelRoute
+    addresses: list[bytes]  # sorted
+
+    def route(self, address: bytes) -> KernelRoute:
+        return self.first._replace(destination=_network(address, self.first.destination.prefixlen))
+
+    def overlapping(self, network: Network) -> range:
+        """Return the places in `addresses` of the routes that lie in this network, or in which it lies."""
+        own = self.first.destination
+        if network.version != own.version:
+            return range(0)
+        lowest = (int(network.network_address) & int(own.netmask)).to_bytes(_ADDRESS_BYTES[own.version], "big")
+        return range(bisect_left(self.addresses, lowest), bisect_right(self.addresses, network[-1].packed))
+
+
+class Routes:
+    """The routes of one IP version at one moment. To iterate over them costs microseconds for each."""
+
+    def __init__(self, groups: list[_Group]) -> None:
+        self._groups = groups
+
+    def __len__(self) -> int:
+        return sum(len(group.addresses) for group in self._groups)
+
+    def __iter__(self) -> Iterator[KernelRoute]:
+        return (group.route(address) for group in self._groups for address in group.addresses)
+
+    def where(self, is_wanted: Callable[[KernelRoute], bool]) -> Routes:
+        """Return the routes that pass a test, which must not depend on the address of the destination."""
+        return Routes([group for group in self._groups if is_wanted(group.first)])
+
+    def outline(self) -> list[KernelRoute]:
+        """Return all routes, or about `OUTLINE_ROUTES` if there are more.
+
+        The groups take turns. So each router, device and table is there, and so are the default route and the LANs.
+        """
+        found: list[KernelRoute] = []
+        groups = self._groups
+        turn = 0
+        while groups and len(found) < OUTLINE_ROUTES:
+            found += (group.route(group.addresses[turn]) for group in groups)
+            turn += 1
+            groups = [group for group in groups if turn < len(group.addresses)]
+        return found
+
+    def overlapping(self, networks: Collection[Network], *, of_each_group: int | None = None) -> Iterator[KernelRoute]:
+        """Yield for each network the routes that lie in it or in which it lies. `of_each_group` limits their number."""
+        for group in self._groups:
+            for network in networks:
+                for place in islice(group.overlapping(network), of_each_group):
+                    yield group.route(group.addresses[place])
+
+
+_large: dict[tuple[bytes, int, str], tuple[float, Routes]] = {}  # with the time at which they were read
+
+
+def machine_routes(version: int, tunnel: str) -> Routes:
+    """Return the routes of all tables, except those through the device `tunnel`, which has one for each client.
+
+    If there are `MANY_ROUTES`, the answer may be `REUSE_S` old.
+    """
+    key = (_namespace(), version, tunnel)
+    if (known := _large.get(key)) and time.monotonic() < known[0] + REUSE_S:
+        return known[1]
+    routes = _parse(version, _dump(version)).where(lambda route: [hop.device for hop in route.next_hops] != [tunnel])
+    if len(routes) >= MANY_ROUTES:
+        _large[key] = (time.monotonic(), routes)
+    else:
+        _large.pop(key, None)
+    return routes
+
+
+def table_routes(version: int, table: int) -> Routes:
+    """Return the routes that one table has now. The size of other tables costs nothing."""
+    return _parse(version, _dump(version, table)).where(lambda route: route.table == table)
+
+
+def _namespace() -> bytes:
+    """Return what tells this network namespace from others. Before Linux 5.14 only its inode does."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as made, contextlib.suppress(OSError):
+        return made.getsockopt(socket.SOL_SOCKET, _SO_NETNS_COOKIE, 8)
+    return os.readlink(b"/proc/thread-self/ns/net")
+
+
+# --- netlink ----------------------------------------------------------------------------------------------------------
+def _dump(version: int, table: int | None = None) -> dict[bytes, list[bytes]]:
+    """Ask the kernel, and return the destinations' addresses by what is left of their messages without them."""
+    request = _ROUTE.pack(_FAMILIES[version], 0, 0, 0, 0)
+    if table is not None:
+        request += _ATTRIBUTE.pack(_ATTRIBUTE.size + _NUMBER.size, _RTA_TABLE) + _NUMBER.pack(table)
+    header = struct.pack("=IHH8x", _HEADER.size + len(request), _RTM_GETROUTE, _NLM_F_REQUEST_DUMP)
+    found: dict[bytes, list[bytes]] = defaultdict(list)
+    try:
+        with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as netlink:
+            netlink.settimeout(COMMAND_TIMEOUT_S)
+            with contextlib.suppress(OSError):  # Before Linux 4.20 the kernel sends all tables.
+                netlink.setsockopt(_SOL_NETLINK, _NETLINK_GET_STRICT_CHK, 1)
+            netlink.send(header + request)
+            while _collect(netlink.recv(_RECEIVE_BYTES), _ADDRESS_BYTES[version], found):
+                pass
+    except FileNotFoundError:  # The table has never had a route.
+        return {}
+    except OSError as problem:
+        raise NotReadyYet(f"the kernel does not tell its IPv{version} routes: {problem}") from None
+    return found
+
+
+def _collect(data: bytes, address_bytes: int, found: dict[bytes, list[bytes]]) -> bool:
+    """Add the routes of one datagram to `found`, and return whether more will come. This loop must be quick."""
+    destination = _ATTRIBUTE.pack(_ATTRIBUTE.size + address_bytes, _RTA_DST)
+    to_route = _HEADER.size
+    to_attributes = to_route + _ROUTE.size
+    start = 0
+    while start < len(data):
+        length, kind = _HEADER.unpack_from(data, start)
+        if kind in (_NLMSG_DONE, _NLMSG_ERROR):
+            if code := -struct.unpack_from("=i", data, start + to_route)[0]:
+                raise OSError(code, os.strerror(code))
+            return False
+        end = start + length
+        if data[start + to_route + 1]:  # the prefix length
+            at = start + to_attributes
+            while not data.startswith(destination, at):
+                at += _aligned(_ATTRIBUTE.unpack_from(data, at)[0])
+            behind = at + len(destination) + address_bytes
+            found[data[start + to_route : at] + data[behind:end]].append(data[behind - address_bytes : behind])
+        else:
+            found[data[start + to_route : end]].append(bytes(address_bytes))
+        start = end
+    return True
+
+
+def _parse(version: int, dumped: Mapping[bytes, list[bytes]]) -> Routes:
+    devices = dict(socket.if_nameindex())
+    groups = []
+    for message, addresses in dumped.items():
+        family, prefix_length, protocol, kind, flags = _ROUTE.unpack_from(message)
+        if family != _FAMILIES[version] or flags & _RTM_F_CLONED:
+            continue
+        attributes = _attributes(message[_ROUTE.size :])
+        addresses.sort()
+        first = KernelRoute(
+            table=_number(attributes, _RTA_TABLE),
+            destination=_network(addresses[0], prefix_length),
+            metric=_number(attributes, _RTA_PRIORITY),
+            source=str(ip_address(attributes[_RTA_PREFSRC])) if _RTA_PREFSRC in attributes else None,
+            next_hops=_next_hops(attributes, flags, devices) if kind == _RTN_UNICAST else (),
+            is_kept=protocol == _RTPROT_KERNEL,
+        )
+        groups.append(_Group(first, addresses))
+    return Routes(groups)
+
+
+def _next_hops(attributes: Mapping[int, bytes], flags: int, devices: Mapping[int, str]) -> tuple[NextHop, ...]:
+    hops = [(flags, _number(attributes, _RTA_OIF), attributes)]
+    several = attributes.get(_RTA_MULTIPATH, b"")
+    while several:
+        length, hop_flags, device = _NEXT_HOP.unpack_from(several)
+        hops.append((hop_flags, device, _attributes(several[_NEXT_HOP.size : length])))
+        several = several[_aligned(length) :]
+    return tuple(
+        NextHop(devices[device], _router(of_hop))
+        for hop_flags, device, of_hop in hops
+        if device in devices and not hop_flags & _RTNH_F_DEAD
+    )
+
+
+def _router(attributes: Mapping[int, bytes]) -> str | None:
+    """A router of the other IP version follows two bytes for its family. Other families mean nothing here."""
+    packed = attributes.get(_RTA_GATEWAY) or attributes.get(_RTA_VIA, b"")[2:]
+    return str(ip_address(packed)) if len(packed) in _ADDRESS_BYTES.values() else None
+
+
+def _attributes(data: bytes) -> dict[int, bytes]:
+    found = {}
+    while data:
+        length, kind = _ATTRIBUTE.unpack_from(data)
+        found[kind] = data[_ATTRIBUTE.size : length]
+        data = data[_aligned(length) :]
+    return found
+
+
+def _number(attributes: Mapping[int, bytes], kind: int) -> int:
+    return int(_NUMBER.unpack(attributes[kind])[0]) if kind in attributes else 0
+
+
+def _aligned(length: int) -> int:
+    return (length + 3) & ~3
+
+
+def _network(address: bytes, prefix_length: int) -> Network:
+    kind = IPv4Network if len(address) == _ADDRESS_BYTES[4] else IPv6Network
+    return kind((address, prefix_length), strict=False)
