@@ -7,9 +7,11 @@ from typing import Any
 from jepsen_like.sim import faults_restore
 from jepsen_like.sim.defects import Mutant, attribute, several
 from raftstore.manage.backup import recovery
+from raftstore.store.core.core import Core
 from raftstore.store.ownership import nodes
 from raftstore.store.ownership.machine import StateMachine
 from raftstore.store.raft.hardened import HardenedSyncObj
+from raftstore.store.storage.store import Store
 from raftstore.store.transport import hello
 
 
@@ -61,6 +63,8 @@ RESTORE_MUTANTS: dict[str, Mutant] = {
     "former-owners-forgotten": attribute(recovery, "begin_again", _no_former_leases),
     "restored-numbers-go-on": attribute(recovery, "begin_again", _goes_on_counting),
     "restored-node-leads-alone": attribute(faults_restore, "make_directory", _leads_at_once),
+    "replaced-cluster-goes-on": attribute(Core, "replaced_by", lambda _: lambda self, peer_id: None),
+    "replacement-forgotten": attribute(Store, "mark_replaced", lambda _: lambda self, text: None),
     "former-cluster-let-in": several(
         attribute(hello, "_other_founding", lambda _: lambda hello, local, known: None),
         attribute(HardenedSyncObj, "peer_connected", _all_of_one_cluster),

@@ -138,9 +138,38 @@ def backup_on_two_nodes(run: ScriptedRun) -> None:
     run.do(run.process(second.node_id), "create")
 
 
+def former_majority_returns(run: ScriptedRun) -> None:
+    """Two nodes were only switched off. One meets the successor. Later both start, and cannot reach it."""
+    run.until_ready()
+    run.do(run.leader, "create")
+    survivor, first, second = run.world.machine_list
+    for machine in run.world.machine_list:
+        run.world.kill(machine)
+    source = read_survivor(survivor)
+    run.world.lose_cluster()
+    begin_again(run.world, survivor, source, Random(1))
+    run.world.start(survivor)
+    run.until("the successor leads", lambda: run.world.leader() is not None)
+    run.world.start(first)
+    run.wait(WAITS_MS)
+    heal = run.cut(run.process(survivor.node_id))
+    run.world.kill(first)
+    for machine in (first, second):
+        run.world.start(machine)
+    run.wait(WAITS_MS)
+    for machine in (first, second):
+        run.world.kill(machine)
+        machine.wipe()
+        run.world.start(machine)
+    heal()
+    run.until_ready()
+
+
 RESTORE_SCHEDULES: dict[str, Schedule] = {
     "audit-trail-overlaps": Schedule(quiet_plan(), log_behind_the_audit_trail),
     "former-owners-forgotten": Schedule(quiet_plan(), former_owner_goes_on),
     "joins-beside-former-owners": Schedule(quiet_plan(), owner_of_an_unknown_session_goes_on),
+    "replaced-cluster-goes-on": Schedule(quiet_plan(), former_majority_returns),
+    "replacement-forgotten": Schedule(quiet_plan(), former_majority_returns),
     "restored-node-leads-alone": Schedule(quiet_plan(), backup_on_two_nodes),
 }

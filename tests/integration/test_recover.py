@@ -95,6 +95,71 @@ def test_one_survivor_goes_on_and_the_others_come_back(cluster):
     asyncio.run(story())
 
 
+def test_former_nodes_that_come_back_stop_and_stay_stopped(cluster):
+    """They were only switched off, and are a majority of the former cluster. Deleting their marks brings that back."""
+    former = ("vpn-2", "vpn-3")
+    directories = {node_id: cluster.config.node(node_id).data_dir for node_id in cluster.node_ids}
+
+    async def story() -> None:
+        async with cluster:
+            owners = await fill(cluster)
+            cluster.kill(*cluster.node_ids)
+            assert (await run(cluster, "recover", "--node", "vpn-1", "--confirm", CONFIRMATION)).returncode == 0
+            cluster.start("vpn-1")
+            await cluster.wait_ready("vpn-1")
+            for ended in await asyncio.gather(*(run(cluster, "run", "--node", node_id) for node_id in former)):
+                assert ended.returncode == 1 and "CLUSTER_REPLACED: vpn-1 belongs to" in ended.stderr, ended.stderr
+            await created(cluster.clients["vpn-1"], "only-in-the-successor")
+
+            cluster.kill("vpn-1")
+            refused = await run(cluster, "run", "--node", "vpn-2")
+            assert refused.returncode == 1 and "CLUSTER_REPLACED" in refused.stderr, refused.stderr
+            assert f"move {directories['vpn-2']} away" in refused.stderr
+            assert f"delete {directories['vpn-2']}/replaced and start" in refused.stderr
+
+            for node_id in former:
+                (directories[node_id] / "replaced").unlink()
+            cluster.start(*former)
+            await cluster.wait_ready(*former)
+            assert {session.session_id for session in await cluster.clients["vpn-2"].list_sessions()} == set(owners)
+
+    asyncio.run(story())
+
+
+def test_a_restored_node_stops_the_former_cluster_only_after_it_has_led(cluster):
+    """Somebody has tried a backup on vpn-1, and starts that directory beside the cluster. Later it becomes serious."""
+    directory = cluster.config.node("vpn-3").data_dir
+
+    async def story() -> None:
+        async with cluster:
+            file = str(cluster.directory / "backup.snap")
+            assert (await run(cluster, "snapshot", "save", file)).returncode == 0
+            lose(cluster, "vpn-1")
+            cluster.kill("vpn-2", "vpn-3")
+            assert (await run(cluster, "snapshot", "restore", file, "--node", "vpn-1")).returncode == 0
+            cluster.start(*cluster.node_ids)
+
+            async def both_are_refused() -> bool:
+                found = [await cluster.status(node_id) for node_id in ("vpn-2", "vpn-3")]
+                return all(status and status["counters"]["link:REFUSED_BY_PEER"] >= 2 for status in found)
+
+            await until(both_are_refused, "the former nodes have met the restored one")
+            await cluster.wait_ready("vpn-2", "vpn-3")
+
+            lose(cluster, "vpn-2")
+            cluster.kill("vpn-3")
+            aside = directory.rename(directory.with_name("aside"))
+            cluster.start("vpn-2", "vpn-3")
+            await cluster.wait_ready(*cluster.node_ids)
+            await all_vote(cluster)
+            lose(cluster, "vpn-1", "vpn-3")  # What is left is not the founder, and has no majority.
+            aside.rename(directory)
+            ended = await run(cluster, "run", "--node", "vpn-3")
+            assert ended.returncode == 1 and "CLUSTER_REPLACED: vpn-2 belongs to" in ended.stderr, ended.stderr
+
+    asyncio.run(story())
+
+
 def test_recover_refuses_while_others_answer(cluster):
     """Without the right words nothing happens either."""
 

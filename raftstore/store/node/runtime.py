@@ -168,6 +168,7 @@ class Runtime(Admission):
         self.core.exchange.on_take_over = lambda gone, by: self.takeovers.begin(gone, automatic=False, asked_by=by)
         self.owned: Owned = self.core.owned
         self.core.why_storage_refuses = persistence.watch.why_refused
+        self.core.mark_replaced = persistence.mark_replaced
         self._watchdog = self.environment.watchdog(
             clock=self.clock,
             stall_max_ms=self.config.timing.loop_stall_max_ms,
