@@ -15,6 +15,7 @@ from raftstore.status import Explanation, LeaseStatus, Outcome, OutcomeKind, Pee
 from raftstore.store.core.proposals import BEFORE_PROPOSAL
 from raftstore.store.node.session_lists import living
 from raftstore.store.ownership import ATTACHED, SessionRecord, to_session
+from raftstore.store.ownership.nodes import FORMER_CLUSTER
 from raftstore.store.ownership.records import is_lost, may_act_ms
 from raftstore.store.raft.seams import CANDIDATE, LEADER
 from raftstore.store.transport.revocations import Revocations, told_names
@@ -79,6 +80,9 @@ def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
     return {
         "cluster": runtime.config.cluster,
         "members": [] if cluster_map is None else list(cluster_map.node_ids),
+        "cluster_id": raft.cluster_id,
+        "voters": sorted(raft.seats),
+        "not_rejoined": _not_rejoined(runtime),
         "map_version": 0 if cluster_map is None else cluster_map.version,
         "level": 0 if cluster_map is None else cluster_map.level,
         "level_max": core.levels[runtime.node_id][1],
@@ -126,6 +130,14 @@ def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
         "strategy": runtime.config.strategy,
         "mapping": sticky_mapping(runtime.config),
     }
+
+
+def _not_rejoined(runtime: Runtime) -> list[str]:
+    """Return the members of a restored cluster that it knows only from the former one. They need empty directories."""
+    raft = runtime.core.raft
+    former = {node_id for node_id, node in runtime.machine.nodes.items() if node.incarnation == FORMER_CLUSTER}
+    # A witness never joins, so only its seat shows that it has been here.
+    return [peer for peer in raft.peer_ids if peer in former and peer not in raft.seats and not raft.is_connected(peer)]
 
 
 def _count_unserved(runtime: Runtime) -> int:
