@@ -45,8 +45,8 @@ def status(target: Target, watch: bool, wide: bool, interval_s: float | None, ro
     Exit status:
       0  All nodes serve.
       6  The cluster serves, but a node does not, a gateway warns, or sessions wait for a new owner.
-      3  No node has a majority, so the cluster refuses all changes.
-      1  No node answers, or two nodes have different histories.
+      3  No node has a majority, so the cluster refuses all changes, and its gateways serve nobody.
+      1  No node answers, histories differ, or there are two clusters or two holders of the virtual IP.
     """
     if watch and target.output == "table":
         _watch(target, wide, interval_s or WATCH_EVERY_S, rounds)

@@ -12,7 +12,9 @@ from datetime import UTC, datetime
 from enum import IntEnum
 from typing import NamedTuple
 
+from raftstore.config import ClusterConfig
 from raftstore.manage.cluster import Cluster
+from raftstore.manage.split_brain import about_split_brain, ask_and_confirm
 from raftstore.manage.views import (
     DRAINING,
     GONE,
@@ -48,7 +50,7 @@ class Condition(IntEnum):
     OK = 0
     """All nodes serve."""
     ERROR = 1
-    """No node answers, or two nodes have different histories."""
+    """No node answers, two nodes have different histories, or there are two clusters or holders of the virtual IP."""
     NO_QUORUM = 3
     """No node has a majority, so the cluster refuses all changes."""
     DEGRADED = 6
@@ -88,12 +90,17 @@ async def check_health(cluster: Cluster) -> Health:
     This needs no leader, and a cluster in trouble raises no error: `verdict.condition` tells. Nodes that cannot be
     reached from here are described as the others see them.
     """
-    views = await cluster.ask_all()
-    return Health(verdict(views), remarks(views), rows(views), views)
+    views = await ask_and_confirm(cluster)
+    return Health(verdict(views, cluster.config), remarks(views), rows(views), views)
 
 
-def verdict(views: Views) -> Verdict:
-    """Say what is wrong and what to type. If several things are wrong, this is about the worst."""
+def verdict(views: Views, config: ClusterConfig | None = None) -> Verdict:
+    """Say what is wrong and what to type. If several things are wrong, this is about the worst.
+
+    `views` are those of `ask_and_confirm`. `config` tells that there are gateways even if none of them answers.
+    """
+    if split_brain := about_split_brain(views):
+        return Verdict(Condition.ERROR, split_brain)
     answered = answers(views)
     has_quorum = any(status["quorum"] for status in answered.values())
     expired = [name for name, view in views.items() if _certificate_has_expired(view)]
@@ -112,9 +119,10 @@ def verdict(views: Views) -> Verdict:
         return Verdict(Condition.NO_QUORUM, sentence, "raftstore bootstrap")
     troubled = [row for row in rows(views) if row.state not in (SERVES, NO_MEMBER, DRAINING)]
     if not has_quorum:
-        silent = " and ".join(row.node for row in troubled if row.node not in answered)
-        remedy = f"Start {silent} again" if silent else "Look at the network between the nodes"
-        return Verdict(Condition.NO_QUORUM, f"No node has a majority, so the cluster refuses all changes. {remedy}")
+        has_gateways = bool(config and config.wireguard) or any("clients" in status for status in answered.values())
+        effect = "the VPN is down and the cluster" if has_gateways else "the cluster"
+        sentence = f"No node has a majority, so {effect} refuses all changes. {_way_to_majority(views)}"
+        return Verdict(Condition.NO_QUORUM, sentence)
     if waiting := _at_removed_nodes(views):
         return waiting[0]
     if disagreement := _different_modes(answered):
@@ -124,6 +132,8 @@ def verdict(views: Views) -> Verdict:
         if not worst.sessions and _may_be_shut_out(worst, answered):
             sentence = f"{worst.node} is away, and a certificate of its name is revoked. If it has no newer one, type"
             return Verdict(Condition.DEGRADED, sentence, f"raftstore cert renew {worst.node}")
+        if not worst.sessions and worst.node in _not_rejoined(views):
+            return Verdict(Condition.DEGRADED, _about_former_node(worst.node))
         return _about_node(worst, views[worst.node])
     for name, status in answered.items():
         if status.get("warnings"):
@@ -133,6 +143,41 @@ def verdict(views: Views) -> Verdict:
         if not has_gateway and (unserved := _about_unserved(name, status)):
             return Verdict(Condition.DEGRADED, unserved)
     return Verdict(Condition.OK, "The cluster serves")
+
+
+def _way_to_majority(views: Views) -> str:
+    """Say how many more nodes are enough, and which. Neither a learner helps, nor a node that has lost its disk."""
+    statuses = answers(views)
+    best = best_of(views)
+    assert best is not None
+    voters = best.get("voters") or member_ids(views)
+    linked = {peer["node"] for status in statuses.values() for peer in status.get("peers", []) if peer["connected"]}
+    absent = [
+        name for name in dict.fromkeys((*member_ids(views), *voters)) if name not in statuses and name not in linked
+    ]
+    absent += [name for name, status in statuses.items() if status.get("stopped")]
+    able = [name for name in voters if name in absent]
+    emptied = [name for name, status in statuses.items() if status["role"] in ("new", "learner")]
+    lacking = len(voters) // 2 + 1 - len(set(voters) - {*absent, *emptied})
+    if lacking > len(able):
+        return 'Too few nodes still have their data. See "The majority is lost" in the manual'
+    if lacking == 1:
+        return f"One more node is enough: start {' or '.join(able)} again"
+    if lacking > 1:
+        return f"{lacking} more nodes are enough: start {lacking} of {', '.join(able)} again"
+    if former := _not_rejoined(views):  # A restored cluster waits for all of its nodes.
+        return f"Start {' and '.join(former)}, each with an empty data directory"
+    return f"Start {' and '.join(absent)} again" if absent else "Look at the network between the nodes"
+
+
+def _not_rejoined(views: Views) -> list[str]:
+    """The members that do not answer, and have not been in the cluster since it was restored."""
+    best = best_of(views)
+    return [] if best is None else [name for name in best.get("not_rejoined", []) if name not in answers(views)]
+
+
+def _about_former_node(name: str) -> str:
+    return f"{name} has been away since the cluster was restored. Start it with an empty data directory"
 
 
 def _about_unserved(name: str, status: Status) -> str:
@@ -229,6 +274,7 @@ def remarks(views: Views) -> list[str]:
     notes.append(_first(statuses, _about_capacity))  # All nodes know of the same sessions.
     notes.append(_first(statuses, _about_former_gateways))
     notes += [str(removed) for removed in _at_removed_nodes(views) if removed != worst]
+    notes += [f"{_about_former_node(name)}." for name in _not_rejoined(views)]
     notes += _about_revoked(answers(views))
     notes += _about_holders(answers(views))
     notes += _about_levels(views, members)

@@ -16,6 +16,7 @@ from raftstore.config import NodeConfig
 from raftstore.errors import InvalidArgument, RaftstoreError
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.health import remarks, verdict
+from raftstore.manage.split_brain import ask_and_confirm
 from raftstore.manage.views import GONE, Views, answers, best_of, is_sticky, lease_of, rows
 from raftstore.page import history
 from raftstore.page.clients import Clients
@@ -69,7 +70,7 @@ class Watch:
             await self._clients.refresh()
         await self._list(find)
         views = self._views
-        worst = verdict(views)
+        worst = verdict(views, self._cluster.config)
         return {
             "cluster": self._cluster.config.cluster,
             "now_ms": _now_ms(),
@@ -116,7 +117,7 @@ class Watch:
 
     async def _look(self) -> None:
         """Ask all nodes, read the new audit events, and note who has a lease."""
-        views = await self._cluster.ask_all()
+        views = await ask_and_confirm(self._cluster)
         best = best_of(views)
         now_ms = _now_ms()
         is_shared = not (is_sticky(best) if best else self._cluster.config.is_sticky)

@@ -1,0 +1,91 @@
+"""Finds two clusters of one name, or two holders of the virtual IP, and says which nodes to stop.
+
+Both happen only after a promise was broken, such as when former nodes come back after `recover`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import suppress
+
+from raftstore.errors import RaftstoreError
+from raftstore.manage.cluster import PROBE_TIMEOUT_S, Cluster
+from raftstore.manage.views import View, Views, answers, is_sticky
+from raftstore.members.lineage import is_successor
+from raftstore.status import Status
+
+ID_SHOWN = 8  # digits of a cluster id, as in the logs
+
+
+async def ask_and_confirm(cluster: Cluster) -> dict[str, View]:
+    """Ask all nodes, so that the answers show a split brain if there is one, and only then.
+
+    The nodes answer at different moments, so an ordinary move can show two holders. Then they are asked again. Nodes
+    that hold the address under the same epochs in both rounds have held it at the same instant, between the rounds.
+    """
+    views = await cluster.ask_all()
+    before = _holders(views)
+    if len(before) > 1:
+        views = await cluster.ask_all()
+        now = _holders(views)
+        if len(before.items() & now.items()) < 2:
+            for name in _all_but_newest(now):  # The address has moved once more.
+                del answers(views)[name]["address"]
+    statuses = answers(views)
+    if len({status["leader"] for status in statuses.values()}) > 1:
+        untold = [name for name, status in statuses.items() if "cluster_id" not in status and not is_sticky(status)]
+        await asyncio.gather(*(_add_cluster_id(cluster, name, statuses[name]) for name in untold))
+    return views
+
+
+async def _add_cluster_id(cluster: Cluster, node_id: str, status: Status) -> None:
+    """An older release names its cluster only in the cluster map. Such a node does not stop at a successor either."""
+    with suppress(RaftstoreError):
+        async with cluster.client(cluster.config.node(node_id), PROBE_TIMEOUT_S) as client:
+            cluster_map = await client.cluster_map()
+        status["cluster_id"] = "" if cluster_map is None else cluster_map.cluster_id
+
+
+def about_split_brain(views: Views) -> str:
+    """Say that there are two clusters or two holders, and what to do. Without them the text is empty."""
+    return _about_clusters(answers(views)) or _about_holders(_holders(views))
+
+
+def _about_clusters(statuses: Mapping[str, Status]) -> str:
+    clusters: dict[str, list[str]] = {}
+    for name, status in statuses.items():
+        if status.get("cluster_id") and not is_sticky(status):
+            clusters.setdefault(status["cluster_id"], []).append(name)
+    if len(clusters) < 2:
+        return ""
+
+    def claim_to_stay(cluster_id: str) -> tuple[bool, int, int]:
+        """A successor without a majority may be a restore that has never begun, so it does not beat one that serves."""
+        has_quorum = any(statuses[name]["quorum"] for name in clusters[cluster_id])
+        return has_quorum, sum(is_successor(cluster_id, of=other) for other in clusters), len(clusters[cluster_id])
+
+    kept = max(clusters, key=claim_to_stay)
+    others = {cluster_id: names for cluster_id, names in clusters.items() if cluster_id != kept}
+    to_stop = " and ".join(name for names in others.values() for name in names)
+    listed = "; ".join(f"{cluster_id[:ID_SHOWN]} at {', '.join(names)}" for cluster_id, names in clusters.items())
+    found = f"{'TWO' if len(clusters) == 2 else len(clusters)} CLUSTERS have this name ({listed})"
+    if all(is_successor(kept, of=other) for other in others):
+        return f"{found}. Stop {to_stop}, whose cluster was replaced, and start each with an empty data directory"
+    return f"{found}. Stop {to_stop}, unless that is the cluster to keep. Then start each with an empty data directory"
+
+
+def _about_holders(holders: Mapping[str, int]) -> str:
+    if len(holders) < 2:
+        return ""
+    to_stop = " and ".join(_all_but_newest(holders))
+    return f"{' and '.join(holders)} hold the virtual IP AT THE SAME TIME. Stop {to_stop}, and keep the logs"
+
+
+def _holders(views: Views) -> dict[str, int]:
+    """The epoch under which each node holds the virtual IP, if it does."""
+    return {name: status["address"]["epoch"] for name, status in answers(views).items() if "address" in status}
+
+
+def _all_but_newest(holders: Mapping[str, int]) -> list[str]:
+    return sorted(holders, key=holders.__getitem__)[:-1]

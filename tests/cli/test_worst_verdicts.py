@@ -1,0 +1,129 @@
+"""What `raftstore status` says without a majority, after a recovery, and about two clusters or two holders."""
+
+import itertools
+
+import pytest
+
+from raftstore.members.lineage import successor_id
+from tests.support.fake_node import first_map
+
+OLD = "0123456789abcdef" * 2
+NEW = successor_id(OLD, "a" * 32)
+ALL = ["vpn-1", "vpn-2", "vpn-3"]
+FIVE = [*ALL, "vpn-4", "vpn-5"]
+
+
+@pytest.fixture
+def begun(cluster):
+    cluster.maps.append(first_map())
+    return cluster
+
+
+def verdict_of(cluster):
+    result = cluster.run("status")
+    return result.exit_code, result.stdout.splitlines()[-1]
+
+
+def leave_alone(cluster, **status):
+    """Only vpn-1 runs."""
+    cluster.stop("vpn-2", "vpn-3")
+    cluster.nodes["vpn-1"].leader = None
+    cluster.nodes["vpn-1"].extra_status = {"peers": [], "voters": ALL} | status
+
+
+def holding(epoch):
+    return {"address": {"state": "announced", "epoch": epoch, "announced_at": 1, "problem": None}}
+
+
+def answer_in_turn(node, *extras):
+    """Let the node add these to its answers, one after the other. The last one stays."""
+    usual = node.status
+    coming = itertools.chain(extras, itertools.repeat(extras[-1]))
+    node.status = lambda: usual() | next(coming)
+
+
+@pytest.mark.parametrize(
+    ("status", "advice"),
+    [
+        ({}, "One more node is enough: start vpn-2 or vpn-3 again."),
+        ({"voters": ["vpn-1", "vpn-3"]}, "One more node is enough: start vpn-3 again."),
+        ({"voters": FIVE, "members": FIVE}, "2 more nodes are enough: start 2 of vpn-2, vpn-3, vpn-4, vpn-5 again."),
+        ({"role": "new"}, "raftstore bootstrap"),
+        ({"role": "learner"}, "2 more nodes are enough: start 2 of vpn-2, vpn-3 again."),
+        ({"role": "learner", "voters": ["vpn-1", "vpn-2"]}, 'See "The majority is lost" in the manual.'),
+        ({"voters": ["vpn-1"], "not_rejoined": ALL[1:]}, "Start vpn-2 and vpn-3, each with an empty data directory."),
+    ],
+)
+def test_without_a_majority_it_says_how_many_nodes_are_enough(begun, status, advice):
+    leave_alone(begun, **status)
+    code, sentence = verdict_of(begun)
+    assert code == 3 and sentence.endswith(advice) and "VPN" not in sentence
+
+
+def test_the_vpn_is_down_if_a_gateway_answers(begun):
+    leave_alone(begun, clients={})
+    assert "the VPN is down" in verdict_of(begun)[1]
+
+
+def test_the_vpn_is_down_if_only_the_witness_answers(begun):
+    begun.path.write_text(f'{begun.path.read_text()}[wireguard]\naddress = "192.0.2.5"\nclients = ["10.8.0.0/24"]\n')
+    leave_alone(begun, is_witness=True)
+    assert "the VPN is down" in verdict_of(begun)[1]
+
+
+def test_after_a_recovery_the_former_nodes_need_empty_directories(begun):
+    begun.stop("vpn-2", "vpn-3")
+    begun.nodes["vpn-1"].extra_status = {"peers": [], "nodes": [], "not_rejoined": ALL[1:]}
+    result = begun.run("status")
+    assert result.exit_code == 6 and "Start it again" not in result.stdout
+    for name in ALL[1:]:
+        advice = f"{name} has been away since the cluster was restored. Start it with an empty data directory."
+        assert result.stdout.count(advice) == 1
+
+
+@pytest.mark.parametrize(
+    ("first", "advice"),
+    [
+        ({"cluster_id": NEW}, "Stop vpn-2 and vpn-3, whose cluster was replaced"),
+        ({"cluster_id": NEW, "certificate_end_ms": 1}, "Stop vpn-2 and vpn-3, whose cluster was replaced"),
+        ({"cluster_id": NEW, "quorum": False}, "Stop vpn-1, unless"),
+        ({"cluster_id": "f" * 32}, "Stop vpn-1, unless"),
+    ],
+)
+def test_two_clusters_are_the_worst_verdict(begun, first, advice):
+    for name, node in begun.nodes.items():
+        node.extra_status = first if name == "vpn-1" else {"cluster_id": OLD}
+    code, sentence = verdict_of(begun)
+    assert code == 1 and sentence.startswith("TWO CLUSTERS") and advice in sentence
+
+
+def test_former_nodes_of_an_older_release_are_a_second_cluster_too(begun):
+    """Their status has no cluster id."""
+    begun.maps[-1] = begun.maps[-1]._replace(cluster_id=OLD)
+    begun.nodes["vpn-1"].extra_status = {"cluster_id": NEW, "leader": "vpn-1"}
+    for name in ALL[1:]:
+        begun.nodes[name].extra_status = {"leader": "vpn-2"}
+    assert "Stop vpn-2 and vpn-3, whose cluster was replaced" in verdict_of(begun)[1]
+
+
+@pytest.mark.parametrize("first", [{"cluster_id": "", "role": "new"}, {"cluster_id": NEW, "strategy": "sticky"}])
+def test_an_empty_or_sticky_node_is_no_second_cluster(begun, first):
+    for name, node in begun.nodes.items():
+        node.extra_status = first if name == "vpn-1" else {"cluster_id": OLD}
+    assert "CLUSTERS" not in verdict_of(begun)[1]
+
+
+def test_two_holders_are_the_worst_verdict(begun):
+    begun.nodes["vpn-1"].extra_status = holding(9)
+    begun.nodes["vpn-2"].extra_status = holding(4)
+    sentence = "vpn-1 and vpn-2 hold the virtual IP AT THE SAME TIME. Stop vpn-2, and keep the logs."
+    assert verdict_of(begun) == (1, sentence)
+
+
+@pytest.mark.parametrize(("later", "holder"), [({}, "vpn-2"), (holding(6), "vpn-1")], ids=["one move", "and back"])
+def test_answers_from_both_sides_of_a_move_are_no_alarm(begun, later, holder):
+    answer_in_turn(begun.nodes["vpn-1"], holding(4), later)
+    answer_in_turn(begun.nodes["vpn-2"], holding(5))
+    result = begun.run("status")
+    assert result.exit_code == 0
+    assert [line for line in result.stdout.splitlines() if "virtual IP" in line] == [f"{holder} holds the virtual IP."]
