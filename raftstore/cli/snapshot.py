@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
 from collections import Counter
 from datetime import UTC, datetime
 from pathlib import Path
@@ -11,9 +12,11 @@ import click
 
 from raftstore.cli.exits import Failure
 from raftstore.cli.output import print_progress, show, table_of_one
-from raftstore.cli.paths import TypedPath
+from raftstore.cli.own_data import service_of, with_own_data
+from raftstore.cli.paths import TypedPath, default_config
 from raftstore.cli.target import Target, api_command, common_options, node_option, output_option
 from raftstore.errors import ConfigError, FormatError
+from raftstore.install.machine import locked
 from raftstore.manage.backup.recovery import CONFIRMATION, recover_cluster, restore_cluster
 from raftstore.manage.backup.saving import SavedState, load_backup, save_backup
 from raftstore.ops import NUMBER_MAX
@@ -81,10 +84,11 @@ def restore_file(target: Target, file: Path, above: int, end_sessions: bool) -> 
     \b
       raftstore snapshot restore monday.snap --node vpn-1
     """
+    target = with_own_data(target)
     [node] = target.nodes
     restored = restore_cluster(target.config, node.id, file, above=above, end_sessions=end_sessions)
     _show_changed_settings(target, restored.changed_settings)
-    click.echo(f"{node.id} is restored. Start it: raftstore run --node {node.id}")
+    click.echo(f"{node.id} is restored. Start it: {_start_command(target)}")
     if restored.waits_for:
         click.echo(
             f"It serves when {', '.join(restored.waits_for)} run too, with empty data directories. If one of them is "
@@ -103,6 +107,10 @@ def recover(target: Target, above: int, end_sessions: bool, confirm: str | None)
     Stop the node first. What it has never heard of is lost. Its old data directory gets another name and stays. The
     node serves as soon as you start it. Then start the others with empty data directories.
 
+    Make sure that the other nodes are stopped. If they come back with their old data, they stop when they meet the new
+    cluster, but until then they may serve beside it. On a machine that `raftstore install` has set up, the command
+    finds the installed node's data.
+
     \b
       raftstore recover --node vpn-1
     """
@@ -110,15 +118,26 @@ def recover(target: Target, above: int, end_sessions: bool, confirm: str | None)
     def ask() -> str:
         return str(click.prompt(f'Type "{CONFIRMATION}" to go on', err=True))
 
+    target = with_own_data(target)
     [node] = target.nodes
+    if service := service_of(target):
+        with locked(node.data_dir / "lock", f"{node.id} still runs. Stop it first: systemctl stop {service}"):
+            pass
     recovered = recover_cluster(
         target.config, node.id, confirm=confirm or ask, above=above, end_sessions=end_sessions, progress=print_progress
     )
     _show_changed_settings(target, recovered.changed_settings)
     click.echo(
-        f"{node.id} can go on. Its old data is in {recovered.old_data_dir}. Start it: raftstore run --node {node.id}\n"
+        f"{node.id} can go on. Its old data is in {recovered.old_data_dir}. Start it: {_start_command(target)}\n"
         "Then start the other nodes with empty data directories. Keep their old ones elsewhere."
     )
+
+
+def _start_command(target: Target) -> str:
+    if service := service_of(target):
+        return f"systemctl start {service}"
+    config = "" if target.config_path == default_config() else f" --config {shlex.quote(str(target.config_path))}"
+    return f"raftstore run --node {target.node_id}{config}"
 
 
 def _show_changed_settings(target: Target, differences: list[str]) -> None:

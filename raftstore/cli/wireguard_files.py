@@ -75,15 +75,22 @@ def _summary(result: WireguardImport, dry_run: bool) -> str:
 
 
 @click.command()
+@click.option("--local", is_flag=True, help="Read the copy of the node on this machine. It may be old.")
 @api_command
-def export(target: Target) -> None:
+def export(target: Target, local: bool) -> None:
     """Print a file for wg-quick, with which one plain server serves all clients.
 
     It holds the private key of the gateways and all preshared keys, so let nobody else read it. Disabled clients are
     commented out, and `raftstore wireguard import` reads them back.
 
+    Without a majority, type it on a gateway with --local. That reads the node's disk, so the node need not run.
+
     \b
       (umask 077; raftstore wireguard export > wg0.conf)
     """
-    text = asyncio.run(export_wireguard_server(target))
+    if local:
+        from raftstore.cli.own_data import with_own_data  # The other commands need not wait for this import.
+
+        target = with_own_data(target)
+    text = asyncio.run(export_wireguard_server(target, local=local, progress=print_progress))
     show(target.output, {"configuration": text}, text.rstrip("\n"))

@@ -51,6 +51,11 @@ def check_files(bundle: Bundle, machine: Machine, config: ClusterConfig) -> None
         _check_data(bundle, directory)
 
 
+def share_authority(one: ClusterConfig, other: ClusterConfig) -> bool:
+    """Return whether both files trust one certificate authority, so that they describe the same cluster."""
+    return bool(_keys(certificates_in(one.ca_path)) & _keys(certificates_in(other.ca_path)))
+
+
 def _check_data(bundle: Bundle, directory: Path) -> None:
     with suppress(PermissionError, StorageError):  # The checks of `doctor` tell of these.
         found = read_identity(OsDisk(), str(directory))

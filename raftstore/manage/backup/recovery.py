@@ -40,6 +40,7 @@ from raftstore.store.founding import write_founder
 from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.recovery import begin_again
 from raftstore.store.storage import identity as identities
+from raftstore.store.storage.replaced_mark import has_replaced_mark
 from raftstore.store.storage.start_mark import is_unused, remove_mark
 from raftstore.system.disk import Disk
 
@@ -120,6 +121,8 @@ def recover_cluster(
         _refuse_if_others_answer(config, node, found.cluster_map.members)
         index, term = found.end
         progress(f"the log of {node.id} ends with entry {index} of term {term}")
+        if has_replaced_mark(DISK, str(node.data_dir)):
+            progress(f"{node.id} has met a cluster that was restored from its own, and that may know more.")
         progress(f"If a node other than {node.id} still serves clients, sessions get two owners.")
         words = confirm if isinstance(confirm, str) else confirm()
         if words != CONFIRMATION:

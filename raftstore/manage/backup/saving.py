@@ -1,4 +1,4 @@
-"""Saves the state of a cluster to a file, and loads a state from such a file or from a stopped node."""
+"""Saves the state of a cluster to a file, and loads a state from such a file or from a data directory."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
+from raftstore.config import NodeConfig
 from raftstore.errors import CorruptionError, FormatError
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import DamagedBackupError, ProcedureError
@@ -20,9 +21,10 @@ from raftstore.store.ownership.snapshot import restore
 from raftstore.store.raft.entries import check_entries
 from raftstore.store.raft.journal import NO_OP
 from raftstore.store.storage import identity as identities
+from raftstore.store.storage.inspect import read_copy
 from raftstore.store.storage.snapshot_format import check_file, check_format, read_chunks
 from raftstore.store.storage.store import Store
-from raftstore.store.storage.values import REMEDY, Limits
+from raftstore.store.storage.values import REMEDY, Entry, Limits
 from raftstore.store.storage.wal_format import digest16
 from raftstore.system.disk import Disk, OsDisk
 
@@ -106,19 +108,57 @@ def stopped_node(directory: Path, disk: Disk = DISK, trail: AuditTrail | None = 
         check_entries(f"{directory}/wal", found.entries)
         info = found.snapshot
         machine = StateMachine() if info is None else restore(store.snapshot_reader().chunks(info))
-        index = 0 if info is None else info.index
-        term = 0 if info is None else info.term
+        base = (0, 0) if info is None else (info.index, info.term)
         if trail is not None:
             trail.open(start_writer=False, is_converted=read_conversion(disk, str(directory)) is not None)
-        for command, index, term in found.entries:
-            if command[:1] != NO_OP:
-                first_event = machine.event_seq + 1
-                applied = machine.apply(index, term, command[1:])
-                if trail is not None:
-                    trail.append(index, first_event, applied.events, applied.head)
-        yield _checked_state(str(directory), (index, term), digest16(cluster), machine)
+        end = _apply_all(machine, found.entries, trail) or base
+        yield _checked_state(str(directory), end, digest16(cluster), machine)
     finally:
         store.abandon()
+
+
+def nodes_with_data(cluster: Cluster) -> list[NodeConfig]:
+    """Return those of the cluster's `nodes` whose data directories are on this machine."""
+    return [node for node in cluster.nodes if (node.data_dir / identities.FILE_NAME).exists()]
+
+
+def own_copy(cluster: Cluster) -> tuple[NodeConfig, SavedState]:
+    """Load the newest state that a node has on this machine's disk, whether it runs or not. Nothing is changed.
+
+    The whole log counts, as in `stopped_node`. The node itself may know less, because after a start it applies its log
+    only when it has a majority.
+    """
+    copies = [(node, _read_directory(cluster.config.cluster, node)) for node in nodes_with_data(cluster)]
+    if not copies:
+        places = ", ".join(str(node.data_dir) for node in cluster.nodes)
+        raise ProcedureError(f"no node has its data in {places}. Type this on the machine of a node that has survived.")
+    return max(copies, key=lambda copy: copy[1].end[::-1])  # by the term first, as Raft compares logs
+
+
+def _read_directory(cluster_name: str, node: NodeConfig) -> SavedState:
+    directory = str(node.data_dir)
+    identity = identities.read_identity(DISK, directory)
+    assert identity is not None
+    identities.check_identity(directory, identity, identity._replace(cluster=cluster_name, node_id=node.id))
+    try:
+        copy = read_copy(DISK, directory)
+    except CorruptionError as damage:  # Its usual remedy would give up what may be the last copy.
+        raise ProcedureError(f"{str(damage).removesuffix(f'; {REMEDY}')}. Use another node's copy.") from None
+    check_entries(f"{directory}/wal", copy.entries)
+    machine = restore(copy.chunks) if copy.chunks else StateMachine()
+    end = _apply_all(machine, copy.entries) or copy.base
+    return _checked_state(directory, end, digest16(cluster_name), machine)
+
+
+def _apply_all(machine: StateMachine, entries: list[Entry], trail: AuditTrail | None = None) -> tuple[int, int] | None:
+    """Apply the entries, and return the index and the term of the last one, or None if there is none."""
+    for command, index, term in entries:
+        if command[:1] != NO_OP:
+            first_event = machine.event_seq + 1
+            applied = machine.apply(index, term, command[1:])
+            if trail is not None:
+                trail.append(index, first_event, applied.events, applied.head)
+    return entries[-1][1:] if entries else None
 
 
 @contextmanager

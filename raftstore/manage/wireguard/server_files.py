@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from ipaddress import ip_address, ip_network
 from pathlib import Path
 from typing import IO, NamedTuple
@@ -111,18 +112,41 @@ async def import_wireguard_clients(
     return _result(server, plan, writer.added, warnings)
 
 
-async def export_wireguard_server(cluster: Cluster) -> str:
+async def export_wireguard_server(cluster: Cluster, *, local: bool = False, progress: Progress = silent) -> str:
     """Return a file for `wg-quick` with which one plain server serves all clients. Disabled ones are commented out.
 
     It holds the gateways' private key and all preshared keys. The key file of the gateways must be on this machine.
+
+    With `local` the clients come from the data directory of a node on this machine, which needs no majority and no
+    running node. That copy may be old, and `progress` hears from when it is.
     """
     gateways = gateways_of(cluster)
     private_key = read_key(gateways.key)
     seal = PresharedKeySeal(private_key)
-    async with cluster.connect() as client:
-        entries = (await client.read_table()).entries
+    entries = await asyncio.to_thread(_own_entries, cluster, progress) if local else await _agreed_entries(cluster)
     peers = [_as_peer(stored, seal) for stored in _stored_in(entries)]
     return wg_quick_file(gateways, private_key, sorted(peers, key=lambda peer: peer.name))
+
+
+async def _agreed_entries(cluster: Cluster) -> Mapping[str, bytes]:
+    try:
+        async with cluster.connect() as client:
+            return (await client.read_table()).entries
+    except Unavailable as refusal:
+        refusal.add_note("On a gateway, `raftstore wireguard export --local` works without a majority")
+        raise
+
+
+def _own_entries(cluster: Cluster, progress: Progress) -> Mapping[str, bytes]:
+    from raftstore.manage.backup.saving import own_copy  # The other commands need no storage and no Raft.
+
+    node, saved = own_copy(cluster)
+    ends = f"{datetime.fromtimestamp(saved.machine.last_wall_ms // 1_000, UTC):%Y-%m-%d at %H:%M:%S} UTC"
+    progress(
+        f"This is the copy of {node.id}, which ends on {ends}. It may be old: a client that was added since then is "
+        "missing, and one that was disabled or removed gets in again."
+    )
+    return saved.machine.table.entries
 
 
 class _Stored(NamedTuple):

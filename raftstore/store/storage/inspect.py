@@ -1,4 +1,4 @@
-"""Looks into a data directory without changing or locking it. `raftstore wal verify` and `raftstore wal dump` use this.
+"""Looks into a data directory without changing or locking it, for `raftstore wal` and `wireguard export --local`.
 
 It reads the files with the same code as a node that starts, so both see the same. The results are plain values, and the
 command line decides how to show them. The node may be running meanwhile. A write that is under way then looks like one
@@ -14,7 +14,7 @@ from typing import NamedTuple
 from raftstore.errors import CorruptionError, FormatError
 from raftstore.store.storage import hard_state as hard_states
 from raftstore.store.storage import identity as identities
-from raftstore.store.storage.snapshot_format import check_file, check_format, is_temporary, parse_name
+from raftstore.store.storage.snapshot_format import check_file, check_format, is_temporary, parse_name, read_chunks
 from raftstore.store.storage.values import Entry, HardState, Limits
 from raftstore.store.storage.wal_format import (
     GROUP_HEADER_BYTES,
@@ -41,6 +41,8 @@ OK = "ok"
 NOTE = "note"  # the next start repairs it, and nothing that was acknowledged is lost
 BAD = "bad"  # a node may refuse to start because of this
 
+READ_ATTEMPTS_MAX = 3  # see `read_copy`
+
 CheckEntries = Callable[[str, list[Entry]], None]  # gets the path of a log and its entries, and may raise FormatError
 
 
@@ -63,6 +65,47 @@ class RecordView(NamedTuple):
     at: int
     term: int
     payload: bytes
+
+
+class StoredCopy(NamedTuple):
+    """A node's copy of the state: the chunks of a snapshot, its last index and term, and all entries behind it."""
+
+    chunks: list[bytes]
+    base: tuple[int, int]
+    entries: list[Entry]
+
+
+def read_copy(disk: Disk, directory: str) -> StoredCopy:
+    """Return the newest intact snapshot and the log behind it. Raises CorruptionError, FormatError or OSError.
+
+    A node that runs may delete a file or finish a write between two reads. So an error counts only if it comes again.
+    """
+    identities.check_format(disk, directory)
+    for _ in range(READ_ATTEMPTS_MAX - 1):
+        with suppress(CorruptionError, FileNotFoundError):
+            return _read_copy(disk, directory)
+    return _read_copy(disk, directory)
+
+
+def _read_copy(disk: Disk, directory: str) -> StoredCopy:
+    chunks, (index, term) = _newest_snapshot(disk, f"{directory}/snapshots")
+    log = read_log(disk, f"{directory}/wal", None, keep_after=index)
+    if log.runs.base_index > index:
+        missing = f"the log begins after entry {log.runs.base_index}, but no snapshot reaches beyond entry {index}"
+        raise corrupt(f"{directory}/wal", 0, missing)
+    is_continued = index == 0 or log.runs.holds(index, term)  # Otherwise the snapshot came from a leader, and is newer.
+    return StoredCopy(chunks, (index, term), log.entries if is_continued else [])
+
+
+def _newest_snapshot(disk: Disk, folder: str) -> tuple[list[bytes], tuple[int, int]]:
+    chunk_bytes_max = Limits().snapshot_chunk_bytes_max
+    for name in sorted(filter(parse_name, disk.listdir(folder)), reverse=True):
+        path = f"{folder}/{name}"
+        with suppress(CorruptionError), closing(disk.open(path, read_only=True)) as file:
+            check_format(file, path)
+            header, _ = check_file(file, path, chunk_bytes_max)
+            return [data for _, data in read_chunks(file, path, chunk_bytes_max)], (header.index, header.term)
+    return [], (0, 0)
 
 
 def verify(

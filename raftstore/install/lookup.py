@@ -1,0 +1,45 @@
+"""Finds the node that `install` has put on this machine, for commands that work on a node's own data.
+
+Operators type commands in the directory of `init`, because the operator's key is there. The same relative `data_dir`
+leads to another place from there than from /etc/raftstore.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import NamedTuple
+
+from raftstore.config import ClusterConfig
+from raftstore.errors import RaftstoreError
+from raftstore.install.machine import Machine
+from raftstore.install.occupant import share_authority
+from raftstore.install.record import read_record
+
+
+class InstalledNode(NamedTuple):
+    """The node of this machine."""
+
+    node_id: str
+    config_path: Path
+    data_dir: Path
+    service: str | None  # the name of its systemd service, or None after `uninstall`
+
+
+def installed_node(config: ClusterConfig, node_id: str | None = None) -> InstalledNode | None:
+    """Return the node of this machine if it belongs to the cluster of `config`, and is `node_id` if that is given.
+
+    Many clusters have the default name, so their certificate authorities are compared too. What this user cannot read
+    counts as not installed.
+    """
+    machine = Machine()
+    try:
+        record = read_record(machine)
+        if record is None or record.cluster != config.cluster or node_id not in (None, record.node_id):
+            return None
+        present = ClusterConfig.load(machine.config_path)
+        if not share_authority(present, config):
+            return None
+        service = f"raftstore@{record.node_id}" if machine.unit_path.exists() else None
+        return InstalledNode(record.node_id, machine.config_path, present.node(record.node_id).data_dir, service)
+    except (OSError, RaftstoreError):
+        return None
