@@ -2,10 +2,14 @@
 
 import contextlib
 import re
+from urllib.parse import quote
 
 import pytest
 
+from jepsen_like.tunnel.networks import Lan
 from jepsen_like.tunnel.user import why_no_laboratory
+from raftstore.gateway_names import ADDRESS
+from raftstore.members import LEVEL_MAX
 from raftstore.testing.devices import make_device
 from raftstore.testing.network import CLIENTS, INNER_NETWORKS, SHARED, GatewayNetwork
 from tests.released import audit_files
@@ -16,25 +20,28 @@ from tests.released.releases import ROLLING
 from tests.released.trees import PRESENT
 
 CLIENT = "alice"
+WITH_MODES = ROLLING[1:]  # The first of them knows only the mode `shared`.
 REPLACED_LINES = re.compile(r"(?m)^(api = |\[timing\]|lease_ttl_ms = |election_timeout_|heartbeat_interval_ms = ).*\n")
 
 
 @pytest.fixture
-def network(monkeypatch):
+def network(request, monkeypatch):
+    """The hosts. A test may name another kind of network than that with two cards in each gateway."""
     if why := why_no_laboratory():
         pytest.skip(why)
     monkeypatch.setattr("raftstore.testing.namespace.READY_WAIT_S", PATIENCE_S)
-    with contextlib.closing(GatewayNetwork(gateways=3)) as made:
+    with contextlib.closing(getattr(request, "param", GatewayNetwork)(gateways=3)) as made:
         yield made
 
 
 @contextlib.contextmanager
-def gateways(released, network):
+def gateways(released, network, *init_arguments):
     """Yield a cluster that the release has made for the three gateway hosts of the network."""
     hosts = [f"--host=10.20.0.{number}" for number in (1, 2, 3)]
     tunnel = ["--wireguard", "--address", SHARED[0], "--clients", CLIENTS[0], "--network", INNER_NETWORKS[0]]
-    with Cluster(released, *hosts, *tunnel) as cluster:
-        text = cluster.config.read_text().replace('"eth0"', '"outer"').replace('"eth1"', '"inner"')
+    with Cluster(released, *hosts, *tunnel, *init_arguments) as cluster:
+        outer, inner = network.cards[0], network.cards[-1]
+        text = cluster.config.read_text().replace('"eth0"', f'"{outer}"').replace('"eth1"', f'"{inner}"')
         # Unix sockets can be reached from outside of the hosts, and a busy machine needs a longer lease.
         cluster.config.write_text(REPLACED_LINES.sub("", text) + SETTINGS)
         for node_id, host in zip(cluster.ids, network.gateways, strict=True):
@@ -43,17 +50,27 @@ def gateways(released, network):
         yield cluster
 
 
+def attached_at(cluster, session_id):
+    """Return the owner of a session, or None while it is not bound."""
+    session = cluster.api["vpn-1"].call("GET", f"/v1/sessions/{quote(session_id, safe='')}").body.get("session")
+    return session["owner"] if session and session["state"] == "ATTACHED" else None
+
+
 def wait_served(cluster, download):
     """Wait until all gateways are ready and the download goes on. Return the gateway of the client."""
-
-    def attached():
-        session = cluster.api["vpn-1"].call("GET", f"/v1/sessions/{CLIENT}").body.get("session")
-        return session and session["state"] == "ATTACHED" and session
-
     cluster.wait_ready(*cluster.ids)
-    session = until(attached, "a gateway serves the client")
+    owner = until(lambda: attached_at(cluster, CLIENT), "a gateway serves the client")
     download.wait_flowing()
-    return session["owner"]
+    return owner
+
+
+def move_address(cluster, tree, download, node_id):
+    """Bring the virtual IP to this gateway, and wait until the download goes on through it."""
+    wait_served(cluster, download)
+    if attached_at(cluster, ADDRESS) != node_id:
+        cluster.run(tree, "wireguard", "move", "--address", "--to", node_id)
+    until(lambda: attached_at(cluster, CLIENT) == node_id, f"{node_id} has fetched the client")
+    assert wait_served(cluster, download) == node_id
 
 
 @pytest.mark.parametrize("release", ROLLING)
@@ -78,4 +95,39 @@ def test_a_download_survives_the_upgrade(release, tree_of, network):
             sent, arrived = download.finish()
         assert arrived == sent
         cluster.stop(*cluster.ids)
+        audit_files.verify(cluster, PRESENT)
+
+
+@pytest.mark.parametrize("network", [Lan], indirect=True)
+@pytest.mark.parametrize("release", WITH_MODES)
+def test_a_download_survives_the_upgrade_in_floating(release, tree_of, network):
+    """Each gateway is replaced while it holds the virtual IP, as docs/upgrading.md says. Then the level is raised."""
+    released = tree_of(release)
+    with gateways(released, network, "--mode", "floating") as cluster:
+        cluster.begin(released)
+        make_device(network.near).connect(cluster.run(released, "wireguard", "add", CLIENT))
+        with Download(network.inside, network.near) as download:
+            # The command line of either release drains a released node, which knows no --force.
+            for node_id, (tree, *flags) in zip(cluster.ids, [[released], [PRESENT], [PRESENT, "--force"]], strict=True):
+                move_address(cluster, released, download, node_id)
+                cluster.run(tree, "drain", "--node", node_id, *flags)
+                download.wait_flowing()
+                cluster.stop(node_id)
+                download.wait_flowing()
+                cluster.start(PRESENT, node_id)
+                assert wait_served(cluster, download) != node_id
+                move_address(cluster, PRESENT, download, node_id)
+
+            cluster.run(PRESENT, "config", "set", "level", LEVEL_MAX)
+            holder = wait_served(cluster, download)
+            cluster.run(PRESENT, "drain", "--node", holder)
+            cluster.run(PRESENT, "undrain", "--node", holder)
+            assert wait_served(cluster, download) != holder
+            move_address(cluster, PRESENT, download, holder)
+            sent, arrived = download.finish()
+        assert arrived == sent
+        cluster.run(PRESENT, "status")
+        cluster.stop(*cluster.ids)
+        for node_id in cluster.ids:
+            assert "STATE_DIVERGENCE" not in cluster.log(node_id)
         audit_files.verify(cluster, PRESENT)
