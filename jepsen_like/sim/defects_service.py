@@ -95,6 +95,8 @@ SERVICE_MUTANTS: dict[str, Mutant] = {
     ),
     "first-back-takes-all": attribute(Outages, "wait_ms", lambda _: lambda self, now_ms: 0),
     "drain-skips-frozen": attribute(Drain, "_move_away", _skips_frozen),
+    "drain-into-an-unfit-gateway": attribute(Drain, "_is_too_unfit", lambda _: lambda self, fitness: False),
+    "undone-drain-goes-on": attribute(Drain, "_why_broken_off", lambda _: lambda self: None),
     "hook-renews-seldom": attribute(Hook, "_renew", _renews_seldom),
     "stray-entry-is-a-report": several(
         attribute(node, "check_names", lambda _: lambda machine, changes: None),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from itertools import permutations
 from random import Random
 
@@ -30,6 +31,7 @@ KNOCK_EVERY_MS = 300
 STRANDED = 5
 DRAIN_MAX_MS = 60_000
 TWO_DRAINS = 0.7  # how often a second drain follows the first
+UNDONE_WITHIN_MS = 500
 
 
 class GatewayFaults(MemberFaults):
@@ -132,22 +134,59 @@ class GatewayFaults(MemberFaults):
         """Drain a gateway, and restart it a second after that."""
         if process not in self.world.serving() or self.world.is_ending:
             return
-        self._until(rng, "drains", process.machine, lambda: self._undrain(process.machine), DRAIN_MAX_MS)
-        number = self._count
 
         def restart(_is_done: bool) -> None:
             self.world.later(1_000 * MS, self._over, number, "drains", process.machine)
 
-        self.world.steer(process, lambda: self._judged_drain(process), restart)
+        number = self._order_drain(rng, process, restart)
 
     async def _judged_drain(self, process: Process) -> None:
         """Drain a gateway. It must say if clients have stayed, and none may stay because releases had to queue."""
-        report = await process.node.drain()
+        report = await self.drains.drain(process)
         stayed = process.core.replica.machine.tally.owned.get(process.node_id, 0)
         if stayed and not report["failed"] and not report["remaining"]:
             self.world.violation("drain", f"{process.name} reports {report}, and still owns {stayed} sessions")
         if report["failed"] and Reason.NOT_RELEASED in (report["last_problem"] or ""):
             self.world.violation("drain", f"{process.name} reports {report}, although no release has failed")
+
+    def _undone_drain(self, rng: Random, target: SimMachine) -> str | None:
+        """The busiest gateway is drained, and the operator takes that back while the clients leave."""
+        for process in self._busiest()[:1]:
+            number = self._order_drain(rng, process, lambda _is_done: None)
+            self.world.later(rng.randint(1, UNDONE_WITHIN_MS) * MS, self._undrain, number, process)
+            return process.node_id
+        return None
+
+    def _hasty_drain(self, rng: Random, target: SimMachine) -> str | None:
+        """One gateway is drained, the second restarted, and the third drained before the second can serve again."""
+        if len(self._busiest()) != len(self.world.machine_list):
+            return None
+        working, restarted, drained = self._busiest()
+
+        def restart(_is_done: bool) -> None:
+            if not self.world.is_ending:
+                self.world.on_events.append(drain_last)
+                self.world.stop_gracefully(restarted.machine, drain=False)
+
+        def drain_last(process: Process, events: list[Event]) -> None:
+            joined = (event["node"] for event in map(event_as_dict, events) if event["event"] == "NodeJoined")
+            if process is working and restarted.node_id in joined:
+                self.world.on_events.remove(drain_last)
+                self.world.later(0, self._drain_and_undo, rng, working)
+                self.world.later(UNDONE_WITHIN_MS * MS, self._undrain, number, drained)
+
+        number = self._order_drain(rng, drained, restart)
+        return f"{drained.node_id}, then {working.node_id}"
+
+    def _drain_and_undo(self, rng: Random, process: Process) -> None:
+        if process in self.world.serving() and not self.world.is_ending:
+            number = self._order_drain(rng, process, lambda _is_done: self._undrain(number, process))
+
+    def _order_drain(self, rng: Random, process: Process, then: Callable[[bool], None]) -> int:
+        """Drain a gateway, and return the number of the fault. It ends with a restart if nobody takes it back."""
+        self._until(rng, "drains", process.machine, lambda: self._restart_drained(process.machine), DRAIN_MAX_MS)
+        self.world.steer(process, lambda: self._judged_drain(process), then)
+        return self._count
 
     # --- with hooks ------------------------------------------------------------------------------------------
     def _late_return(self, rng: Random, target: SimMachine) -> str | None:

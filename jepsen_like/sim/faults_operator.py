@@ -1,4 +1,4 @@
-"""What operators do to nodes: restart them with another cluster.conf, drain them, and hand leadership over.
+"""What operators do to nodes: restart them with another cluster.conf, drain and undrain them, and move leadership.
 
 `faults_members` has what operators do to the whole cluster.
 """
@@ -9,9 +9,12 @@ from dataclasses import replace
 from random import Random
 from typing import Any
 
+from jepsen_like.sim.drains import Drains
 from jepsen_like.sim.faults_network import FaultBase
 from jepsen_like.sim.plan import Plan
-from jepsen_like.sim.process import SimMachine
+from jepsen_like.sim.plan_gateways import varies_drains
+from jepsen_like.sim.process import Process, SimMachine
+from jepsen_like.sim.rivals import Rivals
 from jepsen_like.sim.virtual_time import MS
 
 FAST_MS, SLOW_MS = (200, 300, 500), (2_000, 3_000)  # minimum election timeouts
@@ -19,6 +22,8 @@ DRIFTS_PPM = (200, 10_000, 50_000, 100_000)
 ROLLING_MAX_MS = 40_000  # after that, the remaining nodes keep their files
 BETWEEN_MS = (500, 2_000, 2_000, 6_000)  # from one restart to the next
 SPREAD_OPS = 20  # creations after each restart, which must be seen wherever anybody reads
+FORCED = 0.3  # how often a drain is forced, in the runs that vary their drains
+UNDRAIN_AFTER_MS = (1, 20, 300, 3_000)  # at most, in four kinds of drains
 
 
 def other_values(plan: Plan, rng: Random) -> Plan:
@@ -52,6 +57,11 @@ def other_values(plan: Plan, rng: Random) -> Plan:
 class OperatorFaults(FaultBase):
     """Faults that operators cause, and orders that they give while other faults last."""
 
+    def __init__(self, rivals: Rivals) -> None:
+        super().__init__(rivals)
+        self.drains = Drains(self.world)
+        self._drain_rng = Random(f"orders to drain:{self.world.plan.seed}")  # No other choice depends on it.
+
     def _rolling(self, rng: Random, target: SimMachine) -> str | None:
         """Restart one node after another, each with a `cluster.conf` that has other shared values and other nodes.
 
@@ -83,13 +93,31 @@ class OperatorFaults(FaultBase):
 
     # --- steering --------------------------------------------------------------------------------------------
     def _drain(self, rng: Random, target: SimMachine) -> str | None:
-        if target.process is None or target.process.core is None:
+        """Drain a node, and restart it later, unless the operator has taken the drain back by then."""
+        process = target.process
+        if process is None or process.core is None:
             return None
-        self.world.steer(target.process, target.process.node.drain)
-        return self._until(rng, "drain", target, lambda: self._undrain(target))
+        varies = varies_drains(self.world.plan.seed)
+        force = varies and self._drain_rng.random() < FORCED
+        self.world.steer(process, lambda: self.drains.drain(process, force=force))
+        lasts = self._until(rng, "drain", target, lambda: self._restart_drained(target))
+        if varies:
+            after_ms = self._drain_rng.choice(UNDRAIN_AFTER_MS) * self._drain_rng.random()
+            self.world.later(int(after_ms * MS), self._undrain, self._count, process)
+        return lasts
 
-    def _undrain(self, target: SimMachine) -> None:
-        """Only a new process of that node takes sessions again."""
+    def _undrain(self, number: int, process: Process) -> None:
+        """Take the drain of that fault back. If that succeeds, the fault ends without a restart."""
+
+        def spare_restart(is_done: bool) -> None:
+            if is_done and number in self.ends:
+                self.ends[number] = lambda: None
+
+        if number in self.ends and process.machine.process is process:
+            self.world.steer(process, lambda: self.drains.undrain(process), spare_restart)
+
+    def _restart_drained(self, target: SimMachine) -> None:
+        """Restart a node, because its next process takes sessions again."""
         if target.is_up:
             self.world.stop_gracefully(target, drain=False)
 

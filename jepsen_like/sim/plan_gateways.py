@@ -15,6 +15,8 @@ from raftstore.config.tables import BALANCED, FLOATING, GATEWAY_LEASE_MS, GATEWA
 
 STREAM = "gateways 67"  # With this name, the seeds that once failed and that `.ci/run` repeats stay ordinary runs.
 MODE_STREAM = "mode 1017612"  # With this name, those seeds stay in the mode `shared`.
+DRAIN_STREAM = "drains 5"  # With this name, those seeds keep their plain drains.
+VARIED_DRAINS = 0.5  # the share of seeds in which operators also force drains, take them back, and do not wait
 HOOKED = 0.3  # the share of seeds with all faults in which the nodes run `Hook`; half of the calm ones do, too
 CALM = 0.4  # the share of calm seeds
 CLIENTS = {20: 50, 200: 40, 400: 10}  # how many clients a calm run has, and in how many of 100
@@ -60,6 +62,17 @@ def with_gateway_timing(plan: Plan) -> Plan:
     return replace(plan, timing={**plan.timing, **GATEWAY_TIMING}, change_ms=change_ms)
 
 
+def varies_drains(seed: int) -> bool:
+    """Whether the operators of this seed do more than to drain a node and restart it."""
+    return Random(f"{DRAIN_STREAM}:{seed}").random() < VARIED_DRAINS
+
+
+def _drain_scene(seed: int, *, has_hooks: bool) -> str:
+    if not varies_drains(seed):
+        return "drains"
+    return "undone_drain" if has_hooks else Random(f"scene of drains:{seed}").choice(("undone_drain", "hasty_drain"))
+
+
 def _with_kind(plan: Plan, mode: str | None) -> Plan:
     rng = Random(f"{STREAM}:{plan.seed}")
     is_calm = rng.random() < CALM
@@ -69,6 +82,7 @@ def _with_kind(plan: Plan, mode: str | None) -> Plan:
     if is_calm:
         scenes = rng.sample(SCENES_OF_HOOK if has_hooks else SCENES_OF_TABLE + OF_MODE[plan.mode], len(SCENES_AT_MS))
         scenes.sort(key=lambda scene: scene not in ("short_for_good", "late_return"))  # They show when sessions expire.
+        scenes = [_drain_scene(plan.seed, has_hooks=has_hooks) if scene == "drains" else scene for scene in scenes]
         return calm(plan, rng, scenes, has_hooks=has_hooks)
     if has_hooks:
         return replace(plan, has_hooks=True, change_ms=USUAL_PROGRAM_MS, takeover=rng.choice(("auto", "manual")))

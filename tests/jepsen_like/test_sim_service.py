@@ -48,6 +48,8 @@ SCENES = {
     "any-timeout-accepted": Scene("haste", False, {"unserved"}),
     "first-back-takes-all": Scene("outage", False, {"needless_move"}),
     "drain-skips-frozen": Scene("drains", False, {"drain"}),
+    "drain-into-an-unfit-gateway": Scene("hasty_drain", False, {"drain"}),
+    "undone-drain-goes-on": Scene("undone_drain", True, {"drain"}, clients=110),
     "hook-renews-seldom": Scene("late_return", True, {"needless_end"}, seconds=25),
     "stray-entry-is-a-report": Scene("stray", False, {"unserved"}),
     "thawed-at-a-lost-owner": Scene("stranded", True, {"needless_end"}, seconds=14),
