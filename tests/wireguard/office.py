@@ -39,6 +39,14 @@ scp() {{ cp "$@"; }}
 resolvconf() {{ [ "$1" != -a ] || cat >/dev/null; }}
 export -f resolvconf
 """
+# The command line, for commands that look for the installed node. The first argument is the machine's root directory.
+BELOW_ROOT = """
+import functools, pathlib, sys
+from raftstore.cli.main import main
+from raftstore.install import lookup
+lookup.Machine = functools.partial(lookup.Machine, pathlib.Path(sys.argv.pop(1)))
+main()
+"""
 
 
 class Office:
@@ -104,6 +112,10 @@ class Machine:
         for unit in self._enabled:
             self._start(unit)
 
+    @property
+    def runs_node(self):
+        return self._node is not None and self._node.is_running
+
     def _port(self, card):
         return f"p{self._number}-{card}-{self._boots}"
 
@@ -145,6 +157,9 @@ class Machine:
                     self._as_root(partial(install.install, bundle, start=options != ["--no-start"]))
                 case ["raftstore", "uninstall"]:
                     self._as_root(install.uninstall)
+                case words if "recover" in words or "--local" in words:
+                    program = shlex.join([sys.executable, "-c", BELOW_ROOT, str(self.root)])
+                    printed += self._shell(line.replace("raftstore ", f"{program} ", 1))
                 case _:
                     printed += self._shell(line)
         return printed
@@ -178,16 +193,15 @@ class Machine:
     def _systemctl(self, words):
         match words:
             case ["show", _, unit]:
-                is_running = self._node is not None and self._node.is_running
                 enabled = "enabled" if unit in self._enabled else "disabled"
-                return f"ActiveState={'activating' if is_running else 'inactive'}\nUnitFileState={enabled}\n"
+                return f"ActiveState={'activating' if self.runs_node else 'inactive'}\nUnitFileState={enabled}\n"
             case ["daemon-reload"]:
                 pass
             case ["enable", unit]:
                 self._enabled.add(unit)
-            case ["start", "--no-block", unit]:
+            case ["start", *_, unit]:
                 self._start(unit)
-            case ["stop", "--no-block", unit]:
+            case ["stop", *_, unit]:
                 self._stop(unit)
             case ["enable", "--now", *_, unit]:
                 self._enabled.add(unit)
@@ -213,5 +227,6 @@ class Machine:
         if unit == "wg-quick@wg0":
             self.type("wg-quick down /etc/wireguard/wg0.conf")
             return
-        self._node.terminate()
-        assert self._node.wait(STOP_S) == 0, self.log.read_text()
+        if self.runs_node:
+            self._node.terminate()
+            assert self._node.wait(STOP_S) == 0, self.log.read_text()

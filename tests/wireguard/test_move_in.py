@@ -22,6 +22,7 @@ from tests.wireguard.office import NODES, PRINTER, PUBLIC, ROUTER, WEB, Office
 pytestmark = pytest.mark.slow
 
 GUIDE = Path(__file__).parents[2] / "docs" / "move-in.md"
+TWO_ARE_DOWN = "## Two machines are down"
 POLL_S = 0.2
 KEYS = {name: new_key() for name in ("server", "phone", "site", "lost")}
 PRESHARED = {name: new_preshared_key() for name in ("phone", "site", "lost")}
@@ -78,6 +79,10 @@ class Guide:
         self.blocks = re.findall(r"```sh\n# on (.*?)\n(.*?)```", GUIDE.read_text(), re.DOTALL)
         assert len(self.blocks) == GUIDE.read_text().count("```") / 2
 
+    def skip_to(self, heading):
+        """Go on with the first block below this heading."""
+        del self.blocks[: len(self.blocks) - blocks_below(heading)]
+
     def follow(self, until):
         """Type all up to the block with these words, and return what that one prints."""
         while True:
@@ -85,6 +90,10 @@ class Guide:
             printed = self._office[where].type(commands)
             if until in commands:
                 return printed
+
+
+def blocks_below(heading):
+    return GUIDE.read_text().split(f"\n{heading}\n")[1].count("```sh")
 
 
 def questions_get_answers(office, server, clients=("phone",)):
@@ -142,9 +151,9 @@ def start_old_vpn(office):
         office[name].type("systemctl enable --now wg-quick@wg0")
 
 
-def statuses(office):
+def statuses(office, asked_on="vpn-2"):
     """Return what the nodes that answer say about themselves."""
-    machine = office["vpn-2"]
+    machine = office[asked_on]
     cluster = Cluster(machine.root / "etc/raftstore/cluster.conf")
     time.sleep(POLL_S)
     return answers(machine.host.inside(lambda: asyncio.run(cluster.ask_all())))
@@ -232,4 +241,60 @@ def test_a_server_moves_in_survives_a_power_off_and_moves_out(office):
     guide.follow("enable --now wg-quick@wg0")
     questions_get_answers(office, "vpn-1", everybody)
     assert public_key(KEYS["lost"]) not in office["vpn-1"].type("wg show wg0 peers")
+    assert len(guide.blocks) == blocks_below(TWO_ARE_DOWN)
+
+
+def clients_dial_again(office):
+    """They would do that by themselves after 15 seconds."""
+    for name in ("phone", "site"):
+        office[name].type("systemctl disable --now wg-quick@wg0\nsystemctl enable --now wg-quick@wg0")
+
+
+def verdict_at(machine):
+    return machine.type("raftstore status || true").splitlines()[-1]
+
+
+def test_two_machines_are_down(office):
+    """The survivor becomes a plain server, returns, and is recovered. Then the other two get their power back."""
+    guide = Guide(office)
+    survivor = office["vpn-1"]
+    lost = (office["vpn-2"], office["witness"])
+    start_old_vpn(office)
+    guide.follow("disable --now wg-quick@wg0")
+    wait_until(lambda: len(statuses(office)) == len(NODES))
+    guide.follow("bootstrap")
+    wait_until(lambda: gateways_are_ready(office))
+    survivor.type("raftstore wireguard move --address --to vpn-2")  # So the router has to learn another MAC address.
+    clients_dial_again(office)
+    questions_get_answers(office, "vpn-2")
+
+    for machine in lost:
+        machine.power_off()
+    advice = "the VPN is down and the cluster refuses all changes. One more node is enough: start vpn-2 or witness"
+    wait_until(lambda: advice in verdict_at(survivor))
+
+    guide.skip_to(TWO_ARE_DOWN)
+    assert "It may be old" in guide.follow("export --local")
+    assert office["router"].type("ip neighbour show 10.0.0.10").split()[4] in survivor.type("ip link show eth0")
+    clients_dial_again(office)
+    questions_get_answers(office, "vpn-1")
+    assert public_key(KEYS["lost"]) not in survivor.type("wg show wg0 peers")
+
+    guide.follow("raftstore install")
+    wait_until(lambda: "vpn-1" in statuses(office, "vpn-1"))
+    assert "Start it: systemctl start raftstore@vpn-1" in guide.follow("raftstore recover")
+    wait_until(lambda: statuses(office, "vpn-1").get("vpn-1", {}).get("address"))
+    clients_dial_again(office)
+    questions_get_answers(office, "vpn-1")
+
+    for machine in lost:
+        machine.boot()
+    wait_until(lambda: not any(machine.runs_node for machine in lost))
+    assert all("CLUSTER_REPLACED" in machine.log.read_text() for machine in lost)
+    assert "Start it with an empty data directory" in verdict_at(survivor)
+    questions_get_answers(office, "vpn-1")
+
+    guide.follow("witness.former")
+    wait_until(lambda: statuses(office, "vpn-1")["vpn-1"]["voters"] == sorted(NODES) and gateways_are_ready(office))
+    assert statuses(office, "vpn-1")["vpn-1"]["not_rejoined"] == []
     assert guide.blocks == []
