@@ -52,7 +52,7 @@ class FetchingGateway(SimGateway, ABC):
 
     @property
     def takes_clients(self) -> bool:
-        return not self.is_drained and self.engine.health.why_unhealthy() is None
+        return not self.is_drained and self.engine.health.takes_clients()
 
     def violation(self, check: str, what: str) -> None:
         self._world.violation(check, f"{self.process.name} {what}, at {self._world.scheduler.now}")
@@ -139,9 +139,9 @@ class ModeWatch(ABC):
             world.later(LOOK_NS, self._look)
 
     def _judge_health(self, gateway: FetchingGateway) -> None:
-        problem = gateway.engine.health.problem
-        if problem is not None and gateway.process.node_id not in self._troubled | self.world.kernels.troubled:
-            gateway.violation("unhealthy", f'says "{problem}", although neither its kernel nor its disk has failed')
+        trouble = gateway.engine.health.trouble
+        if trouble is not None and gateway.process.node_id not in self._troubled | self.world.kernels.troubled:
+            gateway.violation("unhealthy", f'says "{trouble.why}", although neither its kernel nor its disk has failed')
 
     def _judge_delays(self, gateway: FetchingGateway, due_since: dict[tuple[str, str], int]) -> None:
         process, now = gateway.process, self.world.scheduler.now

@@ -64,7 +64,10 @@ class Gateway(ABC):
         """Close what `prepare` has opened. The data path may stay as it is."""
 
     def problem(self) -> str | None:
-        """Return why clients cannot be served here, or None. This is asked ten times a second and must not block."""
+        """Return why clients cannot be served here, or None. This is asked ten times a second and must not block.
+
+        The clients leave if another gateway is known to be fitter. Otherwise this one goes on, and warns.
+        """
         return None
 
     def warnings(self) -> Sequence[str]:

@@ -104,6 +104,11 @@ class GateDeadline:
         """Whether there is a gate that also stops the packets which the data path has accepted already."""
         return self.has_gate and not isinstance(self.gate, UserSpaceGate)
 
+    @property
+    def wants_kernel_gate(self) -> bool:
+        """Whether `take_gate` gets such a gate, if it succeeds."""
+        return self.open_gate is not None and not isinstance(self.open_gate, UserSpaceGate)
+
     async def take_gate(self) -> None:
         """Get the gate. The node must run, because only the holder of its lock may touch the data path."""
         node_id = self._node.node_id
@@ -114,6 +119,8 @@ class GateDeadline:
         if isinstance(self.open_gate, UserSpaceGate):
             self.gate = self.open_gate
             return
+        if self.gate is not None:
+            return  # from a start that has failed
         try:
             self.gate = await asyncio.to_thread(self.open_gate, node_id)
         except GateError as problem:
@@ -122,6 +129,7 @@ class GateDeadline:
 
     def inherit(self) -> None:
         """Go on with the deadline that the process before this one has left, so that its clients notice nothing."""
+        self.guarded_ns = 0  # A start that has failed has shut the gate.
         if self.gate is None:
             return
         if self.gate.deadline_ns == FOR_GOOD:

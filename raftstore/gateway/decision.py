@@ -46,11 +46,11 @@ class Facts(NamedTuple):
     is_owned: bool = False  # what `Node.owns` says
     is_being_given_up: bool = False  # The node has asked for the release of this version of the session.
     may_install: bool = False  # Nobody can serve it under another name, and the others know this gateway's report.
-    awaits_turn: bool = False  # It has just been added or changed, or this gateway is unhealthy. That will pass.
+    awaits_turn: bool = False  # It has just been added or changed, or another gateway is fitter. That will pass.
     creator: str | None = None  # who may create the session, if there is none or it has ended
     left_at: Binding = NOWHERE  # where it was when it last left this data path
     fetch_with: Binding | None = None  # where it is, if this gateway should fetch it from its owner
-    refuge: str | None = None  # who should get it, if this gateway is unhealthy
+    refuge: str | None = None  # who should get it, because that gateway is fitter
     renew_before_ms: int = 0  # A session that ends before this cluster time is renewed.
     now_ns: int = 0
 
@@ -101,17 +101,19 @@ def next_step(facts: Facts) -> NextAction | None:
         return NextAction(Action.RESUME, last) if session.target == facts.node_id else None
     if not facts.is_owned:
         return NextAction(Action.BIND_AGAIN, last)
+    # This comes before all that needs the data path, which may keep failing. A client whose session ended would have to
+    # leave, and would hold the gate back. That of a client who has to wait is renewed too, because it tells where it
+    # is.
+    if session.expires_at_ms < facts.renew_before_ms:
+        return NextAction(Action.RENEW)
+    if facts.installed is not None and facts.installed.is_half_done:
+        return NextAction(Action.RELEASE)
     if facts.refuge is not None:
         return NextAction(Action.MIGRATE, to=facts.refuge)
     if facts.installed is None and facts.may_install:
         return NextAction(Action.INSTALL)
-    # The session of a client that has to wait is renewed too, because its binding tells where to find the client.
     binding = last if facts.installed is None else _present_binding(facts.installed, last, facts.now_ns)
-    if binding != last:
-        return NextAction(Action.RECORD_ENDPOINT, binding)
-    if session.expires_at_ms < facts.renew_before_ms:
-        return NextAction(Action.RENEW)
-    return None
+    return None if binding == last else NextAction(Action.RECORD_ENDPOINT, binding)
 
 
 def is_at_rest(facts: Facts) -> bool:

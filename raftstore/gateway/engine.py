@@ -15,13 +15,14 @@ from raftstore.gateway.installed import DataPath, InstalledClients
 from raftstore.gateway.lifecycle import Lifecycle
 from raftstore.gateway.loops import COMPARE_S, GUARD_S, Loops
 from raftstore.gateway.modes.mode import ModeContext, ModeMaker
-from raftstore.gateway.reconciler import Reconciler
+from raftstore.gateway.reconciler import CLIENTS, Reconciler
 from raftstore.gateway.sessions import GatewaySessions
 from raftstore.status import ClientStatus, GatewayStatus
 from raftstore.store.gateway_api import GatewayApi, Node
 from raftstore.system.clock import SystemClock
 
 GATE = "the gate"  # what looking is called in the log
+START = "its start"
 SHOWN_MAX = 1_000  # how many clients the status names
 
 
@@ -46,7 +47,7 @@ class Engine:
         self.mode = mode = make_mode(self._mode_context())
         self.table = ClientTable(store, mode.own_entries)
         self.installed = InstalledClients(node, data_path, mode, sessions, lifecycle)
-        self.health = DataPathHealth(store, data_path, mode, loops, deadline, lifecycle)
+        self.health = DataPathHealth(store, data_path, mode, loops, deadline, lifecycle, self.installed)
         self.reconciler = Reconciler(
             store, data_path, mode, loops, sessions, deadline, lifecycle, self.table, self.installed, self.health
         )
@@ -70,7 +71,7 @@ class Engine:
             knows_data_path=lambda: self.installed.is_known,
             is_installed=lambda session_id: session_id in self.installed.clients,
             is_heard=lambda session_id: self.installed.is_heard(session_id),
-            is_healthy=lambda: self.health.why_unhealthy() is None,
+            takes_clients=lambda: self.health.takes_clients(),
             is_leaving=lambda: self.lifecycle.is_stopping or self.store.why_drained() is not None,
             look_at=lambda session_id: self.reconciler.enqueue(session_id),
             look_at_all=lambda: self.reconciler.enqueue_all(),
@@ -85,7 +86,21 @@ class Engine:
 
     # --- life ---------------------------------------------------------------------------------------------------------
     async def start(self) -> None:
-        """Begin to serve clients. The node must run."""
+        """Begin to serve clients. The node must run. If this fails, a gateway that may resign keeps trying."""
+        if not self.lifecycle.may_resign:
+            await self._start()
+        elif not await self.loops.attempt(START, self._start_or_resign):
+            self.loops.insist(START, self._start_or_resign)
+
+    async def _start_or_resign(self) -> None:
+        try:
+            await self._start()
+        except Exception as problem:  # Whatever it is, the others need this node's vote.
+            self.lifecycle.give_up(f"it cannot start: {problem}")
+            raise
+        self.lifecycle.resume()
+
+    async def _start(self) -> None:
         await self.deadline.take_gate()
         self.deadline.inherit()
         await self.data_path.prepare()
@@ -94,9 +109,11 @@ class Engine:
         self.reconciler.subscribe()
         self.loops.repeat(GATE, self.look, GUARD_S)
         self.store.on_lease(self._note_lease)
-        self.loops.repeat(DATA_PATH, self.reconciler.reconcile_all, COMPARE_S)
+        self.loops.repeat(DATA_PATH, self.reconciler.compare_data_path, COMPARE_S)
+        self.loops.repeat(CLIENTS, self.reconciler.reconcile_all, 2 * COMPARE_S)  # Each comparison hurries it.
         self.loops.repeat("its health", self.reconciler.follow_health, GUARD_S)
         self.loops.repeat("its warnings", self.health.note_warnings, COMPARE_S)
+        self.health.start()
 
     async def _release_all(self) -> None:
         await self.reconciler.release_all()
@@ -114,7 +131,7 @@ class Engine:
         return {
             "clients": clients,
             "waits_for": self.table.waits_for,
-            "warnings": self.health.warnings,
+            "warnings": self.health.own_warnings() + self.health.warnings,
             **self.mode.status(),
             **self.data_path_status,
         }
@@ -131,14 +148,15 @@ class Engine:
     async def look(self) -> None:
         """Move the deadline of the gate to the end of the newest lease for which no foreign client is left.
 
-        Give up if a client that must leave does not.
+        Give up if a client that must leave does not, and take that back when all have left.
         """
         deadline = self.deadline
         until_ns = self.node.lease_until_ns  # before all that follows
         now_ns = SystemClock.now_ns()
         has_lease = until_ns > now_ns
         self.reconciler.read_table(self.node.table())
-        if has_lease and until_ns == deadline.guarded_ns:
+        has_resigned = self.lifecycle.resignation is not None
+        if has_lease and until_ns == deadline.guarded_ns and not has_resigned:
             return  # The deadline is right. If a client is lost meanwhile, the node says so.
         foreign = await self._find_foreign()
         for session_id in foreign:
@@ -146,6 +164,8 @@ class Engine:
         if has_lease:
             self.reconciler.refresh_lease()
             self.health.ready_by(now_ns + self.reconciler.lease_ns)
+        if has_resigned and not foreign and self.health.why_give_up() is None:
+            self.lifecycle.resume()
         if not self.installed.is_known or self.lifecycle.is_stopping:
             return
         clients_sum = "" if deadline.has_gate else self.table.checksum
@@ -156,7 +176,7 @@ class Engine:
             # All clients of this node are cut off by now. So others had better take them over.
             stuck = deadline.departures.overdue[0]
             self.lifecycle.give_up(f"{stuck} is not served here any more, but cannot be removed from the data path")
-        elif cleared is not None:
+        elif cleared is not None and self.lifecycle.resignation is None:
             deadline.advance(cleared)
 
     async def _find_foreign(self) -> list[str]:

@@ -1,28 +1,65 @@
-"""Whether a gateway can serve clients. An unhealthy one hands its clients over, and the others give it none."""
+"""How fit a gateway is. Health chooses between gateways, and never ends the service.
+
+A gateway in trouble hands its clients over, and fails the balancer's check, only if another one is known to be fitter
+now. Otherwise it goes on to serve and to take clients, and warns. So a check that fails at all gateways at once stops
+no packet.
+
+**Known to be fitter now.** Checks take seconds, so each gateway notices a common trouble at another time, and a healthy
+report may be older than the trouble. Therefore the report of a trouble is also a question. Each gateway that takes
+itself for fitter runs all its checks anew, and says in its own report which question it has answered. One whose data
+path hangs never answers.
+"""
 
 from __future__ import annotations
 
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
+from functools import partial
+from typing import NamedTuple
 
 from raftstore.gateway.deadline import GateDeadline
-from raftstore.gateway.installed import DataPath, InstalledClient
+from raftstore.gateway.installed import DataPath, Doubt, InstalledClient, InstalledClients
 from raftstore.gateway.lifecycle import Lifecycle
-from raftstore.gateway.loops import Loops
+from raftstore.gateway.loops import COMPARE_S, Loops, Work
 from raftstore.gateway.modes.mode import Mode
-from raftstore.store.gateway_api import GatewayApi
+from raftstore.routing import Placement
+from raftstore.store.gateway_api import Fitness, GatewayApi
 from raftstore.system.clock import SystemClock
 
 SILENT_CLIENTS = 10  # So many clients that do not answer mean that the gateway is cut off from them ...
 SILENT_NS = 5 * 10**9  # ... after this time.
 UNREACHABLE_HOLD_NS = 600 * 10**9  # for how long it takes itself for cut off then, unless a client answers
-# A data path that is silent for so many checks, or 10 s, is given up if another one is healthy.
+# A data path that fails or is silent for so many checks, or 10 s, is given up if another gateway is fitter.
 STALLED_POLLS_MAX = 100
+FAILED_POLLS = 2  # So many failures in a row are a trouble. One alone may come from a change by another program.
 NEVER_NS = 1 << 63
-DATA_PATH = "the data path"  # what the reconciling of all clients is called in the log
+NOBODY = Placement({})
+
+# What the loops are called in the log
+DATA_PATH = "the data path"
+REPORT = "its report"
+EXAMINATION = "its examination"
 
 log = logging.getLogger("raftstore.gateway")
+
+
+class Trouble(NamedTuple):
+    """Why a gateway is not healthy."""
+
+    why: str
+    serves: Fitness  # how good a place it is for the clients that it has
+    can_change: bool = True  # whether it can install and release clients
+
+    @classmethod
+    def of(cls, problem: str) -> Trouble:
+        """Return the trouble for what `problem` has said."""
+        return cls(problem, Fitness.DOUBTFUL if isinstance(problem, Doubt) else Fitness.UNABLE)
+
+    @property
+    def fitness(self) -> Fitness:
+        """How good a place it is for further clients."""
+        return self.serves if self.can_change else Fitness.UNABLE
 
 
 class GatewayHealth(ABC):
@@ -30,38 +67,114 @@ class GatewayHealth(ABC):
 
     def __init__(self, store: GatewayApi, loops: Loops, deadline: GateDeadline, lifecycle: Lifecycle) -> None:
         self._store = store
+        self._node_id = store.node.node_id
         self._loops = loops
         self._deadline = deadline
         self._lifecycle = lifecycle
+        self.trouble: Trouble | None = None  # what the last check has found
+        self.fitter = NOBODY  # the gateways that should get the clients of this one because of that
+        self._answered_ms = 0  # the last question of another gateway after which all checks have run
+        self._table_version = -1
 
     @abstractmethod
-    def why_data_path_fails(self) -> str | None:
-        """Return why the data path cannot be set up or asked, or None."""
+    def find_trouble(self) -> Trouble | None:
+        """Return the worst that is wrong now, or None. This does not wait."""
 
     @abstractmethod
-    def why_unhealthy(self) -> str | None:
-        """Return why the other gateways should give this one no clients, or None."""
+    async def examine(self) -> bool:
+        """Run all checks anew that take time. Returns False if one has given no clear answer."""
+
+    def why_waiting(self) -> str | None:
+        """Return why this gateway cannot serve every client yet, although nothing is wrong."""
+        return None
+
+    @abstractmethod
+    def why_refusing(self) -> str | None:
+        """Return why no client is served here, whether or not another gateway is fitter."""
+
+    def start(self) -> None:
+        """Begin to report, and to answer the questions of others."""
+        self._loops.repeat(REPORT, self._publish_report, COMPARE_S)
+        self._loops.repeat(EXAMINATION, self._answer_question, COMPARE_S)
+
+    # --- this gateway and the others ----------------------------------------------------------------------------------
+    def check(self) -> bool:
+        """Look for a trouble, and for fitter gateways. Returns whether either has changed."""
+        former, former_fitter = self.trouble, self.fitter
+        self.trouble = trouble = self.find_trouble()
+        if trouble is None:
+            self.fitter = NOBODY
+        else:
+            self.fitter = self._store.fitter_others(trouble.serves, own=self.fitness())
+        if trouble is None and former is not None:
+            log.info("%s is healthy again", self._node_id)
+        elif trouble is not None and (former is None or former.why != trouble.why):
+            log.warning("%s is unhealthy: %s", self._node_id, trouble.why)
+        if not self._is_report_right():
+            self._loops.hurry(REPORT)
+        if self._store.node.table().version != self._table_version:
+            self._table_version = self._store.node.table().version
+            self._loops.hurry(EXAMINATION)
+        return trouble != former or self.fitter.weights != former_fitter.weights
+
+    def fitness(self) -> Fitness:
+        """Return how good a place for further clients this gateway is."""
+        if self.why_waiting() is not None or self._lifecycle.resignation is not None:
+            return Fitness.UNABLE
+        return Fitness.HEALTHY if self.trouble is None else self.trouble.fitness
+
+    def takes_clients(self) -> bool:
+        """Return whether this gateway is healthy, or none is known to be fitter."""
+        return self.why_waiting() is None and not self.fitter.weights
 
     def is_reported(self) -> bool:
         """Return whether the others know if this gateway has a gate. They must before a client passes without one."""
         return self._store.report.is_known(has_gate=self._deadline.has_gate)
 
-    async def publish_report(self) -> None:
-        """Tell the other nodes whether this gateway has a gate, and whether it is healthy, unless they know."""
-        await self._store.report.publish(has_gate=self._deadline.has_gate, is_healthy=self.why_unhealthy() is None)
+    def _is_report_right(self) -> bool:
+        return self._store.report.is_known(has_gate=self._deadline.has_gate, fitness=self.fitness())
 
+    async def _publish_report(self) -> None:
+        """Tell the other nodes how this gateway is. Nothing here waits for the data path."""
+        if self._store.node.lease_until_ns:
+            await self._store.report.publish(
+                has_gate=self._deadline.has_gate,
+                fitness=self.fitness(),
+                is_ill=self.trouble is not None,
+                checked_ms=self._answered_ms,
+            )
+
+    async def _answer_question(self) -> None:
+        asked_ms = self._store.newest_question(self.fitness())
+        if asked_ms <= self._answered_ms or not await self.examine():
+            return
+        if self.find_trouble() == self.trouble:  # Otherwise the answer would leave with an older fitness.
+            self._answered_ms = asked_ms
+            self._loops.hurry(REPORT)
+
+    # --- what operators and balancers are told ------------------------------------------------------------------------
     def why_not_serving(self) -> str | None:
         """Return why clients cannot be served here now, or None. Raises Unavailable if the node does not run."""
-        report = self._store.report
-        is_known_as_healthy = report.is_known(has_gate=self._deadline.has_gate, is_healthy=True)
+        is_report_right = self._is_report_right()
+        trouble = self.trouble
         if self._lifecycle.failure:
             return f"the gateway has given up: {self._lifecycle.failure}"
-        for check in (self.why_data_path_fails, self._store.why_drained, self.why_unhealthy, self._deadline.why_shut):
-            if why := check():
-                return why
-        if not is_known_as_healthy:
-            return f"the others do not know yet that it is healthy{report.why_unpublished}"
+        if why := self._lifecycle.why_resigned() or self.why_refusing() or self._store.why_drained():
+            return why
+        if trouble is not None and not self.takes_clients():
+            return trouble.why
+        if why := self.why_waiting() or self._deadline.why_shut():
+            return why
+        if trouble is None and not is_report_right:
+            return f"the others do not know yet that it is healthy{self._store.report.why_unpublished}"
         return None
+
+    def own_warnings(self) -> list[str]:
+        """Tell of a trouble in spite of which this gateway goes on. Any thread may ask."""
+        trouble = self.trouble
+        if trouble is None or self.fitter.weights or self._lifecycle.resignation is not None:
+            return []
+        return [f"it goes on, because no other gateway is known to be fitter, although {trouble.why}"]
 
 
 class DataPathHealth(GatewayHealth):
@@ -75,44 +188,97 @@ class DataPathHealth(GatewayHealth):
         loops: Loops,
         deadline: GateDeadline,
         lifecycle: Lifecycle,
+        installed: InstalledClients,
     ) -> None:
         super().__init__(store, loops, deadline, lifecycle)
-        self._node_id = store.node.node_id
         self._data_path = data_path
         self._mode = mode
-        self.problem: str | None = None  # what the last check has found
+        self._installed = installed
         self.warnings: list[str] = []
+        self.run_checks: Work = partial(loops.once_more, DATA_PATH)  # A data path with slow checks replaces this.
         self._ready_ns = NEVER_NS  # from when on this gateway could serve every client. Before, it waits for a lease.
         self._stalled_polls = 0  # how many checks have passed since the data path last answered
+        self._failed_polls = 0  # in a row
+        self._changes = 0  # how many the data path had finished at the last check
         self._answer_ns = 0  # when a client last answered a handshake initiation
         self._unreachable_until_ns = 0
 
-    def why_unhealthy(self) -> str | None:
-        """Return why the other gateways should give this one no clients, or None."""
-        if SystemClock.now_ns() < self._ready_ns:
+    def why_waiting(self) -> str | None:
+        """Tell of a gateway that has just started."""
+        if SystemClock.now_ns() < self._ready_ns or not self._installed.is_known:
             return "the gateway has just started, and waits for the lease of whoever served its clients before"
-        return self.problem
+        return None
 
-    def why_data_path_fails(self) -> str | None:
-        """Return why the data path cannot be set up or asked, or None."""
-        if error := self._loops.last_errors.get(DATA_PATH):
-            return f"its data path fails: {error}"
-        if self._stalled_polls > STALLED_POLLS_MAX:
-            return "its data path does not answer"
+    def why_refusing(self) -> str | None:
+        """Ask the mode."""
         return self._mode.why_not_serving()
 
+    def fitness(self) -> Fitness:
+        """Let no client come to a gateway whose mode is forbidden."""
+        return Fitness.UNABLE if self._mode.why_forbidden() else super().fitness()
+
+    async def examine(self) -> bool:
+        """Ask the data path anew."""
+        await self.run_checks()
+        return not self._failed_polls
+
+    def find_trouble(self) -> Trouble | None:
+        """Look at all that is known. The clients in a data path that cannot be changed most likely still pass."""
+        problems = (self._data_path.problem(), self._mode.problem(), self._why_cut_off())
+        found = [Trouble.of(why) for why in problems if why]
+        if disk := self._store.disk_problem():
+            found.append(Trouble(disk, Fitness.STRAINED))
+        if failure := self._why_unchangeable():
+            found.insert(0, Trouble(failure, Fitness.DOUBTFUL if self._installed.clients else Fitness.UNABLE))
+        worst = min(found, key=lambda trouble: trouble.serves, default=None)
+        return None if worst is None else worst._replace(can_change=failure is None)
+
+    def _why_cut_off(self) -> Doubt | None:
+        return Doubt("no client answers") if SystemClock.now_ns() < self._unreachable_until_ns else None
+
+    def _why_unchangeable(self) -> str | None:
+        error = self._loops.last_errors.get(DATA_PATH)
+        if error is not None and self._failed_polls >= FAILED_POLLS:
+            return f"its data path fails: {error}"
+        return "its data path does not answer" if self._stalled_polls > STALLED_POLLS_MAX else None
+
+    def check(self) -> bool:
+        """Look for a trouble, and give up if the clients would have to leave a data path that cannot release them."""
+        self._stalled_polls += 1  # This counts checks and not time, because the whole process may have been stopped.
+        if self._changes != self._installed.changes:
+            self._changes = self._installed.changes
+            self.note_progress()
+        has_changed = super().check()
+        if (why := self.why_give_up()) is not None:
+            self._lifecycle.give_up(why)
+        return has_changed
+
+    def why_give_up(self) -> str | None:
+        """Return why only the end of this node's lease can bring its clients to a fitter gateway, or None."""
+        if self._stalled_polls <= STALLED_POLLS_MAX or not self.fitter.weights:
+            return None
+        if self._lifecycle.may_resign and not self._store.would_be_taken_over():
+            return None  # Nobody would be served better.
+        return "the data path does not answer, and other gateways are well"
+
+    # --- what the gateway has seen of its data path -------------------------------------------------------------------
     def ready_by(self, ready_ns: int) -> None:
         """Take note that all leases from before this gateway's start have ended by this time."""
         self._ready_ns = min(self._ready_ns, ready_ns)
 
-    def excuse_stall(self) -> None:
-        """Take note that the data path owes no answer now."""
-        self._stalled_polls = 0
+    def note_progress(self) -> None:
+        """Take note that the data path has finished some work, or owes no answer. One that is busy does not hang."""
+        if not self._failed_polls:
+            self._stalled_polls = 0
+
+    def note_failed_poll(self) -> None:
+        """Take note that the data path could not be prepared or asked."""
+        self._failed_polls += 1
 
     def note_poll(self, clients: Iterable[InstalledClient]) -> None:
         """Take note that the data path has answered, and see whether the clients answer their handshake initiations."""
         now_ns = SystemClock.now_ns()
-        self.excuse_stall()
+        self._failed_polls = self._stalled_polls = 0
         awaited = [client for client in clients if client.handshake_started_ns]
         for client in awaited:
             if client.remote is not None:
@@ -123,23 +289,6 @@ class DataPathHealth(GatewayHealth):
         silent = [client for client in awaited if self._answer_ns < client.handshake_started_ns <= now_ns - SILENT_NS]
         if len(silent) >= SILENT_CLIENTS and self._mode.reaches_all:
             self._unreachable_until_ns = now_ns + UNREACHABLE_HOLD_NS
-
-    def check(self) -> bool:
-        """Look for a problem, and return whether `problem` has changed. Give up if the data path hangs."""
-        self._stalled_polls += 1  # This counts checks and not time, because the whole process may have been stopped.
-        if self._stalled_polls > STALLED_POLLS_MAX and self._store.healthy_others().weights:
-            self._lifecycle.give_up("the data path does not answer, and other gateways are well")
-        problem = self._data_path.problem() or self._mode.problem() or self._store.disk_problem()
-        if problem is None and SystemClock.now_ns() < self._unreachable_until_ns:
-            problem = "no client answers"
-        if problem == self.problem:
-            return False
-        if problem is None:
-            log.info("%s is healthy again", self._node_id)
-        else:
-            log.warning("%s is unhealthy: %s", self._node_id, problem)
-        self.problem = problem
-        return True
 
     async def note_warnings(self) -> None:
         """Ask the data path for its warnings, and log those that have come or gone."""

@@ -40,13 +40,13 @@ from typing import Any, NamedTuple
 from raftstore.errors import RaftstoreError
 from raftstore.gate import Gate
 from raftstore.gateway.deadline import GateDeadline, Look
-from raftstore.gateway.health import GatewayHealth
+from raftstore.gateway.health import GatewayHealth, Trouble
 from raftstore.gateway.hook_program import HookError, HookProgram
 from raftstore.gateway.lifecycle import Lifecycle
 from raftstore.gateway.loops import COMPARE_S, GUARD_S, Loops
 from raftstore.gateway.sessions import GatewaySessions
 from raftstore.status import GatewayStatus
-from raftstore.store.gateway_api import LEASE_LAPSED, GatewayApi, Node, take_up
+from raftstore.store.gateway_api import LEASE_LAPSED, Fitness, GatewayApi, Node, take_up
 from raftstore.types import Session, SessionState
 
 PROGRAMS_AT_ONCE = 32  # of `acquire`, and as many of `release`. The other calls wait for their turn.
@@ -72,14 +72,19 @@ class GatedPlace(NamedTuple):
 class HookHealth(GatewayHealth):
     """The health of a hook. It cannot ask its VPN, so it judges by its devices and its disk."""
 
-    def why_data_path_fails(self) -> str | None:
+    def why_refusing(self) -> str | None:
         """Return why the gate cannot be attached, or None."""
         error = self._loops.last_errors.get(DEVICES)
         return error and f"its devices cannot be gated: {error}"
 
-    def why_unhealthy(self) -> str | None:
-        """Return why the other gateways should give this one no clients, or None."""
-        return self._store.disk_problem()
+    def find_trouble(self) -> Trouble | None:
+        """Look at the disk."""
+        problem = self._store.disk_problem()
+        return None if problem is None else Trouble(problem, Fitness.STRAINED)
+
+    async def examine(self) -> bool:
+        """There is no check that takes time."""
+        return True
 
 
 class Hook:
@@ -142,7 +147,11 @@ class Hook:
         return self._health.why_not_serving()
 
     def _status(self) -> GatewayStatus:
-        return {"clients": {session_id: {"problem": why} for session_id, why in self._refused.copy().items()}}
+        refused = self._refused.copy()
+        status = GatewayStatus(clients={session_id: {"problem": why} for session_id, why in refused.items()})
+        if warnings := self._health.own_warnings():
+            status["warnings"] = warnings
+        return status
 
     async def start(self) -> None:
         """Remove the clients of an earlier process, and begin. The node must run."""
@@ -157,7 +166,9 @@ class Hook:
         loops.repeat(DEVICES, self._care, COMPARE_S)
         loops.repeat("renewals", self._renew, GUARD_S)
         loops.repeat("bindings after an outage", self._bind_kept, GUARD_S)
+        loops.repeat("its health", self._follow_health, GUARD_S)
         loops.repeat("moves to other gateways", self._evacuate, COMPARE_S)
+        self._health.start()
 
     async def stop(self, *, drain: bool = False) -> None:
         """Stop the hook and its node. With `drain` the clients move to other gateways first."""
@@ -353,7 +364,7 @@ class Hook:
 
     # --- what else is done again and again ----------------------------------------------------------------------------
     async def _care(self) -> None:
-        """Gate devices that were made anew, and tell the other nodes whether there is a gate."""
+        """Forget the refusals that are over, and gate devices that were made anew."""
         for session_id in list(self._refused):
             session = await self._sessions.get(session_id)
             if session is None or (session.owner, session.reason) != (self.node.node_id, NOT_ACQUIRED):
@@ -361,7 +372,9 @@ class Hook:
         self._unacquired = {s for s in self._unacquired if await self._attached_here(s)}
         if self.gate is not None and not await asyncio.to_thread(self.gate.is_attached):
             await asyncio.to_thread(self._attach_gate, self.gate)
-        await self._health.publish_report()
+
+    async def _follow_health(self) -> None:
+        self._health.check()
 
     async def _bind_kept(self) -> None:
         """Act again for the sessions that are still this node's after an outage. Their clients notice nothing."""
@@ -390,14 +403,14 @@ class Hook:
             await self._store.upkeep.renew(session_id, expected_version=session.state_version)
 
     async def _evacuate(self) -> None:
-        """Move the clients to gateways that are healthy, while this one is not."""
-        if self._health.why_unhealthy() is not None and self._store.healthy_others().weights:
+        """Move the clients to other gateways, while there are fitter ones."""
+        if self._health.fitter.weights:
             await _for_all(self._store.held(), self._move_away, PROGRAMS_AT_ONCE)
 
     async def _move_away(self, session_id: str) -> None:
         session = await self._attached_here(session_id)
-        refuge = self._store.healthy_others().preferred_node(session_id)
-        if session is not None and refuge is not None and self._health.why_unhealthy() is not None:
+        refuge = self._health.fitter.preferred_node(session_id)
+        if session is not None and refuge is not None:
             await self._store.upkeep.migrate(session_id, expected_version=session.state_version, to=refuge)
 
 

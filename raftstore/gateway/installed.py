@@ -52,6 +52,12 @@ class DialledEndpoint(str):
     __slots__ = ()
 
 
+class Doubt(str):
+    """A problem that `problem` reports although packets may pass, such as a host that answers no ping."""
+
+    __slots__ = ()
+
+
 @dataclass(slots=True)
 class InstalledClient:
     """A client that may be in the data path."""
@@ -61,6 +67,7 @@ class InstalledClient:
     handshake_started_ns: int = 0  # since when a handshake initiation has had no answer, or 0
     remote: str | None = None  # from where it has sent last
     epoch: int = 0  # under which this process has installed it, or 0
+    is_half_done: bool = False  # Its `carry` has failed, so it must leave before the next attempt.
     notes: ClientStatus = field(default_factory=ClientStatus)  # what `status()` tells of it
 
     def binding(self) -> Binding | None:
@@ -90,6 +97,7 @@ class InstalledClients:
         self._of_mode = frozenset(mode.own_entries)  # fixed, so that no mode can take a release from the data path
         self.clients: dict[str, InstalledClient] = {}  # what `endpoints` has found, and all that has changed since
         self.revision = 0  # It grows whenever a client comes, or its entry stops counting.
+        self.changes = 0  # how many calls of `carry` and `release` have succeeded
         self._was_polled = asyncio.Event()
         self._touched: set[str] = set()  # clients that were changed since the last poll began
         self._silent_ns: dict[str, int] = {}  # since when clients of lost gateways are silent that are not here yet
@@ -139,7 +147,7 @@ class InstalledClients:
                 async with asyncio.timeout(CARRY_MAX_S):
                     await self._carry(session, entry)
             except Exception:
-                self._void(client)  # It may be there half way, and must leave before the next attempt.
+                client.is_half_done = True  # It is still ours, so it does not hold the gate back if it has to stay.
                 await self._take_out(session_id)
                 raise
             finally:
@@ -154,6 +162,7 @@ class InstalledClients:
             return
         binding = self._mode.install_with(session.session_id)
         await self.data_path.carry(session if binding is None else session._replace(binding=binding), entry)
+        self.changes += 1
 
     async def release(self, session_id: str) -> None:
         """Return when the client is not in the data path."""
@@ -168,6 +177,7 @@ class InstalledClients:
                 self._mode.release_own(session_id)
             else:
                 await self.data_path.release(session_id)
+                self.changes += 1
         finally:
             self._touched.add(session_id)
         client = self.clients.pop(session_id)

@@ -23,6 +23,7 @@ class Loops:
         self._node_id = node_id
         self._tasks: list[asyncio.Task[None]] = []
         self._hurried: dict[str, asyncio.Event] = {}
+        self._waiting: dict[str, list[asyncio.Event]] = {}  # callers of `once_more`
         self.last_errors: dict[str, str] = {}  # by name, for the work whose last attempt has failed
 
     def repeat(self, name: str, work: Work, pause_s: float) -> None:
@@ -32,7 +33,11 @@ class Loops:
         async def loop() -> None:
             while True:
                 hurried.clear()
-                if await self.attempt(name, work):
+                waiting = self._waiting.pop(name, [])
+                has_succeeded = await self.attempt(name, work)
+                for done in waiting:
+                    done.set()
+                if has_succeeded:
                     timer = asyncio.get_running_loop().call_later(pause_s, hurried.set)
                     await hurried.wait()
                     timer.cancel()
@@ -40,6 +45,24 @@ class Loops:
                     await asyncio.sleep(min(pause_s, COMPARE_S))
 
         self._tasks.append(asyncio.get_running_loop().create_task(loop()))
+
+    def insist(self, name: str, work: Work) -> None:
+        """Try this work again and again, until it succeeds or the gateway stops."""
+
+        async def loop() -> None:
+            while True:
+                await asyncio.sleep(COMPARE_S)
+                if await self.attempt(name, work):
+                    return
+
+        self._tasks.append(asyncio.get_running_loop().create_task(loop()))
+
+    async def once_more(self, name: str) -> None:
+        """Return when an attempt of this repeated work has ended that began after this call."""
+        done = asyncio.Event()
+        self._waiting.setdefault(name, []).append(done)
+        self.hurry(name)
+        await done.wait()
 
     def hurry(self, name: str) -> None:
         """Let this work begin again without its pause, unless it has just failed."""

@@ -47,6 +47,7 @@ from raftstore.system.clock import SystemClock
 from raftstore.types import Binding, Session, SessionState, Table
 
 FETCHES_AT_ONCE = HAND_OVERS_MAX // 2  # The owner has room for those of another gateway, too.
+CLIENTS = "its clients"  # what the rounds are called in the log
 TURN_CLIENTS = 100  # how many clients are compared before others get their turn on the event loop
 SWEEP_CLIENTS_MIN = 500  # A round sweeps at least so many clients. So with fewer, it looks at all.
 SWEEP_ROUNDS_MAX = 20  # A sweep takes so many rounds at most.
@@ -87,12 +88,12 @@ class Reconciler:
         self.repairs = Repairs(self._attempt_repair)
         self._fetch_turns = asyncio.Semaphore(FETCHES_AT_ONCE)
         self._given_up: dict[str, int] = {}  # the version at which the node began to give a session up
+        self._was_reported = False
         self._loss_ns = 0  # when the last lost gateway has given its last sign of life
         # What the node has said about its cluster. It is asked once in a round, and not once for each client.
         self.lease_ns = 0  # how long the longest lease lasts, as far as `refresh_lease` has seen
         self._cluster_time_ms = 0
         self._creators = Placement({})  # the gateways that create the sessions of new clients
-        self._refuges = Placement({})  # the gateways that get the clients of this one while it is unhealthy
 
     # --- what the node reports ----------------------------------------------------------------------------------------
     def subscribe(self) -> None:
@@ -151,18 +152,32 @@ class Reconciler:
         self.enqueue(session_id)
 
     # --- all clients --------------------------------------------------------------------------------------------------
-    async def reconcile_all(self) -> None:
-        """Compare what the cluster, the table and the data path say, and repair the differences."""
-        if not self._installed.is_known and not self._node.lease_until_ns:
-            self._health.excuse_stall()
+    async def compare_data_path(self) -> None:
+        """Ask the data path whom it carries, and begin a round. Prepare it anew if it has failed, or lost its gate."""
+        if not self._installed.is_known and not self._node.lease_until_ns and self._lifecycle.resignation is None:
+            self._health.note_progress()
             return  # The node has not caught up since its start, so it may not know the clients yet.
         self.read_table(self._node.table())
         gate = self._deadline.gate
-        is_gated = gate is None or await asyncio.to_thread(gate.is_attached)
-        if not is_gated or DATA_PATH in self._loops.last_errors:  # The last round has failed.
-            await self._data_path.prepare()
-        await self._poll()
-        await self._health.publish_report()  # before any client is served, because there may be no gate
+        try:
+            is_gated = gate is None or await asyncio.to_thread(gate.is_attached)
+            if not is_gated or DATA_PATH in self._loops.last_errors:
+                await self._data_path.prepare()
+            await self._poll()
+        except Exception:
+            self._health.note_failed_poll()
+            raise
+        finally:
+            self._loops.hurry(CLIENTS)
+
+    async def reconcile_all(self) -> None:
+        """Compare what the cluster, the table and the data path say, and repair the differences.
+
+        This does not wait for the data path. So the sessions of the clients in it go on while it fails or hangs.
+        """
+        if not self._installed.is_known:
+            return
+        self.read_table(self._node.table())
         self.refresh_cluster()
         self._table.review_changes()
         for i, session_id in enumerate(self._agenda.next_round(self._table.entries, self._sweep_rounds())):
@@ -181,7 +196,6 @@ class Reconciler:
         self._cluster_time_ms = self._store.leases().cluster_time_ms
         self.refresh_lease()
         self._creators = self._node.successors()
-        self._refuges = self._store.healthy_others()
 
     def refresh_lease(self) -> None:
         """Ask only how long a lease lasts. It never gets shorter here, because others may still hold a longer one."""
@@ -201,8 +215,10 @@ class Reconciler:
     async def follow_health(self) -> None:
         """Check the gateway's health. If that has changed, look at the clients at once, because they may move."""
         if self._health.check():
-            self._refuges = self._store.healthy_others()
             self.enqueue_all()
+        if self._was_reported != self._health.is_reported():  # No client is installed before that.
+            self._was_reported = not self._was_reported
+            self._loops.hurry(CLIENTS)
 
     def enqueue_all(self) -> None:
         """Repair what is wrong with any client now, and not in the next round."""
@@ -244,7 +260,7 @@ class Reconciler:
         is_wanted = entry is not None and not must_leave
         needs_session = is_wanted and (session is None or session.state is SessionState.TERMINATED)
         needs_install = is_wanted and is_owned and installed is None
-        needs_refuge = is_owned and self._health.problem is not None
+        has_fitter = bool(self._health.fitter.weights)
         return Facts(
             node_id=self._node.node_id,
             session=session,
@@ -254,14 +270,24 @@ class Reconciler:
             is_owned=is_owned,
             is_being_given_up=session is not None and self._is_being_given_up(session),
             may_install=needs_install and self._may_install(session_id),
-            awaits_turn=entry is not None and not (self._health.problem is None and self._table.is_settled(session_id)),
+            awaits_turn=entry is not None and (has_fitter or not self._table.is_settled(session_id)),
             creator=self._creator(session_id, session) if needs_session else None,
             left_at=self._installed.left_at(session_id),
             fetch_with=self._fetch_with(session) if session is not None and is_wanted and not is_owned else None,
-            refuge=self._mode.refuge(self._refuges, session_id) if needs_refuge else None,
+            refuge=self._refuge(session_id) if is_owned and has_fitter else None,
             renew_before_ms=self._cluster_time_ms + self._sessions.renew_margin_ms,
             now_ns=SystemClock.now_ns(),
         )
+
+    def _refuge(self, session_id: str) -> str | None:
+        """Return the fitter gateway that gets a client. If the data path cannot release it, it stays and is served.
+
+        The mode's own sessions stay too then, because the clients could not follow them.
+        """
+        trouble = self._health.trouble
+        if trouble is not None and not trouble.can_change and session_id in self._installed.clients:
+            return None
+        return self._mode.refuge(self._health.fitter, session_id)
 
     def _may_install(self, session_id: str) -> bool:
         return self._table.is_settled(session_id) and self._health.is_reported() and self._mode.may_install(session_id)

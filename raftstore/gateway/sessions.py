@@ -8,7 +8,6 @@ from weakref import WeakValueDictionary
 from raftstore.errors import Rejected
 from raftstore.gateway_names import NOWHERE
 from raftstore.ops import BINDING_TEXT_CHARS_MAX, is_id
-from raftstore.routing import Placement
 from raftstore.store.gateway_api import GatewayApi
 from raftstore.types import Session
 
@@ -61,8 +60,7 @@ class GatewaySessions:
         binding = session.binding or NOWHERE
         first, *tried = binding.transport_id.split(" ")
         tried = sorted({*tried, node.node_id}) if first == REFUSED_BY else [node.node_id]
-        left = {n: weight for n, weight in self._store.healthy_others().weights.items() if n not in tried}
-        to = Placement(left).preferred_node(session_id)
+        to = self._store.equal_others(without=tried).preferred_node(session_id)
         names = " ".join((REFUSED_BY, *tried))
         if to is None or len(names) > BINDING_TEXT_CHARS_MAX:
             return False

@@ -1,7 +1,9 @@
 """How `raftstore run` waits for what is not ready yet at boot: the clock, and the network devices of a gateway.
 
 The node does not run meanwhile. It would hold a lease for clients that it cannot serve, so no other gateway could take
-them. Its own address and the name server are no matter for this module, because the node can work without them while
+them. A gateway that may resign waits without a lease instead, and its node votes (`raftstore/gateway/lifecycle.py`).
+
+The node's own address and the name server are no matter for this module, because the node can work without them while
 its listener waits (`raftstore/store/transport/listener.py`).
 """
 

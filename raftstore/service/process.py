@@ -15,6 +15,7 @@ from raftstore.config import ClusterConfig
 from raftstore.errors import RaftstoreError
 from raftstore.gate import Gate
 from raftstore.gateway import Gateway
+from raftstore.gateway.api import engine_of
 from raftstore.hook import Hook, HookError, HookMissingError
 from raftstore.service.boot import Boot
 from raftstore.service.resumer import Resumer
@@ -50,6 +51,7 @@ async def serve(
 
     Returns None after a signal, and otherwise the reason of the failure. If the node cannot start, its error is raised.
     What is only not ready yet is waited for. If a gateway stops although its node is sound, GaveUpError is raised.
+    A gateway behind the kernel's gate does not stop while its node belongs to a cluster, because the vote is needed.
 
     It takes over the process: it handles SIGTERM and SIGINT, raises the limit of file descriptors, and tunes the
     garbage collector. So call it once, in the main thread. With `drain` the sessions move away before the node stops.
@@ -92,6 +94,8 @@ async def _start(node: Node, gateway: Callable[[Node], Gateway | Hook] | None) -
         await node.start(wait_ms=None)  # do not wait, so that the API can tell operators that the node is catching up
         return node
     serving = gateway(node)
+    if isinstance(serving, Gateway):
+        engine_of(serving).lifecycle.keeps_vote = True
     await node.start(wait_ms=None)
     try:
         serving.old_gate = Gate.left_behind(node.node_id)
@@ -173,8 +177,11 @@ async def _notify_when_ready(node: Node) -> None:
         polls += 1
         if polls == LATE_POLLS:
             log.info("%s is not ready yet: %s", node.node_id, status["not_ready"])
+            _notify(f"STATUS=Waiting: {status['not_ready']}")
         await asyncio.sleep(READY_POLL_S)
     log.info("%s is ready", node.node_id)
+    if polls >= LATE_POLLS:
+        _notify("STATUS=")
     _notify("READY=1")
 
 

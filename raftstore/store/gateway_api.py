@@ -5,8 +5,9 @@ may call the public methods of `Node`. All else that they ask a node or tell it 
 
 | a gateway | with |
 |---|---|
-| attaches itself, and tells what the node must heed | `attach`, `steer`, `declare_no_gate`, `allow_goodbye` |
+| attaches itself, and tells what the node must heed | `attach`, `steer`, `withhold_lease` and their kin |
 | reads leases, owners and the node's condition | `leases`, `not_held`, `owner_of`, `why_drained` and their kin |
+| compares itself with other gateways | `fitter_others`, `equal_others`, `newest_question` |
 | changes sessions | `upkeep`, `fetch`, `drain_before_stop`, and the function `take_up` |
 | tells the other nodes about itself | `report` |
 
@@ -18,7 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, KeysView
+from collections.abc import Callable, Collection, KeysView
 from functools import partial
 from typing import NamedTuple
 
@@ -34,8 +35,14 @@ from raftstore.store.node.attached_gateway import Steering
 from raftstore.store.node.dispatch import RELEASE_MAX_S
 from raftstore.store.node.node import Node
 from raftstore.store.node.runtime import Runtime
-from raftstore.store.node.successors import owner_of
-from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport, entries_without_gate
+from raftstore.store.node.successors import fittest, owner_of
+from raftstore.store.ownership.gateway_reports import (
+    FITNESS_LEVEL,
+    GATEWAYS,
+    Fitness,
+    GatewayReport,
+    entries_without_gate,
+)
 from raftstore.store.ownership.records import may_act_ms
 from raftstore.store.ownership.ungated import UNGATED_LEVEL
 from raftstore.types import Binding, Session
@@ -45,6 +52,7 @@ __all__ = [
     "HAND_OVERS_MAX",
     "LEASE_LAPSED",
     "RELEASE_MAX_S",
+    "Fitness",
     "GatewayApi",
     "GatewayReport",
     "Lease",
@@ -57,7 +65,7 @@ __all__ = [
     "with_changes",
 ]
 
-WELL_FOR_MS = 10_000  # A gateway gets the clients of another one only after it has been healthy for so long.
+WELL_FOR_MS = 10_000  # A gateway gets the clients of another one only after it has kept its fitness for so long.
 REPORT_TRIES = 5  # how often a gateway tries to report about itself before it does something else
 RESUME_PAUSES_S = (0.01, 0.01, 0.02, 0.04, 0.08, 0.16, 0.32, 0.64)  # Together they outlast an election.
 
@@ -103,6 +111,10 @@ class GatewayApi:
     def allow_goodbye(self) -> None:
         """Tell that no packet passes here any more, and never will. Others take over as soon as the node stops."""
         self._runtime.gateway.may_say_goodbye = True
+
+    def withhold_lease(self, why: str | None) -> None:
+        """Let the node ask for no lease, and tell callers why. It goes on voting. None takes that back."""
+        self.node._call(lambda runtime: runtime.core.lease.withhold(why))
 
     def declare_no_gate(self) -> None:
         """Tell that the gateway has no gate. From now on `Node.attach` lets clients in only while the others know."""
@@ -166,9 +178,14 @@ class GatewayApi:
         """Return the names in which two versions of the shared table may differ, or None if nobody knows that."""
         return self.node._call(lambda runtime: runtime.machine.table_journal.between(former, later))
 
-    def healthy_others(self) -> Placement:
-        """Return the gateways that may get clients of this one."""
-        return self.node.successors(well_for_ms=WELL_FOR_MS)
+    def is_member(self) -> bool:
+        """Return whether the node belongs to a cluster. It knows that before it has caught up."""
+        return self._runtime.core.raft.cluster_id != ""
+
+    def would_be_taken_over(self) -> bool:
+        """Return whether this node has sessions, which others would take by themselves at the end of its lease."""
+        owned = self._runtime.machine.tally.owned.get(self.node.node_id, 0)
+        return owned > 0 and self._runtime.core.config.takeover == "auto"
 
     def disk_problem(self) -> str | None:
         """Return a problem while the node refuses new sessions because of its disk. It stops if that gets worse."""
@@ -179,6 +196,36 @@ class GatewayApi:
         record = self._runtime.machine.nodes.get(self.node.node_id)
         is_drained = record is not None and record.draining
         return "it is drained, and takes no clients until `raftstore undrain` or a restart" if is_drained else None
+
+    # --- the other gateways -------------------------------------------------------------------------------------------
+    def fitter_others(self, than: Fitness, *, own: Fitness) -> Placement:
+        """Return the fittest gateways above a rank that have checked themselves since this one has reported `own`.
+
+        Before `FITNESS_LEVEL` nobody can say when it has checked itself, so each healthy report counts.
+        """
+        if not self.report.tells(own):
+            return Placement({})
+        asked_ms = self.report.published().ill_since_ms
+        return self._others((), lambda report: report.fitness > than and report.checked_ms >= asked_ms)
+
+    def equal_others(self, *, without: Collection[str]) -> Placement:
+        """Return the fittest gateways that are as fit as this one. A less fit one would hand a client straight back."""
+        least = max(self.report.published().fitness, Fitness.DOUBTFUL)
+        return self._others(without, lambda report: report.fitness >= least)
+
+    def _others(self, without: Collection[str], counts: Callable[[GatewayReport], bool]) -> Placement:
+        def find(runtime: Runtime) -> Placement:
+            steady_ms = runtime.machine.clock_ms - WELL_FOR_MS
+            return fittest(runtime, (runtime.node_id, *without), lambda r: r.since_ms <= steady_ms and counts(r))
+
+        return self.node._call(find)
+
+    def newest_question(self, below: Fitness) -> int:
+        """Return when another gateway has last begun to report a trouble that ranks below this, or 0."""
+        cluster_map = self.node.cluster_map()
+        others = () if cluster_map is None else (n for n in cluster_map.node_ids if n != self.node.node_id)
+        reports = (GatewayReport.read(self.node.table(), node_id) for node_id in others)
+        return max((report.ill_since_ms for report in reports if report.fitness < below), default=0)
 
     # --- changing sessions --------------------------------------------------------------------------------------------
     @property
@@ -241,7 +288,7 @@ class _Mark(NamedTuple):
 
 
 class Reporter:
-    """Tells the other nodes whether this gateway is healthy, and whether it has a gate. Only its event loop uses this.
+    """Tells the other nodes how fit this gateway is, and whether it has a gate. Only its event loop uses this.
 
     The report is an entry of the shared table that nobody else may write. `ownership/gateway_reports.py` has its
     fields, and `ownership/ungated.py` what the cluster concludes from it.
@@ -268,24 +315,48 @@ class Reporter:
                 self._mark = mark
         self._clients_sum = clients_sum
 
-    def is_known(self, *, has_gate: bool, is_healthy: bool | None = None) -> bool:
-        """Return whether the others know if this gateway has a gate, and with `is_healthy` also that.
+    def published(self) -> GatewayReport:
+        """Return what the others know of this process, or an empty report."""
+        report = GatewayReport.read(self._node.table(), self._node.node_id)
+        return report if report.run == self._run else GatewayReport()
+
+    def is_known(self, *, has_gate: bool, fitness: Fitness | None = None) -> bool:
+        """Return whether the others know if this gateway has a gate, and with `fitness` also that.
 
         They forget it when an operator orders a failover.
         """
-        report = GatewayReport.read(self._node.table(), self._node.node_id)
-        if report.run != self._run or report.has_gate != has_gate:
+        report = self.published()
+        if not report.run or report.has_gate != has_gate:
             return False
-        return is_healthy is None or is_healthy == (report.well_since_ms > 0)
+        return fitness is None or report.fitness == self._as_told(fitness)
 
-    async def publish(self, *, has_gate: bool, is_healthy: bool) -> None:
-        """Write the report, unless the others know it."""
-        now_ms = self._node._call(_read_leases).cluster_time_ms
+    def tells(self, fitness: Fitness) -> bool:
+        """Return whether the report tells of a trouble with this rank, and so asks the others how they are."""
+        report = self.published()
+        return report.fitness == self._as_told(fitness) and (report.ill_since_ms > 0 or not self._has_ranks())
+
+    def _has_ranks(self) -> bool:
+        return self._node._runtime.machine.level >= FITNESS_LEVEL
+
+    def _as_told(self, fitness: Fitness) -> Fitness:
+        return fitness if fitness is Fitness.HEALTHY or self._has_ranks() else Fitness.UNABLE
+
+    def _report(self, fitness: Fitness, *, has_gate: bool, is_ill: bool, checked_ms: int) -> GatewayReport:
+        since_ms = self.published().since_ms if self.is_known(has_gate=has_gate, fitness=fitness) else 0
+        since_ms = since_ms or self._node._call(_read_leases).cluster_time_ms
+        report = GatewayReport(self._run, since_ms if fitness is Fitness.HEALTHY else 0, has_gate)
+        if not self._has_ranks():
+            return report
+        if is_ill:
+            report = report._replace(rank=int(fitness), ill_since_ms=since_ms)
+        return report._replace(checked_ms=checked_ms)
+
+    async def publish(self, *, has_gate: bool, fitness: Fitness, is_ill: bool = False, checked_ms: int = 0) -> None:
+        """Write the report, unless the others know it. A gateway that has just started is unable, but not ill."""
         self._run = GatewayReport.run_of(self._node._runtime.incarnation)
         for _ in range(REPORT_TRIES):
             former = GatewayReport.read(self._node.table(), self._node.node_id)
-            since_ms = former.well_since_ms if self.is_known(has_gate=has_gate, is_healthy=True) else now_ms
-            report = GatewayReport(self._run, since_ms if is_healthy else 0, has_gate)
+            report = self._report(fitness, has_gate=has_gate, is_ill=is_ill, checked_ms=checked_ms)
             if not has_gate:
                 report = report._replace(clients=self._clients_sum, released_ms=self._released_ms(former))
             if report == former:

@@ -24,6 +24,7 @@ from raftstore.gate import Gate
 from raftstore.gateway import NOWHERE, Gateway
 from raftstore.gateway.api import engine_of
 from raftstore.gateway.health import DATA_PATH
+from raftstore.gateway.installed import Doubt
 from raftstore.gateway.loops import COMPARE_S
 from raftstore.store.gateway_api import Node
 from raftstore.system.programs import CommandError, run
@@ -47,6 +48,7 @@ NOTE_CLIENTS_PER_S = 1_000  # With more clients, their times and bytes in the st
 PING_EVERY_S = 1.0
 PINGS_LOST = 3  # So many lost pings in a row, one a second, mean that the inner network cannot be reached.
 PINGS = "pings"  # what they are called in the log
+INSPECTION = "the inspection of its machine"
 CLIENT_STATES = ("connected", "idle", "never_seen", "refused", "disabled")
 
 log = logging.getLogger("raftstore.gateway")
@@ -95,14 +97,22 @@ class WireguardGateway(Gateway):
         self._checking = Batches(self._check_networks)
         self._adding = Batches(self._add_peers)
         self._removing = Batches(self._remove_peers)
+        self._engine.health.run_checks = self._run_checks
 
     def _do(self, function: Callable[..., T], *arguments: Any) -> asyncio.Future[T]:
-        return asyncio.get_running_loop().run_in_executor(self._thread, function, *arguments)
+        call = asyncio.get_running_loop().run_in_executor(self._thread, function, *arguments)
+        call.add_done_callback(self._note_done)
+        return call
+
+    def _note_done(self, call: asyncio.Future[Any]) -> None:
+        """A comparison consists of many calls, and each may wait behind a batch of clients. That is no hang."""
+        if not call.cancelled() and call.exception() is None:
+            self._engine.health.note_progress()
 
     async def start(self) -> None:
         """Begin to serve clients, and to look whether the inner network can be reached."""
         await super().start()
-        self._loops.repeat("the inspection of its machine", self._inspect, INSPECT_EVERY_S)
+        self._loops.repeat(INSPECTION, self._inspect, INSPECT_EVERY_S)
         self._loops.repeat("the endpoints of its clients", self._watch_endpoints, WATCH_EVERY_S)
         if self._settings.health_address:
             self._loops.repeat(PINGS, self._ping, PING_EVERY_S)
@@ -111,15 +121,21 @@ class WireguardGateway(Gateway):
         """Make the device, gate it, and remove what an earlier process has left half done.
 
         Raises NotReadyYet for what may pass by itself, and another CommandError for what needs an operator. What the
-        inspection finds is raised before anything has been changed.
+        inspection finds is raised before anything has been changed or closed, so the clients that are here stay served.
         """
-        await self.close()
+        self._path.is_lenient = self._engine.lifecycle.may_resign
+        if await self._do(self._path.is_intact, self.gate):
+            return  # Only a program has failed. Each comparison restores all that lies within the devices.
         try:
+            if self._path.sockets:
+                await self._do(self._path.check, self.gate)
+            await self.close()
             await self._do(self._path.open, self.gate)
         except CommandError as problem:
             self._broken = str(problem)
             raise
         self._broken = self._restore_error = None
+        self._restore_at_s = 0.0
         for made, read in self._path.virtual_ip.readers.items():
             asyncio.get_running_loop().add_reader(made, read)
         await self._inspect()
@@ -261,6 +277,7 @@ class WireguardGateway(Gateway):
         A step may fail because another program changes the same thing just then. So only the second failure in a row,
         a second later, makes the gateway unhealthy.
         """
+        self._restore_at_s = time.monotonic() + RESTORE_EVERY_S  # Whoever wants an earlier one meanwhile gets it.
         changed: list[str] = []
         errors: list[str] = []
         steps: list[Callable[[], Awaitable[list[str]]]] = [partial(self._do, s) for s in self._path.machine_steps()]
@@ -274,7 +291,10 @@ class WireguardGateway(Gateway):
         error = f"its set-up in the kernel cannot be restored: {errors[0]}" if errors else None
         self._broken = error if self._restore_error else None
         self._restore_error = error
-        self._restore_at_s = 0.0 if errors else time.monotonic() + RESTORE_EVERY_S
+        if errors:
+            self._restore_at_s = 0.0
+        elif self._restore_at_s:
+            self._restore_at_s = time.monotonic() + RESTORE_EVERY_S
 
     async def _restore_clients(self) -> list[str]:
         changed, keys = await self._do(self._path.restore_clients, self._served())
@@ -303,13 +323,28 @@ class WireguardGateway(Gateway):
         for device in (self._settings.outer, self._settings.inner):
             if not has_link(device):
                 return f"{device} has no link"
-        if self._broken is not None:
+        if self._broken is not None and not has_link(self._settings.device):
             return self._broken
         if unhealthy := [finding for finding in self._findings if finding.severity is Severity.UNHEALTHY]:
             return str(unhealthy[0])
+        if self._broken is not None:
+            return Doubt(self._broken)
         if PINGS in self._loops.last_errors:
-            return f"{self._settings.health_address} does not answer"
+            return Doubt(f"{self._settings.health_address} does not answer")
         return None
+
+    async def _run_checks(self) -> None:
+        """Return when `problem` tells of all that was wrong when this was called."""
+        checks = [self._loops.once_more(INSPECTION), self._compare_twice_if_unsure()]
+        if self._settings.health_address and PINGS not in self._loops.last_errors:
+            checks.append(self._loops.once_more(PINGS))
+        await asyncio.gather(*checks)
+
+    async def _compare_twice_if_unsure(self) -> None:
+        self._restore_at_s = 0.0
+        await self._loops.once_more(DATA_PATH)
+        if self._restore_error is not None and self._broken is None:
+            await self._loops.once_more(DATA_PATH)
 
     def warnings(self) -> Sequence[str]:
         """Tell of rules and routes that are missing for some of the clients' packets, and of unknown names."""

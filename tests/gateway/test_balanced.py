@@ -100,7 +100,7 @@ def test_an_unhealthy_gateway_neither_calls_nor_fetches_and_forgets_the_proof(mo
     async def main():
         async with site() as (first, second, third):
             second.trouble = "inner has no link"
-            await until(lambda: second.engine.health.problem)
+            await until(lambda: second.engine.health.fitter.weights)
             second.listener.senders = {HOME}
             await second.listener.has_looked()
             second.listener.senders = set()

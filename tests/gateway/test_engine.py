@@ -33,6 +33,13 @@ async def restarted(size=1, *, has_gate=True):
             await path.stop()
 
 
+async def run_round(path):
+    """Do once what the gateway's loops do, except for the look."""
+    await path.engine.reconciler.compare_data_path()
+    await path.engine.health._publish_report()
+    await path.engine.reconciler.reconcile_all()
+
+
 async def follows_a_renewal(path, lease):
     """Renew the lease, let the gateway look, and return whether its gate is open until the new end."""
     lease.renew()
@@ -44,7 +51,7 @@ async def follows_a_renewal(path, lease):
 async def serving_alice(size=1):
     """Yield what `restarted` does, when the gate is open and a look has found nothing wrong. All releases hang."""
     async with restarted(size) as (path, lease, other):
-        await path.engine.reconciler.reconcile_all()
+        await run_round(path)
         for _ in range(2):  # The first look after a start takes no shortcut.
             assert await follows_a_renewal(path, lease)
         path.may_release.clear()
@@ -70,7 +77,7 @@ def test_the_gate_stays_shut_until_the_data_path_has_been_asked():
         async with restarted() as (path, lease, _):
             await path.engine.look()
             assert path.wall.deadline_ns == 0
-            await path.engine.reconciler.reconcile_all()
+            await run_round(path)
             assert await follows_a_renewal(path, lease)
 
     asyncio.run(main())
@@ -139,7 +146,7 @@ def test_an_old_gate_stays_shut_while_the_node_has_no_lease():
     async def main():
         async with restarted(has_gate=False) as (path, lease, _):
             old = path.old_gate = FakeGate()
-            await path.engine.reconciler.reconcile_all()
+            await run_round(path)
             await until(lambda: not path.kernel and path.engine.health.is_reported())
             lease.lease_until_ns = 0
             await path.engine.look()

@@ -431,7 +431,5 @@ def test_a_gateway_is_ready_when_it_could_serve_every_client() -> None:
             )
             path.engine.health._ready_ns = now()
             await until(lambda: path.node.status()["ready"] and all(ok for _, ok, _ in path.node.ready()))
-            path.trouble = "the cable is cut"
-            await until(lambda: path.node.status()["not_ready"] == path.trouble)
 
     asyncio.run(main())

@@ -60,16 +60,21 @@ def test_a_gateway_whose_gate_is_shut_is_not_ready(monkeypatch: pytest.MonkeyPat
     asyncio.run(main())
 
 
+def warns_of(path: DataPath, words: str) -> bool:
+    status = path.node.status()
+    return status["ready"] and any(words in warning for warning in status["warnings"])
+
+
 def test_a_gateway_whose_data_path_keeps_failing_says_why() -> None:
     async def main() -> None:
         async with gateways(1) as (path,):
             path.works, path.preparations_that_fail = False, 1_000_000
-            await until(lambda: "the device is busy" in why_not_ready(path))
+            await until(lambda: warns_of(path, "the device is busy"))
             path.preparations_that_fail = 0
-            await until(lambda: path.node.status()["ready"])
+            await until(lambda: not path.node.status()["warnings"])
             path.may_look.clear()
             path.engine.health._stalled_polls = health.STALLED_POLLS_MAX
-            await until(lambda: "does not answer" in why_not_ready(path))
+            await until(lambda: warns_of(path, "does not answer"))
 
     asyncio.run(main())
 

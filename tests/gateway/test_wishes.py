@@ -14,7 +14,8 @@ ALICE = SimpleNamespace(session_id="alice", last_binding=AWAY)
 
 
 def context_of_healthy_gateway(**more):
-    return SimpleNamespace(node_id="vpn-1", is_healthy=lambda: True, is_leaving=lambda: False, **more)
+    usual = {"takes_clients": lambda: True, "is_leaving": lambda: False, "cluster_map": lambda: None}
+    return SimpleNamespace(node_id="vpn-1", **usual | more)
 
 
 async def balanced_with_proof():

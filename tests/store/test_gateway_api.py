@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from raftstore import Binding, local_cluster
-from raftstore.store.gateway_api import GatewayApi, GatewayReport
+from raftstore.store.gateway_api import Fitness, GatewayApi, GatewayReport
 from raftstore.testing.waiting import until
 from tests.support.data_path import TIMING, end, write_reserved
 
@@ -41,7 +41,7 @@ def test_the_report_of_a_former_process_does_not_count():
             await write_reserved(node, "vpn-1", former.encode())
             report = GatewayApi(node).report
             assert not report.is_known(has_gate=False)
-            await report.publish(has_gate=False, is_healthy=True)
+            await report.publish(has_gate=False, fitness=Fitness.HEALTHY)
             assert report.is_known(has_gate=False)
             assert GatewayReport.read(node.table(), "vpn-1").well_since_ms > former.well_since_ms
 
@@ -58,7 +58,7 @@ def test_a_gateway_reports_a_release_only_after_a_look_under_a_later_lease():
 
             async def released_ms(until_ns):
                 report.note_clean(until_ns, "")
-                await report.publish(has_gate=False, is_healthy=True)
+                await report.publish(has_gate=False, fitness=Fitness.HEALTHY)
                 return GatewayReport.read(node.table(), "vpn-1").released_ms
 
             await node.create("alice", binding=HERE)

@@ -7,7 +7,7 @@
 3. **A hint only calls.** A hint is a packet from the client's last endpoint, which anybody can forge. It starts one
    round of handshake initiations, and the client's answer is the proof. There is one round for each client and epoch in
    `CALL_PAUSE_NS`.
-4. **Only a gateway that is healthy and not drained** calls or fetches.
+4. **A gateway neither calls nor fetches** while it is drained, or is unhealthy and knows of a fitter one.
 5. **The automatic takeover stays.** It may choose a gateway that hears nothing of the client. But its handshake
    initiation makes a silent client answer, and that answer is a hint for the right one.
 
@@ -23,6 +23,7 @@ from itertools import starmap
 from typing import NamedTuple, Protocol
 
 from raftstore.config.tables import BALANCED
+from raftstore.gateway.installed import Doubt
 from raftstore.gateway.modes.mode import NETWORK_LEAVES_S, FetchingMode, ModeContext
 from raftstore.gateway_names import NOWHERE
 from raftstore.store.gateway_api import Steering
@@ -94,7 +95,7 @@ class Balanced(FetchingMode):
         self._context.repeat(LISTENING, self._listen, LISTEN_S)
 
     def _takes_clients(self) -> bool:
-        return self._context.is_healthy() and not self._context.is_leaving()
+        return self._context.takes_clients() and not self._context.is_leaving() and self.why_forbidden() is None
 
     async def _listen(self) -> None:
         heard = await self._listener.listen()
@@ -171,9 +172,9 @@ class Balanced(FetchingMode):
 
     # --- what operators are told --------------------------------------------------------------------------------------
     def problem(self) -> str | None:
-        """A gateway that cannot listen would fetch nobody, so the balancer must not choose it."""
+        """A gateway that cannot listen would fetch nobody, so the balancer had better choose another one."""
         error = self._context.last_error(LISTENING)
-        return super().problem() or (error and f"it cannot listen for clients: {error}")
+        return error and Doubt(f"it cannot listen for clients: {error}")
 
 
 def _is_awake(session: Session) -> bool:

@@ -8,8 +8,9 @@
 4. **The holder says it again.** The gate stops packets, but no request that is on its way to a cloud. So the request of
    a former holder may take effect after that of the present one. Only saying it again can mend that. It is done soon at
    first, when that is most likely.
-5. **A holder that cannot announce the address passes it on,** to each healthy gateway once. If none is left, it goes on
-   trying, and begins a new round after a while. A repetition that fails moves nothing, because packets still arrive.
+5. **A holder that cannot announce the address passes it on,** once to each gateway that is as fit. If none is left, it
+   goes on trying, and begins a new round after a while. A repetition that fails moves nothing, because packets still
+   arrive. After an outage in which the address has kept its epoch, the next announcement counts as a repetition.
 
 **Why no two gateways announce the address.** It is announced only while `owns(ADDRESS)` is true, and the node stops
 that before another one can get the session. What was sent before may arrive late, as may the request of a program whose
@@ -59,6 +60,7 @@ class Floating(FetchingMode):
         self._announce = announce
         self._is_carried = False  # from `carry_own` until `release_own`
         self._announcement: Announcement | None = None
+        self._last_announcement: Announcement | None = None  # also after it was cancelled
 
     def steering(self) -> Steering:
         """Let all sessions follow the address."""
@@ -113,6 +115,10 @@ class Floating(FetchingMode):
                 is_held=lambda: self.held_epoch() == epoch,
                 on_success=self._context.look_at_all,
             )
+            last, self._last_announcement = self._last_announcement, self._announcement
+            if last is not None and last.epoch == epoch and last.has_succeeded:
+                self._announcement.announced_at = last.announced_at  # Nobody else has held the address since.
+                self._context.look_at_all()
 
     async def _look_after_address(self) -> None:
         """Pass the address on if it cannot be announced here, and forget who has refused it when that is over."""
@@ -131,16 +137,16 @@ class Floating(FetchingMode):
     # --- the clients --------------------------------------------------------------------------------------------------
     def may_install(self, session_id: str) -> bool:
         """Let only the holder begin to serve clients."""
-        return self.problem() is None if session_id == ADDRESS else self._is_announced()
+        return self.why_forbidden() is None if session_id == ADDRESS else self._is_announced()
 
     def creator(self, able: Placement, session_id: str) -> str | None:
         """Let new clients begin where the address is, or will be."""
         holder = self._context.owner_of(ADDRESS)
         return holder if holder in able.weights else able.preferred_node(ADDRESS)
 
-    def refuge(self, healthy: Placement, session_id: str) -> str | None:
+    def refuge(self, fitter: Placement, session_id: str) -> str | None:
         """Give only the address away. Its next holder fetches the clients."""
-        return healthy.preferred_node(ADDRESS) if session_id == ADDRESS else None
+        return fitter.preferred_node(ADDRESS) if session_id == ADDRESS else None
 
     def fetch_with(self, session: Session) -> Binding | None:
         """Fetch every client while the address is here, even if this gateway is unhealthy. No other one hears it."""
@@ -153,7 +159,7 @@ class Floating(FetchingMode):
         """Tell of an address that is this gateway's, and does not lead here."""
         announcement = self._present_announcement()
         if announcement is None or announcement.has_succeeded or announcement.problem is None:
-            return None
+            return super().why_not_serving()
         return f"it holds the virtual IP, and cannot announce it: {announcement.problem}"
 
     def warnings(self) -> Sequence[str]:

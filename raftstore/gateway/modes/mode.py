@@ -54,7 +54,7 @@ class ModeContext:
     knows_data_path: Callable[[], bool]  # whether it has seen what an earlier process has left, and read its clients
     is_installed: Callable[[str], bool]
     is_heard: Callable[[str], bool]  # whether the client is installed, and has sent something here
-    is_healthy: Callable[[], bool]
+    takes_clients: Callable[[], bool]  # whether it is healthy, or none is known to be fitter
     is_leaving: Callable[[], bool]  # whether it is drained or stops, so that the network is about to leave it
 
     # Wishes. The last two are ordinary operations, as in `GatewaySessions`.
@@ -125,9 +125,9 @@ class Mode:
         """Return which of these gateways should create the session of a new client."""
         return able.preferred_node(session_id)
 
-    def refuge(self, healthy: Placement, session_id: str) -> str | None:
+    def refuge(self, fitter: Placement, session_id: str) -> str | None:
         """Return which of these gateways gets the client because this one is unhealthy, or None if it stays."""
-        return healthy.preferred_node(session_id)
+        return fitter.preferred_node(session_id)
 
     def fetch_with(self, session: Session) -> Binding | None:
         """Return the binding with which to fetch a session that another node owns, or None to leave it there."""
@@ -138,9 +138,13 @@ class Mode:
         """Return why this gateway is unhealthy in this mode, or None."""
         return None
 
+    def why_forbidden(self) -> str | None:
+        """Return why no gateway of this cluster may use the mode, or None."""
+        return None
+
     def why_not_serving(self) -> str | None:
         """Return why clients do not reach this gateway although they should, or None. It moves no client."""
-        return None
+        return self.why_forbidden()
 
     def warnings(self) -> Sequence[str]:
         """Return sentences about what an operator should mend."""
@@ -166,7 +170,7 @@ class FetchingMode(Mode):
 
     reaches_all = False
 
-    def problem(self) -> str | None:
+    def why_forbidden(self) -> str | None:
         """Refuse a cluster in which a gateway of an earlier release may still run."""
         cluster_map = self._context.cluster_map()
         if cluster_map is None:

@@ -338,6 +338,7 @@ class LeaseKeeper:
         self._may_ask = False  # whether the last tick has found a quorum
         self.is_frequent = False  # whether renewals leave on time, and do not wait for a tick
         self._granted_until_ns = 0  # the end of a lease that was granted and does not count yet
+        self.why_withheld: str | None = None  # why this node asks for no lease
 
     @property
     def is_held(self) -> bool:
@@ -367,8 +368,12 @@ class LeaseKeeper:
         """Return when to call `renew_if_due`, or None if the next tick is soon enough."""
         return self._renew_due_ns if self.is_frequent and self._is_ready_to_ask() else None
 
+    def withhold(self, why: str | None) -> None:
+        """Let the lease run out, and ask for none, until this is called with None. That only takes rights away."""
+        self.why_withheld = why
+
     def _is_ready_to_ask(self) -> bool:
-        return self._may_ask and not self._busy and not self._owned.has_given_up_all
+        return self._may_ask and not self._busy and not self._owned.has_given_up_all and self.why_withheld is None
 
     def renew_if_due(self, now: int) -> None:
         """Send a renewal if it is time. `now` must not be later than the present, because the lease counts from it."""

@@ -510,6 +510,8 @@ def why_refused(core: Core) -> Unavailable | None:
     if core.is_witness:
         detail = f"{node_id} is a witness, which votes and owns no sessions, so ask another node"
         return Unavailable(Reason.LEASE_LOST, detail)
+    if not core.lease.is_held and core.lease.why_withheld is not None:
+        return Unavailable(Reason.LEASE_LOST, f"{node_id}: {core.lease.why_withheld}")
     if not core.lease.is_held:
         return _disagreement(core) or Unavailable(
             Reason.LEASE_LOST, f"{node_id} holds no lease at the moment and has asked for one"

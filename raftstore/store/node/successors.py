@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
@@ -22,11 +22,11 @@ def successors(node: Runtime, without: str = "", well_for_ms: int | None = None)
     healthy for so long, or nobody is returned.
     """
     if well_for_ms is not None:
-        return fittest(node, without, lambda report: 0 < report.well_since_ms <= node.machine.clock_ms - well_for_ms)
-    return fittest(node, without, lambda report: True)
+        return fittest(node, (without,), lambda report: 0 < report.well_since_ms <= node.machine.clock_ms - well_for_ms)
+    return fittest(node, (without,), lambda report: True)
 
 
-def fittest(node: Runtime, without: str, counts: Callable[[GatewayReport], bool]) -> Placement:
+def fittest(node: Runtime, without: Container[str], counts: Callable[[GatewayReport], bool]) -> Placement:
     """Return the fittest of the nodes that can be given sessions now, and whose reports count.
 
     Only the report of a node's present process tells something. A node without one ranks last.
@@ -35,7 +35,7 @@ def fittest(node: Runtime, without: str, counts: Callable[[GatewayReport], bool]
     members = () if machine.cluster_map is None else machine.cluster_map.members
     by_fitness: dict[Fitness, dict[str, int]] = {}
     for member in members:
-        if member.node_id != without and node.is_node_live(member.node_id):
+        if member.node_id not in without and node.is_node_live(member.node_id):
             report = GatewayReport.read(machine.table, member.node_id)
             if not report.is_from(machine.nodes[member.node_id].incarnation):
                 report = GatewayReport()

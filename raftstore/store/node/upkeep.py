@@ -7,7 +7,7 @@ there although healthy nodes are ready. So an overloaded node makes two exceptio
   need little space, and the node stores the entries of all other nodes anyway. It takes no new sessions from callers.
 - **Callers have filled its queue.** What a gateway, a drain or a takeover asks for (`Request.is_upkeep`) has a reserve
   beyond `limits.pending_ops_max`, which callers cannot use. Such requests pass a short disk too. A gateway with a
-  short disk reports that it is unhealthy, so it is given clients only if no other gateway is healthy.
+  short disk reports that it is unhealthy, so it is given clients only if no other gateway is fitter.
 
 A node without a majority or without a lease makes no exception. The machine judges these operations like all others.
 """

@@ -51,6 +51,7 @@ class KernelPath:
         self._settings = settings
         self._make_virtual_ip = make_virtual_ip
         self._node_id = node_id
+        self.is_lenient = False  # whether `open` goes on without what may be there already, or needed by few packets
         self.device: Device
         self.entries: EntryReader
         self.addresses: ClientAddresses
@@ -67,16 +68,27 @@ class KernelPath:
         self._miscalled: set[str] = set()  # those whose call may have had a wrong source
 
     # --- life ---------------------------------------------------------------------------------------------------------
-    def open(self, gate: Gate | None) -> None:
-        """Refuse a machine on which the gateway would do harm or cannot work. Otherwise set everything up."""
+    def check(self, gate: Gate | None) -> str:
+        """Refuse a machine on which the gateway would do harm or cannot work. Returns the key, and changes nothing."""
         settings = self._settings
-        if settings.health_address:
+        if settings.health_address and not self.is_lenient:
             run("ping", "-V")  # If the command is missing, say so before anybody is served.
         key = read_key(settings.key)
         findings = inspection.check_device(settings, self._node_id) + inspection.check_links(settings)
         findings += inspection.check_port(settings) + (inspection.check_filters(settings) if gate else [])
         inspection.raise_if_unable(findings + check_masquerade(settings))
+        return key
 
+    def is_intact(self, gate: Gate | None) -> bool:
+        """Return whether the devices and the gate are as `open` has left them. Otherwise let nobody in any more."""
+        if self._numbers != _device_numbers(self._settings) or (gate is not None and not gate.is_attached()):
+            self._numbers = {}
+        return bool(self._numbers)
+
+    def open(self, gate: Gate | None) -> None:
+        """Set everything up, unless `check` refuses the machine."""
+        settings = self._settings
+        key = self.check(gate)
         self.device = self._make_device(key)
         self.entries = EntryReader(settings, key)
         if gate is not None:  # before the device gets its first peer
@@ -89,7 +101,11 @@ class KernelPath:
         self.sockets += self.virtual_ip.readers
         numbers = _device_numbers(settings)
         for step in self._steps():
-            step()
+            try:
+                step()
+            except CommandError:  # The next comparison tries again, and tells what is wrong.
+                if not self.is_lenient or step == self._restore_device:
+                    raise
         self._have_sessions_ended &= has_peers
         self._answers = AnswerWatch(settings)
         self._numbers = numbers
