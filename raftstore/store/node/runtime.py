@@ -234,6 +234,7 @@ class Runtime(Admission):
         core = self.core
         if self._first_start is not None:
             self._first_start.cancel()
+        self.drain.note_stop()
         if isinstance(self.drain, StickyDrain):
             self.drain.cancel()
         if core.stopped is None:
@@ -287,7 +288,6 @@ class Runtime(Admission):
         return True
 
     async def _drain_before_stop(self) -> None:
-        self.drain.note_stop()
         try:
             progress = await self.drain.run(self.requests, None)
         except RaftstoreError as problem:
