@@ -36,7 +36,7 @@ import struct
 import weakref
 import zlib
 from collections.abc import Iterable
-from ipaddress import ip_address, ip_network
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 
 from raftstore.errors import InvalidArgument
 from raftstore.system import bpf
@@ -57,6 +57,7 @@ __all__ = [
 ]
 
 OPEN_MAX_NS = 600 * 10**9  # No lease is longer. A later deadline is a mistake, such as the time of another clock.
+HOSTS_MAX = 65_536  # how many addresses of each IP version `attach_hosts` takes
 
 FOR_GOOD = (1 << 64) - 1  # the deadline of a gate on which nobody counts any more, because its node runs without one
 
@@ -74,6 +75,16 @@ _NEIGHBOUR_ADVERTISEMENT = """
         jne r0 58 pass              # ICMPv6
         ldb {ip}+40
         jne r0 136 pass
+"""
+_CLAIMS = {4: (_ARP, 14), 6: (_NEIGHBOUR_ADVERTISEMENT, 48)}  # with the place of the claimed address
+# The key is on the stack. It has eight bytes for each four of the address, because some kernels refuse narrow stores.
+_IS_AMONG_HOSTS = """
+        address r1 r1 {hosts}       # The second r1 is no register. It says that this is the map itself.
+        address2
+        movx r2 r10
+        add r2 -32
+        call 1                      # Look the key up.
+        jeq r0 0 pass
 """
 _CHECK = """
         address r1 r2 {deadline}    # Here r2 is no register. It says that the address is in a map.
@@ -109,6 +120,8 @@ class Gate:
         self._version = ctypes.c_uint64.from_buffer(page, 8)
         self._filters: set[tuple[str, str, str]] = set()  # device, direction, handle
         self._tunnels: set[str] = set()
+        self._host_maps: dict[int, int] = {}  # the descriptor of the set of `attach_hosts`, by IP version
+        self._hosts: set[IPv4Address | IPv6Address] = set()
 
     @classmethod
     def open(cls, name: str, *, bpffs: str = "/sys/fs/bpf", watch: bool = False) -> Gate:
@@ -159,16 +172,48 @@ class Gate:
             network = ip_network(clients)
         except ValueError as problem:
             raise InvalidArgument("clients", str(problem)) from None
-        # A shut gate would hide this machine from the others. So it would get no lease, and the gate would never open.
-        entries = [entry for entry in json.loads(run("ip", "-json", "address")) if entry["ifname"] not in self._tunnels]
-        for own in (ip_address(info["local"]) for entry in entries for info in entry["addr_info"]):
+        for own in self._own_addresses():
             if own in network:
                 raise InvalidArgument("clients", f"{network} contains {own}, which is an address of this machine")
-        program, at = (_ARP, 14) if network.version == 4 else (_NEIGHBOUR_ADVERTISEMENT, 48)
+        program, at = _CLAIMS[network.version]
         for i in range(0, network.max_prefixlen // 8, 4):  # Compare the claimed address, four bytes at a time.
             wanted, mask = (struct.unpack_from("!I", a.packed, i)[0] for a in (network[0], network.netmask))
             program += f"ldw {{ip}}+{at + i}\n and r0 {mask}\n jne32 r0 {wanted} pass\n"
-        self._attach(device, re.sub(r"\W", "_", str(network)), {"egress": program})
+        self._attach(device, use_of_range(network), {"egress": program})
+
+    def attach_hosts(self, device: str, addresses: Iterable[str]) -> None:
+        """Do what `attach_addresses` does for single addresses, with one filter for any number of them.
+
+        Each call adds to the addresses of this object, on all its devices. The first one for a device replaces those of
+        an earlier process, so name all that this machine still claims. The machine's own addresses are left out.
+        """
+        try:
+            hosts = set(map(ip_address, addresses)) - self._own_addresses()
+        except ValueError as problem:
+            raise InvalidArgument("addresses", str(problem)) from None
+        for version in {host.version for host in hosts}:
+            words = 1 if version == 4 else 4
+            self._add_hosts(version, words, {host for host in hosts if host.version == version})
+            program, at = _CLAIMS[version]
+            program += "".join(f"ldw {{ip}}+{at + 4 * i}\n write8x r10 r0 +{8 * i - 32}\n" for i in range(words))
+            programs = {"egress": program + _IS_AMONG_HOSTS}
+            self._attach(device, use_of_hosts(version), programs, hosts=self._host_maps[version])
+
+    def _add_hosts(self, version: int, words: int, hosts: set[IPv4Address | IPv6Address]) -> None:
+        if sum(host.version == version for host in self._hosts | hosts) > HOSTS_MAX:
+            raise GateError(f"the gate takes at most {HOSTS_MAX} single IPv{version} addresses; gate their range")
+        if version not in self._host_maps:
+            self._host_maps[version] = bpf.create_set(8 * words, HOSTS_MAX)
+            weakref.finalize(self, os.close, self._host_maps[version])
+        for host in hosts - self._hosts:
+            key = struct.pack(f"={words}Q", *struct.unpack(f"!{words}I", host.packed))
+            bpf.add_to_set(self._host_maps[version], key)
+            self._hosts.add(host)
+
+    def _own_addresses(self) -> set[IPv4Address | IPv6Address]:
+        """A shut gate must not hide this machine from the others. It would get no lease, and the gate never open."""
+        entries = [entry for entry in json.loads(run("ip", "-json", "address")) if entry["ifname"] not in self._tunnels]
+        return {ip_address(info["local"]) for entry in entries for info in entry["addr_info"]}
 
     def _attach(self, device: str, use: str, programs: dict[str, str], **values: int) -> None:
         link_type = _link_type(device)
@@ -186,7 +231,8 @@ class Gate:
             raise GateError(f"{device} needs a qdisc `clsact`: {problem}") from None
         for direction, program in programs.items():
             shown = run("tc", "filter", "show", "dev", device, direction)
-            for other in set(re.findall(rf" raftstore-([\w-]+)-{use}:", shown)) - {self._name}:
+            rivals = [] if "hosts" in values else re.findall(rf" raftstore-([\w-]+)-{use}:", shown)  # Hosts differ.
+            for other in set(rivals) - {self._name}:
                 found = f"{device} has the gate of {other}, which drops everything when {other} has no lease"
                 raise GateError(f"{found}; if {other} is gone for good, run `tc qdisc del dev {device} clsact`")
             values["side"] = 2 if direction == "ingress" else 0  # Our port is the destination of what comes in.
@@ -219,6 +265,10 @@ class Gate:
             return False
         return all(f" handle {handle} " in answer for (_, _, handle), answer in zip(filters, answers, strict=True))
 
+    def forget(self, device: str, handle: str | None = None) -> None:
+        """Let `is_attached` ask no more for the filters of this device, or for those with this handle. They stay."""
+        self._filters = {each for each in self._filters if each[0] != device or handle not in (None, each[2])}
+
     @property
     def deadline_ns(self) -> int:
         """Until when packets pass, on CLOCK_BOOTTIME. 0 means that the gate was shut or never opened."""
@@ -239,6 +289,16 @@ class Gate:
     def shut(self) -> None:
         """Let nothing pass from now on."""
         self.open_until(0)
+
+
+def use_of_range(clients: IPv4Network | IPv6Network) -> str:
+    """Return how the name of the filter ends that `attach_addresses` makes."""
+    return re.sub(r"\W", "_", str(clients))
+
+
+def use_of_hosts(version: int) -> str:
+    """Return how the name of the filter ends that `attach_hosts` makes for this IP version."""
+    return f"hosts_{version}"
 
 
 def find_obstacle(device: str, directions: Iterable[str]) -> tuple[str, str] | None:

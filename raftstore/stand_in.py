@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from ipaddress import ip_address, ip_network
 from pathlib import Path
@@ -73,6 +73,10 @@ class StandInGate(Gate):
         except ValueError as problem:
             raise InvalidArgument("clients", str(problem)) from None
         self._attach(device, "addresses", {})
+
+    def attach_hosts(self, device: str, addresses: Iterable[str]) -> None:
+        """Count as attached."""
+        self._attach(device, "hosts", {})
 
     def _attach(self, device: str, use: str, programs: dict[str, str], **values: int) -> None:
         self._is_attached = True

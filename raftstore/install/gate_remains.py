@@ -14,28 +14,14 @@ from __future__ import annotations
 
 import os
 import re
-import socket
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
 
 from raftstore.gate import FOR_GOOD, Gate
 from raftstore.install.machine import locked
-from raftstore.system import error_texts
-from raftstore.system.programs import run, which
 from raftstore.system.steps import PlannedStep
-from raftstore.wireguard.kernel import state as kernel
-from raftstore.wireguard.kernel.inspection import is_port_in_use
-
-_TUNNEL = "tunnel"
-_USES = rf"{_TUNNEL}|(?:udp|tcp)-\d+|[0-9a-f_]+_\d+"  # as `Gate` names its programs
-
-
-class _Filter(NamedTuple):
-    direction: str
-    handle: str
-    use: str
+from raftstore.wireguard.kernel.gate_filters import USES, gated_devices
 
 
 class GateRemains:
@@ -60,45 +46,19 @@ class GateRemains:
         """Return what could pass packets without the gate, or None."""
         if self._is_open_for_good:
             return None
-        for device in _devices():
-            for use in dict.fromkeys(found.use for found in self._filters(device)[0]):
-                protocol, _, port = use.partition("-")
-                if use == _TUNNEL and (kernel.has_link(device) or kernel.links()[device].kind != "tun"):
-                    return f"the device {device} may still have clients"
-                if port and is_port_in_use("udp" if protocol == "udp" else "tcp", int(port)):
-                    return f"a program still listens at {protocol.upper()} port {port}"
-        return None
+        reasons = (filters.why_needed(each.use) for filters in gated_devices(self._node_id) for each in filters.ours)
+        return next(filter(None, reasons), None)
 
     def steps(self) -> Iterator[PlannedStep]:
         """Yield the steps that remove the gate. Take them only if `why_needed` has found nothing."""
-        for device in _devices():
-            ours, count = self._filters(device)
-            if ours:
-                places = (f"dev {device} {each.direction} prio 1 handle {each.handle} protocol all" for each in ours)
-                lines = [f"filter del {place} bpf" for place in places]
-                if len(ours) == count:  # Nobody else has a use for the qdisc, which takes its filters along.
-                    lines = [f"qdisc del dev {device} clsact"]
-                yield PlannedStep(
-                    f"remove the gate from {device}", partial(run, "tc", "-batch", "-", text="\n".join(lines))
-                )
+        for filters in gated_devices(self._node_id):
+            yield PlannedStep(f"remove the gate from {filters.device}", partial(filters.remove, filters.ours))
         if pins := self._pins():
             yield PlannedStep(f"remove {self._pin}", partial(_unpin, pins))
 
-    def _filters(self, device: str) -> tuple[list[_Filter], int]:
-        """Return our filters on a device, and how many it has in all."""
-        ours = []
-        count = 0
-        for direction in ("ingress", "egress"):
-            shown = run("tc", "filter", "show", "dev", device, direction, ignore=error_texts.NO_DEVICE)
-            found = re.findall(rf" handle (0x\w+) raftstore-{self._node_id}-({_USES}):", shown)
-            ours += [_Filter(direction, handle, use) for handle, use in found]
-            # Each priority has a heading, and each of its filters a line that goes on after the chain.
-            count += len(re.findall(r"^filter .* chain \d+ +\S", shown, re.MULTILINE))
-        return ours, count
-
     def _pins(self) -> list[Path]:
         """A process that died while it attached a program has left that one pinned too."""
-        program = re.compile(rf"{self._pin.name}-(?:{_USES})")
+        program = re.compile(rf"{self._pin.name}-(?:{USES})")
         programs = [path for path in self._pin.parent.glob(f"{self._pin.name}-*") if program.fullmatch(path.name)]
         # The deadline of a node with an id such as "vpn-tunnel" looks like a program of "vpn", but it has a lock.
         left = [path for path in programs if not _lock_of(path).exists()]
@@ -107,10 +67,6 @@ class GateRemains:
 
 def _lock_of(pin: Path) -> Path:
     return pin.with_name(f"{pin.name}+lock")
-
-
-def _devices() -> list[str]:
-    return [name for _, name in socket.if_nameindex()] if which("tc") else []
 
 
 def _unpin(pins: list[Path]) -> None:

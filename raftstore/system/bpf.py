@@ -24,13 +24,16 @@ _SYSCALL_NUMBERS = {"x86_64": 321, "aarch64": 280}
 
 # These have the names and the numbers of <linux/bpf.h> and <linux/magic.h>.
 _BPF_MAP_CREATE = 0
+_BPF_MAP_UPDATE_ELEM = 2
 _BPF_PROG_LOAD = 5
 _BPF_OBJ_PIN = 6
 _BPF_OBJ_GET = 7
+_BPF_MAP_TYPE_HASH = 1
 _BPF_MAP_TYPE_ARRAY = 2
 _BPF_MAP_TYPE_LRU_HASH = 9
 _BPF_PROG_TYPE_SOCKET_FILTER = 1
 _BPF_PROG_TYPE_SCHED_CLS = 3
+_BPF_F_NO_PREALLOC = 1
 _BPF_F_MMAPABLE = 1 << 10
 _BPF_FS_MAGIC = 0xCAFE4A11
 _SO_ATTACH_BPF = 50  # of <asm/socket.h>
@@ -169,6 +172,18 @@ def create_map(value_bytes: int) -> int:
 def create_cache(key_bytes: int, value_bytes: int, entries: int) -> int:
     """Make a hash map that forgets the least recently used entry when it is full, and return its descriptor."""
     return _bpf(_BPF_MAP_CREATE, "=IIIII", _BPF_MAP_TYPE_LRU_HASH, key_bytes, value_bytes, entries, 0)
+
+
+def create_set(key_bytes: int, entries: int) -> int:
+    """Make a hash map in which only the keys matter, and return its descriptor."""
+    value_bytes = 1
+    return _bpf(_BPF_MAP_CREATE, "=IIIII", _BPF_MAP_TYPE_HASH, key_bytes, value_bytes, entries, _BPF_F_NO_PREALLOC)
+
+
+def add_to_set(descriptor: int, key: bytes) -> None:
+    """Add a key to a map of `create_set`."""
+    value = ctypes.create_string_buffer(1)
+    _bpf(_BPF_MAP_UPDATE_ELEM, "=I4xQQQ", descriptor, ctypes.create_string_buffer(key), value, 0)
 
 
 def load_filter(code: bytes) -> int:

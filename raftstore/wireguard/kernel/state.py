@@ -52,6 +52,7 @@ class Link(NamedTuple):
     alias: str
     mtu: int
     is_up: bool
+    has_arp: bool
     is_port: bool  # of a bridge or a bond. Then its packets count as those of that device.
     addresses: tuple[IPv4Interface | IPv6Interface, ...]  # without the link-local ones, which the kernel gives
 
@@ -95,6 +96,7 @@ def links() -> dict[str, Link]:
             mtu=entry["mtu"],
             is_port=entry.get("linkinfo", {}).get("info_slave_kind") in ("bridge", "bond"),
             is_up="UP" in entry["flags"],
+            has_arp={"NOARP", "LOOPBACK"}.isdisjoint(entry["flags"]),
             addresses=tuple(address for address in addresses if address.version == 4 or not address.is_link_local),
         )
     return found
