@@ -111,6 +111,7 @@ class GatewayStatus(TypedDict, total=False):
     warnings: list[str]  #: What is wrong with the machine, without moving a client. Older releases leave it out.
     mode: str  #: How clients reach the gateways: "shared", "floating" or "balanced". Not with hooks or older releases.
     client_counts: dict[str, int]  #: How many clients are in each state, as `/metrics` shows them. Only with WireGuard.
+    routers: dict[str, list[str]]  #: The machine's routers and what they lead to, which no client may have as address.
     address: AddressStatus  #: The virtual IP. Only at its holder in the mode "floating".
 
 

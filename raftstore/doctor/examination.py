@@ -12,6 +12,7 @@ from functools import partial
 
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.doctor.certificates import check_certificates
+from raftstore.doctor.client_ranges import check_ranges_are_free
 from raftstore.doctor.clock import check_clock
 from raftstore.doctor.disk import check_disk
 from raftstore.doctor.gateway import hook_jobs, wireguard_jobs
@@ -56,7 +57,7 @@ def examine(
         *(Job("certificate", partial(check_certificates, config, node)) for node in own),
         *(Job("disk", partial(check_disk, config, node)) for node in own),
         Job("clock", check_clock),
-        *_gateway_jobs(config, own, gated_devices, has_gate=has_gate),
+        *_gateway_jobs(config, own, names, gated_devices, has_gate=has_gate),
         *(Job("port", partial(_probe, config, own, port, left_s)) for port in ports),
     ]
     for job, future in zip(jobs, run_within(left_s, [job.run for job in jobs]), strict=True):
@@ -92,11 +93,17 @@ def _found(nodes: tuple[NodeConfig, ...], sign: str) -> Check:
 
 
 def _gateway_jobs(
-    config: ClusterConfig, own: Sequence[NodeConfig], gated_devices: Sequence[str], *, has_gate: bool
+    config: ClusterConfig,
+    own: Sequence[NodeConfig],
+    names: ResolvedNames,
+    gated_devices: Sequence[str],
+    *,
+    has_gate: bool,
 ) -> Iterator[Job]:
     gateway = next((node for node in own if node.role != WITNESS), None)
     if gateway is not None and config.wireguard is not None:
         yield from wireguard_jobs(config.wireguard, gateway.id, has_gate=has_gate)
+        yield Job("routes", partial(check_ranges_are_free, config, config.wireguard, names))
     elif gated_devices and has_gate:
         yield from hook_jobs(gated_devices)
 

@@ -11,7 +11,7 @@ import socket
 import threading
 import time
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from ipaddress import ip_address
 
 from raftstore.config import Address
@@ -19,7 +19,7 @@ from raftstore.wireguard.kernel import state as kernel
 
 LOOKUPS_AT_ONCE = 64
 LOOKUP_EVERY_S = 10.0  # A name is not looked up again so soon after its last lookup has ended.
-LOOKUP_WAIT_S = 2.0  # how long a caller waits for the first lookup of a name, if it waits at all
+LOOKUP_WAIT_S = 2.0  # how long all callers together wait for the first lookup of a name, if they wait at all
 _WAIT_STEP_S = 0.01
 
 
@@ -29,6 +29,7 @@ class _Name:
     problem: str | None = None  # why the last lookup has failed
     ended_s: float | None = None  # when the last lookup has ended
     is_running: bool = False
+    asked_s: float = field(default_factory=time.monotonic)  # when somebody has asked for it first
 
 
 class BackgroundResolver:
@@ -50,13 +51,16 @@ class BackgroundResolver:
         return name.addresses
 
     async def wait_for(self, places: Collection[Address]) -> None:
-        """Return when each of these names has been looked up once, or after `LOOKUP_WAIT_S`."""
-        until_s = time.monotonic() + LOOKUP_WAIT_S
-        while time.monotonic() < until_s:
-            unknown = [place for place in places if not self.addresses(place) and not self.problem(place)]
-            if not unknown:
-                return
+        """Return when each of these names has been looked up once, or was first asked for `LOOKUP_WAIT_S` ago."""
+        for place in places:
+            self.addresses(place)  # All lookups begin now.
+        while any(map(self._is_worth_waiting_for, places)):  # noqa: ASYNC110 - the lookups end in other threads
             await asyncio.sleep(_WAIT_STEP_S)
+
+    def _is_worth_waiting_for(self, place: Address) -> bool:
+        if self.addresses(place) or self.problem(place):
+            return False
+        return time.monotonic() < self._names[place.host].asked_s + LOOKUP_WAIT_S
 
     def problem(self, place: Address) -> str | None:
         """Return why the last lookup of this name has failed, or None."""
@@ -81,3 +85,10 @@ class BackgroundResolver:
             name.ended_s = time.monotonic()
             name.is_running = False
             self._turns.release()
+
+
+async def addresses_of(place: Address) -> tuple[kernel.Address, ...]:
+    """Look one host up. The result is empty if that fails, or takes longer than `LOOKUP_WAIT_S`."""
+    names = BackgroundResolver()
+    await names.wait_for([place])
+    return names.addresses(place)

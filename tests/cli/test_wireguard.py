@@ -377,8 +377,8 @@ def use_level(cluster, level):
     cluster.maps.append(cluster.maps[-1]._replace(level=level))
 
 
-def test_a_site_gets_all_that_it_needs(gateways):
-    edit_table(gateways, 'endpoint = "vpn.example.org"\ndns = ["10.0.0.9", "corp.example"]\nmtu = 1380')
+def test_a_site_gets_all_that_it_needs(gateways, addresses):
+    edit_table(gateways, 'endpoint = "gateway.example"\ndns = ["10.0.0.9", "corp.example"]\nmtu = 1380')
     edit_table(gateways, 'tunnel_addresses = ["10.0.0.9"]')
     use_level(gateways, 2)
     gateways.run("wireguard", "add", "north", "--network", "192.168.1.0/24")
@@ -399,7 +399,7 @@ def test_a_site_gets_all_that_it_needs(gateways):
         "[Peer]",
         f"PublicKey = {SERVER}",
         f"PresharedKey = {secret}",
-        "Endpoint = vpn.example.org:51820",
+        "Endpoint = gateway.example:51820",
         "AllowedIPs = 10.0.0.8/29, 10.0.0.0/24, 192.168.1.0/24",
         "PersistentKeepalive = 25",
     ]

@@ -152,3 +152,14 @@ def test_a_user_without_rights_learns_what_was_not_checked(host: Namespace, conf
     unchecked = {check.name for check in report.checks if check.verdict is Verdict.UNCHECKED}
     assert {"key", "eBPF", "firewall"} <= unchecked
     assert saying(report, "is valid until").verdict is Verdict.OK
+
+
+def test_a_range_with_a_router_or_a_named_node_is_told(host: Namespace, config: ClusterConfig, addresses) -> None:
+    addresses.append("10.20.128.7")
+    host.run("ip", "route", "replace", "default", "via", "10.20.128.254")
+    nodes = {"vpn-2": {"peer": "10.20.0.2:7400"}, "vpn-3": {"peer": "gateway.example:7400"}}
+    wireguard = {"address": "203.0.113.100", "clients": ["10.20.128.0/24"]}
+    changed = write_config(config.base_dir / "other.conf", nodes, wireguard=wireguard)
+    report = host.inside(lambda: examine(changed, "vpn-2", timeout_s=2))
+    assert "router for 0.0.0.0/0" in saying(report, "contains 10.20.128.254").detail
+    assert saying(report, "contains 10.20.128.7, which is the address of node vpn-3").verdict is Verdict.WARNING

@@ -1,5 +1,7 @@
 """What a client sends into its tunnel."""
 
+from ipaddress import ip_address, ip_network
+
 import pytest
 
 from raftstore.config import WireguardTable
@@ -7,6 +9,7 @@ from raftstore.wireguard.clients.client_file import allowed_ips
 from raftstore.wireguard.clients.entry import ClientEntry
 
 RANGE = "10.8.0.0/24"
+ENDPOINT = ip_address("198.51.100.10")
 
 
 @pytest.mark.parametrize(
@@ -27,4 +30,12 @@ def test_a_client_reaches_all_but_its_own_networks(settings, own, others, furthe
     gateways = WireguardTable(address="198.51.100.10", clients=(RANGE,), **settings)
     client = ClientEntry("own key", ("10.8.0.2",), "server key", networks=own)
     other = ClientEntry("other key", ("10.8.0.3",), "server key", networks=others)
-    assert list(map(str, allowed_ips(gateways, client, [client, other]))) == [RANGE, *further]
+    assert list(map(str, allowed_ips(gateways, client, [client, other], [ENDPOINT]))) == [RANGE, *further]
+
+
+@pytest.mark.parametrize("networks", [("198.51.100.0/24",), ("0.0.0.0/1", "128.0.0.0/1")])
+def test_a_client_reaches_all_of_a_network_but_its_endpoint(networks):
+    gateways = WireguardTable(address=str(ENDPOINT), networks=networks)
+    allowed = allowed_ips(gateways, ClientEntry("own key", ("10.8.0.2",), "server key"), [], [ENDPOINT])
+    assert not any(ENDPOINT in network for network in allowed)
+    assert sum(n.num_addresses for n in allowed) == sum(ip_network(text).num_addresses for text in networks) - 1

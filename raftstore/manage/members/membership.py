@@ -27,6 +27,7 @@ from raftstore.manage.members import changed_node, node_files
 from raftstore.manage.members.removal import connected_to, probe, take_out
 from raftstore.manage.progress import Progress, reporting, silent
 from raftstore.manage.views import best_of, lease_of
+from raftstore.manage.wireguard.hosts import check_no_client_covers
 from raftstore.members import LEARNER, VOTER, ClusterMap, Member, addressed, why_no_public_addresses
 
 SEAT_WAIT_S = 600.0  # how long a new node may take to start and to copy the state of the cluster
@@ -130,6 +131,7 @@ async def add_member(
     public_address = _checked_public_address(public_address) or None
     wanted = _new_member(cluster, Member(node_id, address, role, weight), public_address)
     async with _connect(cluster) as client:
+        await check_no_client_covers(cluster, client, node_id, Address.parse(wanted.address))
         now = await change_map(client, _adding(cluster, wanted, public_address), progress)
     steps = node_files.prepare(cluster, wanted, revoked=now.revoked, progress=progress, public_address=public_address)
     return Added(now, steps)
@@ -217,6 +219,8 @@ async def update_member(
         return None if changed.as_asked() == now.as_asked() else changed
 
     async with _connect(cluster) as client:
+        if peer is not None:
+            await check_no_client_covers(cluster, client, node_id, peer)
         now = await change_map(client, edit, progress)
     file_note = changed_node.write_change(cluster, change)
     return Updated(now, file_note, "" if peer is None else changed_node.steps_to_move(cluster, node_id, peer, change))
@@ -301,6 +305,7 @@ async def _replace(
         return await _wait_for_vote(client, wanted.node_id, progress)
     await probe(cluster, await client.status(), old, lost=lost)
     wanted = wanted._replace(role=former.role, weight=former.weight)
+    await check_no_client_covers(cluster, client, wanted.node_id, Address.parse(wanted.address))
     await change_map(client, _adding(cluster, wanted), progress)
     steps = node_files.prepare(cluster, wanted, revoked=now.revoked, progress=progress)
     progress(f"{wanted.node_id} belongs to the cluster now. {steps}")

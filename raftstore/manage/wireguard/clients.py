@@ -10,17 +10,19 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from raftstore.client import Client
-from raftstore.config import WireguardTable
+from raftstore.config import Address, WireguardTable
 from raftstore.errors import ConfigError, InvalidArgument, RaftstoreError, Rejected
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, silent
+from raftstore.manage.wireguard.hosts import hosts_in_use
 from raftstore.types import Reason, Session, SessionState
 from raftstore.wireguard.clients import entry as clients
 from raftstore.wireguard.clients import keys
 from raftstore.wireguard.clients.client_file import client_file
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry, all_clients_in, clients_in
 from raftstore.wireguard.clients.roster import ClashError, Roster, check_level
+from raftstore.wireguard.resolver import addresses_of
 
 CHANGE_ATTEMPTS_MAX = 100  # Each failed attempt means that somebody else has changed the table.
 POLL_S = 0.1
@@ -78,12 +80,13 @@ async def add_wireguard_client(
         endpoint=endpoint,
         keepalive=keepalive,
     )
+    endpoints = await addresses_of(Address.parse(gateways.public_endpoint))
     others: Mapping[str, ClientEntry] = {}
 
     def edit(entries: Mapping[str, bytes]) -> dict[str, bytes | None]:
         nonlocal others
         others = all_clients_in(entries)
-        roster = Roster(entries, cluster.config)
+        roster = Roster(entries, cluster.config, hosts)
         try:
             roster.check_is_new(name, wanted)
         except ClashError as clash:
@@ -92,9 +95,11 @@ async def add_wireguard_client(
         return {CLIENTS + name: entry.pack()}
 
     async with cluster.connect() as client:
-        check_level(await client.cluster_map(), name, wanted)
+        applied = await client.cluster_map()
+        check_level(applied, name, wanted)
+        hosts = await hosts_in_use(cluster, gateways, applied)
         entry = clients_in(await change_table(client, edit))[name]
-    text = client_file(gateways, entry, others.values(), private_key=private_key, preshared_key=secret)
+    text = client_file(gateways, entry, others.values(), endpoints, private_key=private_key, preshared_key=secret)
     return NewWireguardClient(name, entry.addresses, key, text)
 
 
@@ -119,7 +124,8 @@ async def show_wireguard_client(cluster: Cluster, name: str) -> str:
                 "on a gateway."
             ) from None
         secret = keys.PresharedKeySeal(gateways_key).open(entry.sealed_key, entry.key)
-    return client_file(gateways, entry, everybody.values(), private_key=None, preshared_key=secret)
+    endpoints = await addresses_of(Address.parse(gateways.public_endpoint))
+    return client_file(gateways, entry, everybody.values(), endpoints, private_key=None, preshared_key=secret)
 
 
 async def disable_wireguard_client(cluster: Cluster, name: str) -> None:
@@ -141,10 +147,12 @@ async def disable_wireguard_client(cluster: Cluster, name: str) -> None:
 async def enable_wireguard_client(cluster: Cluster, name: str) -> None:
     """Let the gateways serve a disabled client again. This may be repeated.
 
-    Raises RefusedError if the client does not fit cluster.conf or the other clients any more.
+    Raises RefusedError if the client does not fit cluster.conf, the nodes, the routers or the other clients any more.
     """
     async with cluster.connect() as client:
         applied = await client.cluster_map()
+        gateways = cluster.config.wireguard
+        hosts = None if gateways is None else await hosts_in_use(cluster, gateways, applied)
 
         def edit(entries: Mapping[str, bytes]) -> dict[str, bytes | None]:
             if CLIENTS + name in entries:
@@ -156,7 +164,7 @@ async def enable_wireguard_client(cluster: Cluster, name: str) -> None:
             others = dict(entries)
             value = others.pop(DISABLED + name)
             try:
-                Roster(others, cluster.config).admit(name, entry)
+                Roster(others, cluster.config, hosts).admit(name, entry)
             except InvalidArgument as refusal:
                 problem = refusal.problem.rstrip(".")
                 raise RefusedError(f"{name} stays disabled: {problem}. Remove it, and add it again.") from None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from ipaddress import ip_address, ip_network
@@ -17,12 +17,14 @@ from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, reporting, silent
 from raftstore.manage.wireguard.clients import CHANGE_ATTEMPTS_MAX, gateways_of
+from raftstore.manage.wireguard.hosts import hosts_in_use
 from raftstore.ops import FEW_CHANGES, TableChanges
 from raftstore.store.table_limits import greatest_change
 from raftstore.system.programs import CommandError
 from raftstore.types import Reason
 from raftstore.wireguard.clients import entry as clients
-from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry, clients_in
+from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry, Network, clients_in
+from raftstore.wireguard.clients.hosts import HostsInUse
 from raftstore.wireguard.clients.keys import PresharedKeySeal, new_key, public_key, read_key
 from raftstore.wireguard.clients.roster import LABEL_CHARS_MAX, Roster, check_level, in_usual_form
 from raftstore.wireguard.server_files.model import Server, ServerPeer
@@ -106,7 +108,7 @@ async def import_wireguard_clients(
             "clients the gateways' public key instead, remove the private key from a copy of the file."
         )
     async with cluster.connect() as client:
-        writer = _Writer(client, progress)
+        writer = _Writer(client, await hosts_in_use(cluster, gateways, await client.cluster_map()), progress)
         plan = await writer.write(server, cluster.config, private_key)
     warnings = tuple(_differences(server, gateways, plan))
     return _result(server, plan, writer.added, warnings)
@@ -181,10 +183,11 @@ class _Planner:
 
     def plan(self, server: Server) -> _ImportPlan:
         plan = _ImportPlan()
+        allowed = {network for peer in server.peers for network in peer.allowed_ips}
         # If an enabled and a disabled peer have one address, the enabled one gets it.
         for peer in sorted(server.peers, key=lambda peer: peer.is_disabled):
             try:
-                entry = self._entry(peer)
+                entry = self._entry(peer, allowed)
                 if stored := self._by_key.get(peer.public_key):
                     self._check_is_same(peer, stored)
                     plan.present.append(peer.name)
@@ -197,13 +200,15 @@ class _Planner:
                 plan.left_out[peer.name] = f"line {peer.line}: {refusal}"
         return plan
 
-    def _entry(self, peer: ServerPeer) -> ClientEntry:
+    def _entry(self, peer: ServerPeer, allowed: Container[Network]) -> ClientEntry:
+        """The peer also gets the address in 10.8.0.2/24, unless that is among the `allowed` IPs of the file's peers."""
         if peer.problem:
             raise InvalidArgument("peer", peer.problem)
         addresses, networks = self._roster.split(map(str, peer.allowed_ips))
+        written = (ip for ip in peer.written_addresses if ip_network(ip) not in allowed and self._roster.is_free(ip))
         return ClientEntry(
             key=peer.public_key,
-            addresses=addresses,
+            addresses=(*addresses, *map(str, written)),
             server_key=self._server_key,
             label=peer.label and peer.label[:LABEL_CHARS_MAX],
             sealed_key=peer.preshared_key and self._seal.seal(peer.preshared_key, peer.public_key),
@@ -214,8 +219,9 @@ class _Planner:
 
     def _check_is_same(self, peer: ServerPeer, stored: _Stored) -> None:
         client = _as_peer(stored, self._seal)
+        written = set(map(ip_network, peer.written_addresses))
         is_same = {
-            "AllowedIPs": set(client.allowed_ips) == set(peer.allowed_ips),
+            "AllowedIPs": set(client.allowed_ips) - written == set(peer.allowed_ips) - written,
             "PresharedKey": client.preshared_key == peer.preshared_key,
             "Endpoint": client.endpoint == peer.endpoint,
             "PersistentKeepalive": client.keepalive == peer.keepalive,
@@ -236,8 +242,9 @@ class _Writer:
     plan did not foresee, and no two clients get one address.
     """
 
-    def __init__(self, client: Client, progress: Progress) -> None:
+    def __init__(self, client: Client, hosts: HostsInUse, progress: Progress) -> None:
         self._client = client
+        self._hosts = hosts
         self._progress = progress
         self._total = 0
         self.added: list[str] = []
@@ -273,7 +280,7 @@ class _Writer:
     async def _plan_and_write(self, server: Server, config: ClusterConfig, private_key: str) -> _ImportPlan:
         table = await self._client.read_table()
         cluster_map = await self._client.cluster_map()
-        plan = _Planner(Roster(table.entries, config), private_key, table.entries).plan(server)
+        plan = _Planner(Roster(table.entries, config, self._hosts), private_key, table.entries).plan(server)
         for new in plan.new.values():
             if not new.is_disabled:
                 check_level(cluster_map, new.name, new.entry)

@@ -11,7 +11,7 @@ from itertools import chain
 from raftstore.config import WireguardTable
 from raftstore.config.addresses import Address
 from raftstore.system.programs import CommandError
-from raftstore.wireguard.clients.entry import ClientEntry, Network
+from raftstore.wireguard.clients.entry import ClientEntry, Host, Network
 from raftstore.wireguard.clients.keys import check_key
 
 KEEPALIVE_S = 25  # Most NATs forget a client that is silent for longer than 30 seconds.
@@ -21,17 +21,21 @@ def client_file(
     gateways: WireguardTable,
     entry: ClientEntry,
     everybody: Iterable[ClientEntry],
+    endpoints: Iterable[Host],
     *,
     private_key: str | None,
     preshared_key: str | None,
 ) -> str:
-    """Return the configuration of the client with this entry. `everybody` are the clients of the table."""
+    """Return the configuration of the client with this entry.
+
+    `everybody` are the clients of the table, and `endpoints` the addresses of the host that it dials.
+    """
     return configuration(
         private_key,
         entry.addresses,
         server_key=entry.server_key,
         endpoint=gateways.public_endpoint,
-        networks=map(str, allowed_ips(gateways, entry, everybody)),
+        networks=map(str, allowed_ips(gateways, entry, everybody, endpoints)),
         preshared_key=preshared_key,
         dns=gateways.dns,
         mtu=gateways.mtu,
@@ -39,23 +43,24 @@ def client_file(
     )
 
 
-def allowed_ips(gateways: WireguardTable, entry: ClientEntry, everybody: Iterable[ClientEntry]) -> list[Network]:
+def allowed_ips(
+    gateways: WireguardTable, entry: ClientEntry, everybody: Iterable[ClientEntry], endpoints: Iterable[Host]
+) -> list[Network]:
     """Return what the client sends into the tunnel.
 
     That is what cluster.conf names, the networks behind other clients, the gateways' addresses in the tunnel and the
-    DNS servers. What lies behind the client itself is left out, and so is a further route to the gateways' endpoint,
-    which would lead the tunnel through itself.
+    DNS servers. What lies behind the client itself is left out, and so are the `endpoints` that it dials, which
+    would lead the tunnel through itself.
     """
     own = [ip_network(text) for text in entry.networks]
-    endpoint = Address.parse(gateways.public_endpoint).ip
-    not_further = own if endpoint is None else [*own, ip_network(endpoint)]
+    holes = [*own, *map(ip_network, endpoints)]
     named = (ip_network(text) for text in (*gateways.clients, *gateways.networks))
-    allowed = dict.fromkeys(part for network in named for part in _without(network, own))
+    allowed = dict.fromkeys(part for network in named for part in without(network, holes))
 
     sites = (ip_network(text) for other in everybody if other.key != entry.key for text in other.networks)
     servers = (server for server in _dns_servers(gateways) if not any(map(server.overlaps, own)))
     for network in chain(sites, map(ip_network, gateways.tunnel_addresses), servers):
-        for part in _without(network, not_further):
+        for part in without(network, holes):
             if not any(part.supernet(steps) in allowed for steps in range(part.prefixlen + 1)):
                 allowed[part] = None
     return list(allowed)
@@ -68,7 +73,7 @@ def _dns_servers(gateways: WireguardTable) -> Iterator[Network]:
                 yield server
 
 
-def _without(network: Network, holes: Iterable[Network]) -> list[Network]:
+def without(network: Network, holes: Iterable[Network]) -> list[Network]:
     """Return the parts of the network that remain. A larger hole takes nothing, because the longer prefix wins.
 
     A default route stays whole. Only then do the WireGuard programs keep their own packets out of the tunnel, and they
@@ -79,7 +84,7 @@ def _without(network: Network, holes: Iterable[Network]) -> list[Network]:
         return [network]
     if network in inner:
         return []
-    return [part for half in network.subnets() for part in _without(half, inner)]
+    return [part for half in network.subnets() for part in without(half, inner)]
 
 
 def configuration(

@@ -20,6 +20,7 @@ FULL_ENTRY_LEVEL = 2  # A gateway that speaks only protocol level 1 reads no mor
 
 KEEPALIVE_S_MAX = 65_535  # as in WireGuard
 
+Host = IPv4Address | IPv6Address
 Network = IPv4Network | IPv6Network
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,47}")

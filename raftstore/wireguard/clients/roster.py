@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
+from collections import ChainMap
+from collections.abc import Collection, Iterable, Mapping
+from ipaddress import ip_address, ip_network
 
 from raftstore.config import ClusterConfig
 from raftstore.config.addresses import Address
@@ -14,18 +15,19 @@ from raftstore.wireguard.clients.entry import (
     DISABLED,
     KEEPALIVE_S_MAX,
     ClientEntry,
+    Host,
     Network,
     check_name,
     clients_in,
     one_address,
     unreadable,
 )
+from raftstore.wireguard.clients.hosts import HostsInUse, named_in, sites_of
 from raftstore.wireguard.clients.keys import check_key
 from raftstore.wireguard.kernel.client_networks import why_not_routable
+from raftstore.wireguard.kernel.state import covers
 
 LABEL_CHARS_MAX = 200
-
-Host = IPv4Address | IPv6Address
 
 # No router forwards packets from these addresses, and a route to them would harm the gateway.
 _NOT_ROUTED = tuple(map(ip_network, ("0.0.0.0/8", "127.0.0.0/8", "224.0.0.0/4", "::/127", "fe80::/10", "ff00::/8")))
@@ -39,14 +41,15 @@ class Roster:
     """The clients of a table, disabled ones included, and those that `admit` has accepted since.
 
     `entries` is the shared table. Without `config`, nothing is known of the ranges and of the nodes' addresses, so
-    these are not checked. `tunnel_addresses` count in addition to those of `config`. The time for one `admit` does not
-    depend on the number of clients.
+    these are not checked. `hosts` takes the place of the addresses that stand in `config`, and `tunnel_addresses` count
+    in addition to those of `config`. The time for one `admit` does not depend on the number of clients.
     """
 
     def __init__(
         self,
         entries: Mapping[str, bytes] | None = None,
         config: ClusterConfig | None = None,
+        hosts: HostsInUse | None = None,
         *,
         tunnel_addresses: Iterable[str] = (),
     ) -> None:
@@ -54,11 +57,13 @@ class Roster:
         gateways = None if config is None else config.wireguard
         self._ranges = () if gateways is None else gateways.clients
         self._networks_of_ranges = [ip_network(text) for text in self._ranges]
-        self._machines = {} if config is None else _machines(config)
+        self._hosts = hosts or HostsInUse({} if config is None else _written_in(config))
         self._room = TABLE_ENTRIES_MAX - len(entries)
         self._names: dict[str, str] = {}  # The values say whose it is, in words for a message.
         self._keys: dict[str, str] = {}
         self._allowed: dict[Network, str] = {}  # A single address counts as a network of one.
+        self._sites: dict[Host, Collection[Network]] = {}
+        self._unaddressed: dict[Network, str] = {}  # networks of clients that have no address of that IP version
         for address in (*tunnel_addresses, *(() if gateways is None else gateways.tunnel_addresses)):
             self._allowed[ip_network(address)] = "the gateways in the tunnel"
         for name, entry in clients_in(entries, DISABLED).items():
@@ -79,12 +84,13 @@ class Roster:
         check_name(name)
         entry = in_usual_form(entry)
         self.check_is_new(name, entry)
+        in_use = self._hosts.owners(ChainMap(dict(sites_of(entry.addresses, entry.networks)), self._sites))
         for address in entry.addresses:
             if self._ranges and not self._is_in_ranges(ip_address(address)):
                 raise InvalidArgument("address", f"{address} is outside of {' and '.join(self._ranges)}")
-            self._check_is_free("address", address)
+            self._check_is_free("address", address, in_use)
         for network in entry.networks:
-            self._check_is_free("network", network)
+            self._check_is_free("network", network, in_use)
         if self._room <= 0:
             raise InvalidArgument("clients", f"the shared table is full with {TABLE_ENTRIES_MAX} entries; remove some")
         self._room -= 1
@@ -102,8 +108,28 @@ class Roster:
             raise ClashError("key", f"{self._keys[entry.key]} has this key already. Each client needs its own.")
 
     def free_addresses(self) -> tuple[str, ...]:
-        """Return the first address of each IP version that neither a client nor the gateways have."""
-        return free_addresses(self._ranges, map(str, self._allowed))
+        """Return the first address of each IP version that no client, node or router has.
+
+        A client without an address whose network covers a whole range may use any address of it. Raises InvalidArgument
+        if only such ranges are left.
+        """
+        covered = {
+            clients: f"{network} of {whose}"
+            for network, whose in self._unaddressed.items()
+            for clients in self._networks_of_ranges
+            if covers(network, clients)
+        }
+        usable = [clients for clients in self._networks_of_ranges if clients not in covered]
+        for clients, cover in covered.items():
+            if not any(other.version == clients.version for other in usable):
+                problem = f"the network {cover} covers the range {clients}, and that client may use any address in it"
+                raise InvalidArgument("address", f"{problem}; name a free one with --address, or add a range")
+        return free_addresses(map(str, usable), map(str, (*self._allowed, *self._hosts.owners(self._sites))))
+
+    def is_free(self, address: Host) -> bool:
+        """Return whether a new client could have this address."""
+        is_taken = ip_network(address) in self._allowed or address in self._hosts.owners(self._sites)
+        return not is_taken and self._is_in_ranges(address)
 
     def split(self, allowed_ips: Iterable[str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Return the `addresses` and the `networks` of the entry for a peer with these AllowedIPs.
@@ -121,21 +147,25 @@ class Roster:
     def _is_in_ranges(self, address: Host) -> bool:
         return any(address in network for network in self._networks_of_ranges)
 
-    def _check_is_free(self, field: str, text: str) -> None:
+    def _check_is_free(self, field: str, text: str, in_use: Mapping[Host, str]) -> None:
         """One network may lie within another one, as in WireGuard. The longer prefix wins."""
         network = ip_network(text)
         if network in self._allowed:
             raise ClashError(field, f"{text} is taken by {self._allowed[network]}")
-        for address, whose in self._machines.items():
+        for address, whose in in_use.items():
             if address in network:
-                problem = f"{text} contains {address}, the address of {whose}, whose packets must not go to a client"
-                raise ClashError(field, problem)
+                what = "is" if field == "address" else f"contains {address},"
+                raise ClashError(field, f"{text} {what} the address of {whose}, whose packets must not go to a client")
 
     def _note(self, name: str, entry: ClientEntry, *, disabled: bool) -> None:
         whose = f"{name} (disabled)" if disabled else name
         try:
             self._allowed |= {ip_network(text): whose for text in (*entry.addresses, *entry.networks)}
             self._keys[entry.key] = whose
+            self._sites |= sites_of(entry.addresses, entry.networks)
+            for network in map(ip_network, entry.networks):
+                if not any(ip_address(text).version == network.version for text in entry.addresses):
+                    self._unaddressed[network] = whose
         except (TypeError, ValueError):
             raise unreadable(name) from None
         self._names[name] = whose
@@ -213,14 +243,10 @@ def _first_free(within: Network, used: Iterable[Network]) -> str | None:
     return str(type(within.network_address)(free)) if free <= last else None
 
 
-def _machines(config: ClusterConfig) -> dict[Host, str]:
+def _written_in(config: ClusterConfig) -> dict[Host, str]:
     """The addresses that the cluster itself needs, and whose they are. A host name has no address here."""
-    found = {ip: f"node {node.id}" for node in config.nodes if (ip := node.peer.ip)}
-    if config.wireguard is not None and config.wireguard.address:
-        found[ip_address(config.wireguard.address)] = "all gateways"
-    if config.wireguard is not None and config.wireguard.health_address:
-        found[ip_address(config.wireguard.health_address)] = "the host in health_address"
-    return found
+    of_nodes = {ip: f"node {node.id}" for node in config.nodes if (ip := node.peer.ip)}
+    return of_nodes if config.wireguard is None else of_nodes | named_in(config.wireguard)
 
 
 def _network(text: str) -> Network:

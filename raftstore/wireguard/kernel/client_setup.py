@@ -14,9 +14,10 @@ from typing import NamedTuple
 from raftstore.config import Address, WireguardTable
 from raftstore.errors import InvalidArgument
 from raftstore.system.programs import CommandError
-from raftstore.wireguard.clients.entry import KEEPALIVE_S_MAX, ClientEntry, one_address
+from raftstore.wireguard.clients.entry import KEEPALIVE_S_MAX, ClientEntry, Network, one_address
 from raftstore.wireguard.clients.keys import PresharedKeySeal, check_key, public_key
 from raftstore.wireguard.kernel.device import NO_PRESHARED_KEY, Peer
+from raftstore.wireguard.kernel.placeholder import PLACEHOLDER_KEYS
 
 _DAMAGE = (InvalidArgument, AttributeError, KeyError, TypeError, ValueError)  # what a field of a wrong kind causes
 
@@ -26,6 +27,23 @@ class ClientSetup(NamedTuple):
 
     peer: Peer  # without an endpoint
     dialled: Address | None  # where the gateway has to reach it
+
+
+class Prefixes(NamedTuple):
+    """The allowed IPs of a client."""
+
+    addresses: tuple[Network, ...] = ()  # each as a network of one
+    networks: tuple[Network, ...] = ()
+
+
+def prefixes_of(value: bytes) -> Prefixes:
+    """Return the allowed IPs of an entry. A damaged one has none, because no gateway serves it."""
+    try:
+        entry = ClientEntry.read(value)
+        addresses = tuple(ip_network(one_address(text)) for text in entry.addresses)
+        return Prefixes(addresses, tuple(ip_network(_network(text)) for text in entry.networks))
+    except _DAMAGE:
+        return Prefixes()
 
 
 class EntryReader:
@@ -60,6 +78,8 @@ class EntryReader:
         if entry.server_key != self._public_key:  # WireGuard would ignore the client without a word.
             advice = "copy it from where the client was added and restart this gateway, or add the client again"
             raise CommandError(f"{self._settings.key} is not the key that this client expects; {advice}")
+        if entry.key in PLACEHOLDER_KEYS:
+            raise ValueError("its key is that of the placeholder")
         peer = Peer(
             check_key(entry.key),
             addresses=frozenset(str(one_address(text)) for text in entry.addresses),

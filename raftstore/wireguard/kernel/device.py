@@ -15,6 +15,7 @@ from raftstore.config.tables import IPV4_MTU_MIN, IPV6_MTU_MIN
 from raftstore.system import error_texts
 from raftstore.system.programs import CommandError, run
 from raftstore.wireguard.clients.keys import public_key
+from raftstore.wireguard.kernel.placeholder import PLACEHOLDER_KEYS
 from raftstore.wireguard.kernel.state import Link
 
 AT_ONCE = 500  # Clients in one command. Their arguments stay far below the kernel's limit, and others get a turn.
@@ -151,11 +152,11 @@ class Device:
         return changed
 
     def peers(self) -> dict[str, Peer]:
-        """Ask the device for its peers, and return them by key."""
+        """Ask the device for its peers, and return them by key. The placeholder is left out."""
         lines = run("wg", "show", self.name, "dump").splitlines()[1:]  # The first one is about the device itself.
         known = self._read
         self._read = {line: known.get(line) or _read_peer(line) for line in lines}
-        return {peer.key: peer for peer in self._read.values()}
+        return {peer.key: peer for peer in self._read.values() if peer.key not in PLACEHOLDER_KEYS}
 
     def set(self, peers: Collection[Peer]) -> None:
         """Let these clients in, and call those that have an endpoint. Other peers stay as they are.

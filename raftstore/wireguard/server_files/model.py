@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Interface, IPv6Network
 from typing import NamedTuple
 
 # The shared table holds 16,384 clients.
@@ -51,6 +51,8 @@ class ServerPeer:
     keepalive: int | None = None
     is_disabled: bool = False
     problem: str | None = None  # what the file lacks, so that nobody could serve the peer from it
+    # What stands before the length of a network, such as 10.8.0.2 in 10.8.0.2/24. The peer probably has that address.
+    written_addresses: list[IPv4Address | IPv6Address] = field(default_factory=list, compare=False)
 
 
 @dataclass

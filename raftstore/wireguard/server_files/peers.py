@@ -49,6 +49,7 @@ class Draft:
             if address.ip != address.network.network_address:
                 advice = f"If you meant the one address, write {address.ip}/{address.max_prefixlen}."
                 server.note(setting.line, f"{address} means the whole network {address.network}. {advice}")
+                self.peer.written_addresses.append(address.ip)
             self.peer.allowed_ips.append(address.network)
 
     def finished(self) -> Draft:
@@ -122,6 +123,7 @@ class _Device:
         for network in self._networks_of(peer):
             del self._owners[network]
         peer.allowed_ips = later.allowed_ips
+        peer.written_addresses = later.written_addresses
         peer.name = peer.name or later.name
         peer.label = peer.label or later.label
         peer.problem = peer.problem or later.problem

@@ -1,0 +1,116 @@
+"""What a gateway's machine reaches without the tunnel, and which clients would take that away from it."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from ipaddress import ip_address, ip_network
+
+from raftstore.config import WireguardTable
+from raftstore.config.tables import IPV6_MTU_MIN
+from raftstore.wireguard.clients.hosts import HostsInUse, Sites
+from raftstore.wireguard.kernel import state as kernel
+from raftstore.wireguard.kernel.client_networks import why_not_routable
+from raftstore.wireguard.kernel.device import Peer
+from raftstore.wireguard.kernel.routes import KernelRoute, Routes, machine_routes
+from raftstore.wireguard.kernel.state import MAIN_TABLE, Address, Network
+
+ROUTERS_MAX = 256
+DESTINATIONS_MAX = 16  # Of more routes by way of one router, those for the largest networks count.
+
+
+class Machine:
+    """The machine's networks and routes at one moment, without those of the tunnel. It knows none before `read`."""
+
+    def __init__(self) -> None:
+        self.has_ipv6 = False  # whether the tunnel can carry it
+        self.lans: dict[Network, str] = {}  # with their devices
+        self.routers: dict[Address, list[Network]] = {}  # of all tables, with the destinations of their routes
+        self._routes: dict[int, Routes] = {}
+
+    @classmethod
+    def read(cls, tunnel: str) -> Machine:
+        """Ask the kernel. This blocks, and raises CommandError if that fails."""
+        machine = cls()
+        links = kernel.links()
+        device = links.pop(tunnel, None)
+        machine.has_ipv6 = 6 in kernel.ip_versions() and device is not None and device.mtu >= IPV6_MTU_MIN
+        machine.lans = {address.network: link.name for link in links.values() for address in link.addresses}
+        machine._routes = {version: machine_routes(version, tunnel) for version in kernel.ip_versions()}
+        machine.routers = _routers([route for routes in machine._routes.values() for route in routes.outline()])
+        return machine
+
+    def routes_in(self, network: Network) -> Iterator[KernelRoute]:
+        """Yield routes of the main table that lie in this network, at least one for each next hop."""
+        return (route for route in self._overlapping(network) if kernel.covers(network, route.destination))
+
+    def route_to(self, network: Network) -> KernelRoute | None:
+        """Return the route of the main table that the kernel prefers among those that cover all of this network."""
+        covering = (route for route in self._overlapping(network) if kernel.covers(route.destination, network))
+        return min(covering, key=lambda route: (-route.destination.prefixlen, route.metric), default=None)
+
+    def _overlapping(self, network: Network) -> Iterator[KernelRoute]:
+        if (routes := self._routes.get(network.version)) is not None:
+            found = routes.overlapping([network], of_each_group=DESTINATIONS_MAX)
+            yield from (route for route in found if route.table == MAIN_TABLE)
+
+
+def _routers(routes: list[KernelRoute]) -> dict[Address, list[Network]]:
+    found: defaultdict[Address, dict[Network, None]] = defaultdict(dict)
+    for route in sorted(routes, key=lambda route: route.destination.prefixlen):
+        for router in (ip_address(hop.router) for hop in route.next_hops if hop.router):
+            found[router][route.destination] = None
+    return {router: list(found[router])[:DESTINATIONS_MAX] for router in list(found)[:ROUTERS_MAX]}
+
+
+class Surroundings:
+    """Judges clients for a machine. `named` are the cluster's own hosts, and `sites` those of the shared table."""
+
+    def __init__(self, settings: WireguardTable, machine: Machine, named: Mapping[Address, str], sites: Sites) -> None:
+        self.machine = machine
+        self.hosts = HostsInUse(named, machine.routers).owners(sites)  # whose each address in use is
+        self._ranges = [ip_network(text) for text in settings.clients]
+        self._virtual_ip = settings.address
+        self._by_text = {str(host): whose for host, whose in self.hosts.items()}
+
+    def refusal(self, peer: Peer) -> str | None:
+        """Return why this gateway cannot begin to serve a client, or None."""
+        for network in map(ip_network, sorted(peer.networks)):
+            if why := self.objection(network):
+                return f"the network {network} behind the client {why}; add the client again without it"
+        if taken := peer.addresses & self._by_text.keys():
+            problem = f"the client's address {min(taken)} is that of {self._by_text[min(taken)]}"
+            return f"{problem}; remove the client, and add it again with another one"
+        return None
+
+    def covers_a_host(self, peer: Peer) -> bool:
+        """Return whether a client has the address of a node or a router. Only this ends a service that has begun."""
+        networks = map(ip_network, peer.networks)
+        return not peer.addresses.isdisjoint(self._by_text) or any(h in n for n in networks for h in self.hosts)
+
+    def objection(self, network: Network) -> str | None:
+        """Return why this network cannot lie behind a client of this gateway, or None."""
+        return next(self._objections(network), None)
+
+    def _objections(self, network: Network) -> Iterator[str]:
+        if problem := why_not_routable(network):
+            yield problem
+        if network.version == 6 and not self.machine.has_ipv6:
+            yield f"needs a kernel with IPv6, and a tunnel with an MTU of at least {IPV6_MTU_MIN}"
+        if not self._is_for_clients(network):  # The clients' ranges are free, although they are a part of a LAN.
+            lans = self.machine.lans.items()
+            yield from (f"overlaps {lan} on {device}" for lan, device in lans if network.overlaps(lan))
+        yield from (f"contains {host}, which is {whose}" for host, whose in self.hosts.items() if host in network)
+        for route in self.machine.routes_in(network):
+            if not self._leads_to_gateways(route):
+                yield f"contains {route.destination}, which this machine reaches through {route.next_hops[0].device}"
+
+    def _leads_to_gateways(self, route: KernelRoute) -> bool:
+        """Such a route is for the time in which another gateway serves the client. So is one that leads nowhere."""
+        return self._is_for_clients(route.destination) or all(
+            hop.router is not None and (hop.router == self._virtual_ip or self._is_for_clients(ip_network(hop.router)))
+            for hop in route.next_hops
+        )
+
+    def _is_for_clients(self, network: Network) -> bool:
+        return any(kernel.covers(clients, network) for clients in self._ranges)
