@@ -10,12 +10,14 @@ clients. Its own address would not help there, because it would break each of th
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from ipaddress import ip_address, ip_network
 
 from raftstore.config import WireguardTable
 from raftstore.config.tables import FLOATING
 from raftstore.system import error_texts
 from raftstore.system.programs import CommandError, run, which
+from raftstore.wireguard.kernel.fallback_routes import site_addresses
 from raftstore.wireguard.kernel.findings import Finding, Severity
 from raftstore.wireguard.kernel.state import MARK
 
@@ -106,7 +108,17 @@ def _translations(settings: WireguardTable) -> list[str]:
     else:  # A client of another gateway is reached through `inner`, and sees the same source as one of ours.
         for clients in map(ip_network, settings.clients):
             rules.append(f'oifname "{settings.inner}" {_FAMILIES[clients.version]} daddr {clients} return')
+        rules += _to_sites(settings)
     return [*rules, f"{from_our_port} masquerade to :{other_ports}", "masquerade"]
+
+
+def _to_sites(settings: WireguardTable) -> Iterator[str]:
+    """Yield the rules that spare the networks behind the clients of other gateways, which their next hop tells."""
+    sites = site_addresses(settings.device)
+    for version, family in _FAMILIES.items():
+        if hops := [str(address) for address in sorted((a for a in sites if a.version == version), key=int)]:
+            listed = hops[0] if len(hops) == 1 else f"{{ {', '.join(hops)} }}"
+            yield f'oifname "{settings.inner}" rt {family} nexthop {listed} return'
 
 
 def _no_resets(settings: WireguardTable) -> str:
@@ -122,8 +134,8 @@ def _no_resets(settings: WireguardTable) -> str:
 def _between_clients(settings: WireguardTable) -> str:
     """Return the rule that tracks connections between two clients in a conntrack zone of their own.
 
-    A new holder gets its clients one after the other. A packet for one that is not here yet takes the default route,
-    and is translated. Without the zone, all later packets of its connection would be translated, too.
+    A new holder gets its clients one after the other. A packet for one that is not here yet leaves by `inner`, and
+    is translated. Without the zone, all later packets of its connection would be translated, too.
     """
     return f'iifname "{settings.device}" fib daddr oifname "{settings.device}" ct zone set {MARK}'
 

@@ -19,6 +19,7 @@ from raftstore.wireguard.kernel import forwarding, masquerade, virtual_ip
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.client_addresses import proxy_entries, routed_elsewhere
 from raftstore.wireguard.kernel.device import host_network
+from raftstore.wireguard.kernel.fallback_routes import has_fallback_routes, remove_fallback_routes
 from raftstore.wireguard.kernel.inspection import ALIAS
 from raftstore.wireguard.kernel.source_routes import NoSourceRoutes, is_source_for_others
 
@@ -38,6 +39,8 @@ def removal_steps(settings: WireguardTable, node_id: str, former_sysctls: Mappin
         yield PlannedStep(
             f"remove the device {device} with its peers", partial(run, "ip", "link", "del", "dev", device)
         )
+    if has_fallback_routes(ours):
+        yield PlannedStep("remove the routes for absent clients", partial(remove_fallback_routes, ours))
     if settings.inner in links:
         yield from _proxy_steps(settings.inner, ours[0] if ours else "")
     if not others and forwarding.has_remains():

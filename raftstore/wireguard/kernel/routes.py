@@ -24,6 +24,7 @@ from raftstore.wireguard.kernel.state import Network
 MANY_ROUTES = 5_000  # A machine with so many routes is not asked for them again within `REUSE_S`.
 REUSE_S = 30.0
 OUTLINE_ROUTES = 2_000
+FALLBACK_METRICS = range(820_000_000, 830_000_000)  # by which gateways know their routes of `fallback_routes.py`
 
 # These have the names and the numbers of <linux/netlink.h> and <linux/rtnetlink.h>.
 _NLMSG_ERROR = 2
@@ -136,12 +137,13 @@ _large: dict[tuple[bytes, int, str], tuple[float, Routes]] = {}  # with the time
 def machine_routes(version: int, tunnel: str) -> Routes:
     """Return the routes of all tables, except those through the device `tunnel`, which has one for each client.
 
-    If there are `MANY_ROUTES`, the answer may be `REUSE_S` old.
+    The gateways' fallback routes are left out too. If there are `MANY_ROUTES`, the answer may be `REUSE_S` old.
     """
     key = (_namespace(), version, tunnel)
     if (known := _large.get(key)) and time.monotonic() < known[0] + REUSE_S:
         return known[1]
     routes = _parse(version, _dump(version)).where(lambda route: [hop.device for hop in route.next_hops] != [tunnel])
+    routes = routes.where(lambda route: route.metric not in FALLBACK_METRICS)
     if len(routes) >= MANY_ROUTES:
         _large[key] = (time.monotonic(), routes)
     else:

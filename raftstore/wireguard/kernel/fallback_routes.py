@@ -1,0 +1,99 @@
+"""The routes for clients that this gateway does not serve. Without them such packets would take the default route.
+
+    10.8.0.0/24 dev eth1                     The gateway that serves the client answers ARP or NDP there.
+    192.168.7.0/24 via 10.8.0.7 dev eth1     A site is found by its address.
+    blackhole 10.8.0.0/24                    This stays when eth1 goes down, and likewise one for each site.
+
+Their metrics are so high that the routes to served clients win, and so does an operator's route for the same network.
+The metric also tells whose they are: it follows from the number of the gateway's device.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Collection, Iterable, Mapping
+from ipaddress import ip_address, ip_network
+from typing import NamedTuple
+
+from raftstore.system import error_texts
+from raftstore.system.programs import run
+from raftstore.wireguard.kernel import state as kernel
+from raftstore.wireguard.kernel.routes import FALLBACK_METRICS, NextHop
+from raftstore.wireguard.kernel.state import KEPT, Network
+
+Ways = Mapping[Network, NextHop | None]  # where packets for each destination go. With None they are dropped.
+
+
+class _Place(NamedTuple):
+    """That by which the kernel finds a route."""
+
+    destination: Network
+    metric: int
+
+    def __str__(self) -> str:
+        return f"{self.destination} metric {self.metric} {KEPT}"
+
+
+def set_fallback_routes(tunnel: str, ways: Ways) -> bool:
+    """Make the routes of the gateway with this device what they should be, and return whether any had to be changed.
+
+    If the kernel refuses one, the others are set all the same, and CommandError is raised.
+    """
+    metric = _metric_of(socket.if_nametoindex(tunnel))
+    wanted: dict[_Place, NextHop | None] = {_Place(destination, metric + 1): None for destination in ways}
+    hops = ((destination, hop) for destination, hop in ways.items() if hop is not None)
+    # The kernel takes an IPv6 router only if it has a route to it.
+    wanted |= {_Place(to, metric): hop for to, hop in sorted(hops, key=lambda way: way[1].router is not None)}
+    present = _present([tunnel])
+    lines = [_replacing(place, hop) for place, hop in wanted.items() if (place, hop) not in present.items()]
+    return _change([*lines, *(f"route del {place}" for place in present if place not in wanted)])
+
+
+def remove_fallback_routes(tunnels: Collection[str], covering: Collection[kernel.Address] | None = None) -> None:
+    """Remove the routes of the gateway with these devices. With `covering`, only those that cover such a host go."""
+    places = (p for p in _present(tunnels) if covering is None or any(host in p.destination for host in covering))
+    _change(f"route del {place}" for place in places)
+
+
+def has_fallback_routes(tunnels: Collection[str]) -> bool:
+    """Return whether `remove_fallback_routes` would remove something."""
+    return bool(_present(tunnels))
+
+
+def site_addresses(tunnel: str) -> set[kernel.Address]:
+    """Ask the kernel for the next hops of the routes to sites."""
+    return {ip_address(hop.router) for hop in _present([tunnel]).values() if hop is not None and hop.router}
+
+
+def _metric_of(device_number: int) -> int:
+    return FALLBACK_METRICS[2 * device_number % len(FALLBACK_METRICS)]
+
+
+def _present(tunnels: Collection[str]) -> dict[_Place, NextHop | None]:
+    """Leave out those of other gateways on this machine. The routes of a device that has gone are nobody else's."""
+    others = (number for number, name in socket.if_nameindex() if name not in tunnels)
+    of_others = {_metric_of(number) + step for number in others for step in (0, 1)}
+    found = {}
+    for version in kernel.ip_versions():
+        for entry in kernel.ip_json(f"-{version}", "route", "show", "table", "all", *KEPT.split()):
+            metric = entry.get("metric", 0)
+            if metric in FALLBACK_METRICS and metric not in of_others and "table" not in entry:
+                hop = None if "type" in entry else NextHop(entry["dev"], entry.get("gateway"))
+                found[_Place(ip_network(entry["dst"]), metric)] = hop
+    return found
+
+
+def _replacing(place: _Place, hop: NextHop | None) -> str:
+    if hop is None:
+        return f"route replace blackhole {place}"
+    if hop.router is None:
+        return f"route replace {place} dev {hop.device}"
+    return (
+        f"route replace {place} dev {hop.device} via {hop.router}{' onlink' if place.destination.version == 4 else ''}"
+    )
+
+
+def _change(lines: Iterable[str]) -> bool:
+    if text := "\n".join(lines):
+        run("ip", "-force", "-batch", "-", text=text, ignore=error_texts.ENTRY_IS_GONE)
+    return bool(text)
