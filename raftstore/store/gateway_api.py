@@ -300,6 +300,7 @@ class Reporter:
         self._clients_sum = ""  # see `GatewayReport.clients`
         self._mark = _Mark()
         self._clean_ms = 0  # No session that has ended before this time is in the data path any more.
+        self.addresses = ""  # for the next report. See `GatewayReport.addresses`.
         self.why_unpublished = ""  # why the last report did not reach the others, to be appended to a sentence
 
     def note_clean(self, until_ns: int, clients_sum: str) -> None:
@@ -319,6 +320,10 @@ class Reporter:
         """Return what the others know of this process, or an empty report."""
         report = GatewayReport.read(self._node.table(), self._node.node_id)
         return report if report.run == self._run else GatewayReport()
+
+    def addresses_of(self, node_id: str) -> list[str]:
+        """Return the addresses that a gateway has reported last, whether or not it still runs."""
+        return GatewayReport.read(self._node.table(), node_id).addresses.split()
 
     def is_known(self, *, has_gate: bool, fitness: Fitness | None = None) -> bool:
         """Return whether the others know if this gateway has a gate, and with `fitness` also that.
@@ -349,7 +354,7 @@ class Reporter:
             return report
         if is_ill:
             report = report._replace(rank=int(fitness), ill_since_ms=since_ms)
-        return report._replace(checked_ms=checked_ms)
+        return report._replace(checked_ms=checked_ms, addresses=self.addresses)
 
     async def publish(self, *, has_gate: bool, fitness: Fitness, is_ill: bool = False, checked_ms: int = 0) -> None:
         """Write the report, unless the others know it. A gateway that has just started is unable, but not ill."""
