@@ -54,7 +54,7 @@ def inspect(gateway):
 def rules_of_the_page(firewall):
     section = PAGE.read_text().split(f"\n## {firewall}\n")[1]
     rules = re.search(r"```text\n(.*?)```", section, re.DOTALL)[1].replace("eth0", "outer").replace("eth1", "inner")
-    return f"nft -f - <<'END'\n{rules}END" if firewall == "nftables" else rules
+    return f"nft -f - <<'END'\n{rules}END" if rules.startswith("table") else rules
 
 
 @pytest.mark.parametrize("firewall", FIREWALLS)
@@ -126,7 +126,7 @@ CHAINS = {
 
 def test_only_what_nftables_certainly_drops_is_reported(lone):
     gateway = lone.first
-    gateway.start(clients=("10.20.128.0/17",))
+    gateway.start(mode="floating", clients=("10.20.128.0/17",))
     for chain, expected in CHAINS.items():
         others = "set friends { type ipv4_addr; }; chain other { iifname eth9 accept; }"
         table = f"table inet t {{ {others}; chain c {{ type filter hook forward priority 0; {chain}; }}; }}"
@@ -182,7 +182,7 @@ TUNNEL_ADDRESS = {"tunnel_addresses": ("10.8.0.1",)}
     ],
 )
 def test_clients_may_be_meant_to_reach_only_each_other_or_the_gateway(keys, rules, severity):
-    settings = WireguardTable(address="198.51.100.10", clients=("10.8.0.0/24",), **keys)
+    settings = WireguardTable(mode="floating", address="198.51.100.10", clients=("10.8.0.0/24",), **keys)
     table = parse_table("iptables", 4, f":INPUT ACCEPT [0:0]\n:FORWARD DROP [0:0]\n{rules}")
     found = findings_in([table], settings, ["eth1", "eth0"])
     assert [finding.severity for finding in found] == [severity]
@@ -198,6 +198,8 @@ OWN_DNS = {"tunnel_addresses": ("10.8.0.1",), "dns": ("10.8.0.1", "example.org")
     [
         ({}, OPEN_PORT, "download stalls"),
         ({"masquerade": True}, OPEN_PORT, None),
+        ({"masquerade": True, "mode": "shared"}, OPEN_PORT, "each other only while one gateway serves both"),
+        ({"masquerade": True, "mode": "shared"}, f"{OPEN_PORT}\n-A FORWARD -s 10.8.0.0/24 -j ACCEPT", None),
         ({"masquerade": True, "address": ""}, "", "UDP port 51820"),
         ({"masquerade": True, "address": ""}, "-A INPUT -d 10.0.0.1/32 -j ACCEPT", None),
         ({"masquerade": True, "health_port": 8080}, OPEN_PORT, "TCP port 8080"),
@@ -208,7 +210,8 @@ OWN_DNS = {"tunnel_addresses": ("10.8.0.1",), "dns": ("10.8.0.1", "example.org")
     ],
 )
 def test_what_a_gateway_with_one_card_needs_depends_on_its_keys(keys, rules, expected):
-    settings = WireguardTable(**{"address": "198.51.100.10", "clients": ("10.8.0.0/24",), "inner": "eth0", **keys})
+    usual = {"mode": "floating", "address": "198.51.100.10", "clients": ("10.8.0.0/24",), "inner": "eth0"}
+    settings = WireguardTable(**usual | keys)
     table = parse_table("iptables", 4, f":INPUT DROP [0:0]\n:FORWARD DROP [0:0]\n{ONLY_ANSWERS}\n{rules}")
     found = findings_in([table], settings, ["eth0"], [ip_network("10.0.0.1")])
     assert [expected in finding.problem for finding in found] == ([] if expected is None else [True])

@@ -8,6 +8,7 @@ from ipaddress import ip_network
 from typing import NamedTuple
 
 from raftstore.config import WireguardTable
+from raftstore.config.tables import FLOATING
 from raftstore.system.programs import CommandError
 from raftstore.wireguard.kernel.findings import Finding, Severity
 from raftstore.wireguard.kernel.firewall import iptables, nftables
@@ -66,7 +67,10 @@ def findings_in(
     found = [*_port_findings(tables, settings, receivers), *_dns_findings(tables, settings)]
     ranges = [ip_network(text) for text in settings.clients]
     for clients in ranges:
-        for finding in _forward_findings(tables, settings, exits, clients):
+        forward = list(_forward_findings(tables, settings, exits, clients))
+        if all(finding.severity is Severity.NOTE for finding in forward):  # Otherwise their remedy comes first.
+            found += _between_gateways_findings(tables, settings, clients)
+        for finding in forward:
             # If every gateway drops only IPv6, all would be unhealthy and IPv4 would not be served either.
             is_minor = clients.version == 6 and any(other.version == 4 for other in ranges)
             is_milder = is_minor and finding.severity is Severity.UNHEALTHY
@@ -143,6 +147,30 @@ def _forward_findings(
     yield Finding(severity, f"{drop} {problem}", f"run {_forward_rules(drop, settings)}; {_GUIDE}")
 
 
+def _between_gateways_findings(
+    tables: Sequence[RuleTable], settings: WireguardTable, clients: Network
+) -> Iterator[Finding]:
+    """Look whether the packets between two clients are treated alike, whether one gateway serves them or two."""
+    if settings.mode == FLOATING:
+        return
+    tunnel = settings.device
+    inner = settings.inner
+
+    def drop_of(source: str, target: str) -> Drop | None:
+        ways = [Packet("forward", source, target, clients, clients, protocol, "new") for protocol in ("tcp", "udp")]
+        return _drop(tables, ways)
+
+    within = drop_of(tunnel, tunnel)
+    across = drop_of(tunnel, inner) or drop_of(inner, tunnel)
+    if across and not within:
+        problem = f"{across} lets clients of {clients} reach each other only while one gateway serves both"
+        remedy = f"accept packets for {clients} from {tunnel} to {inner} and from {inner} to {tunnel}, in any state"
+        yield Finding(Severity.WARNS, problem, f"{remedy}; {_GUIDE}")
+    elif within and not across:
+        problem = f"{within} keeps clients of {clients} apart only while one gateway serves both"
+        yield Finding(Severity.WARNS, problem, f"drop all from {tunnel} to {clients}, whatever its way out; {_GUIDE}")
+
+
 def _reach_the_gateway(tables: Sequence[RuleTable], settings: WireguardTable, clients: Network) -> bool:
     """Return whether clients can connect to an address of the gateway that is meant for them.
 
@@ -192,20 +220,29 @@ def _port_rule(drop: Drop, protocol: str, port: int, device: str = "") -> str:
 def _forward_rules(drop: Drop, settings: WireguardTable) -> str:
     """Return the commands that let packets out of the tunnel and back into it.
 
-    With NAT only answers need to come back, but through any device. ufw lets those pass by itself.
+    With NAT answers come back through any device, and ufw lets those pass by itself. New connections come from `inner`
+    without NAT, and from the clients of other gateways.
     """
     table, chain = drop
     tunnel = settings.device
     inner = settings.inner
     if _is_ufw(table):
-        commands = [f"ufw route allow in on {tunnel}"]
-        commands += [] if settings.masquerade else [f"ufw route allow in on {inner} out on {tunnel}"]
+        outwards = f"ufw route allow in on {tunnel}"
+        inwards = f"ufw route allow in on {inner} out on {tunnel}"
+        answers = None
     elif table.program == "nft":
         begin = f"nft insert rule {table.name} {chain}"
-        back = "ct state established,related" if settings.masquerade else f"iifname {inner}"
-        commands = [f"{begin} iifname {tunnel} accept", f"{begin} {back} oifname {tunnel} accept"]
+        outwards = f"{begin} iifname {tunnel} accept"
+        inwards = f"{begin} iifname {inner} oifname {tunnel} accept"
+        answers = f"{begin} ct state established,related oifname {tunnel} accept"
     else:
         begin = f"{table.program} -I {'DOCKER-USER' if 'DOCKER-USER' in table.chains else chain}"
-        back = "-m conntrack --ctstate RELATED,ESTABLISHED" if settings.masquerade else f"-i {inner}"
-        commands = [f"{begin} -i {tunnel} -j ACCEPT", f"{begin} {back} -o {tunnel} -j ACCEPT"]
+        outwards = f"{begin} -i {tunnel} -j ACCEPT"
+        inwards = f"{begin} -i {inner} -o {tunnel} -j ACCEPT"
+        answers = f"{begin} -m conntrack --ctstate RELATED,ESTABLISHED -o {tunnel} -j ACCEPT"
+    commands = [outwards]
+    if settings.masquerade and answers:
+        commands.append(answers)
+    if not settings.masquerade or settings.mode != FLOATING:
+        commands.append(inwards)
     return " and ".join(f"`{command}`" for command in commands)
