@@ -163,7 +163,7 @@ class Gate:
         self._attach(device, f"{protocol}-{port}", programs, protocol=_IP_PROTOCOLS[protocol], port=port)
 
     def attach_addresses(self, device: str, clients: str) -> None:
-        """Gate the ARP and NDP answers that claim an address of `clients`, such as "10.0.0.128/25", for this machine.
+        """Gate the ARP and NDP answers that claim an address of `clients`, such as "10.0.0.128/26", for this machine.
 
         `device` leads to the inside hosts. Without this, a dead gateway would go on to attract the clients' packets.
         Of this machine's own addresses, only those on a device of `attach_tunnel` may lie in the range.

@@ -193,7 +193,7 @@ class ConfigReader:
             default = specs[key].default
             if default == ():
                 if not isinstance(value, list):
-                    raise self.refuse(f"{name}.{key}", value, 'Write a list, such as ["10.0.0.128/25"].')
+                    raise self.refuse(f"{name}.{key}", value, 'Write a list, such as ["10.0.0.128/26"].')
             elif default is False:
                 if type(value) is not bool:
                     raise self.refuse(f"{name}.{key}", value, "Write true or false, without quotes.")

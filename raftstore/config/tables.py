@@ -127,7 +127,7 @@ class WireguardTable:
     device: str = "wg0"
     outer: str = "eth0"
     inner: str = "eth1"
-    clients: tuple[str, ...] = ()  # ranges, such as "10.0.0.128/25"
+    clients: tuple[str, ...] = ()  # ranges, such as "10.0.0.128/26"
     networks: tuple[str, ...] = ()  # what clients reach besides each other
     health_address: str = ""  # an inner host that answers pings, or empty
     mtu: int = _num(0, 0, 65_535)  # of `device`. With 0 it follows `outer`.

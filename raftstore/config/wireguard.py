@@ -30,7 +30,7 @@ def read_wireguard(reader: ConfigReader, data: object, strategy: str, nodes: tup
         if not _DEVICE.match(name := getattr(table, key)):
             raise reader.refuse(f"wireguard.{key}", name, 'Use the name of a device, such as "eth0".')
     if not table.clients:
-        raise reader.fail("wireguard.clients", "there is no range", 'Write a list, such as ["10.0.0.128/25"].')
+        raise reader.fail("wireguard.clients", "there is no range", 'Write a list, such as ["10.0.0.128/26"].')
     if _WIREGUARD_KEY.search(table.key):  # Messages name the file, so they would tell the key.
         advice = 'Put the key into a file that only root may read, and name that, such as "server.key".'
         raise reader.fail("wireguard.key", "this is a key, and not the name of a file", advice)
@@ -62,8 +62,8 @@ def _in_usual_form(reader: ConfigReader, table: WireguardTable) -> WireguardTabl
         endpoint=read_if_set("endpoint", lambda text: _endpoint(text, table.port), "vpn.example.org:51820"),
         key=str(reader.base_dir / table.key),
         health_address=read_if_set("health_address", ip_address, "10.0.0.254"),
-        clients=read_all("clients", ip_network, "10.0.0.128/25"),
-        networks=read_all("networks", ip_network, "10.0.0.128/25"),
+        clients=read_all("clients", ip_network, "10.0.0.128/26"),
+        networks=read_all("networks", ip_network, "10.0.0.128/26"),
         tunnel_addresses=read_all("tunnel_addresses", _tunnel_address, "10.0.0.129"),
         dns=read_all("dns", _server_or_domain, "10.0.0.53"),
     )

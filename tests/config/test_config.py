@@ -107,7 +107,7 @@ def test_behind_a_balancer_that_translates_addresses_there_is_no_virtual_ip() ->
 BAD_WIREGUARD: list[tuple[dict[str, Any], str]] = [
     ({"address": ""}, "address: this key is missing. Write it like"),
     ({"address": "vpn.example"}, "address: 'vpn.example' cannot be used, because"),
-    ({"clients": []}, 'clients: there is no range. Write a list, such as ["10.0.0.128/25"].'),
+    ({"clients": []}, 'clients: there is no range. Write a list, such as ["10.0.0.128/26"].'),
     ({"clients": "10.0.0.128/25"}, "clients: the value '10.0.0.128/25' is not allowed. Write a list"),
     ({"clients": [7]}, "clients: the value 7 is not allowed"),
     ({"clients": ["10.0.0.1/24"]}, "clients: '10.0.0.1/24' cannot be used, because 10.0.0.1/24 has host bits set"),
