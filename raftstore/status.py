@@ -121,9 +121,7 @@ class Status(GatewayStatus):
     cluster: str  #: The name of the cluster.
     members: list[str]  #: The ids of all members in the cluster map. It is empty before the bootstrap.
     cluster_id: NotRequired[str]  #: The id of its cluster, or "" before the bootstrap. Not in older releases.
-    voters: NotRequired[
-        list[str]
-    ]  #: The members whose votes count, by the newest map in its log. Not in older releases.
+    voters: NotRequired[list[str]]  #: The members whose votes count, by its newest map. Not in older releases.
     not_rejoined: NotRequired[list[str]]  #: The members that have been away since a restore. Not in older releases.
     map_version: int  #: The version of the cluster map, or 0 before the bootstrap.
     level: int  #: The protocol level at which the cluster works, or 0 before the bootstrap.
