@@ -43,6 +43,8 @@ class Clients(SimLoad):
         never = Random(f"never:{world.plan.seed}")
         world.kernels.never = never.choice(world.node_ids), ADDRESSES[0]  # There often is a client with this address.
         world.kernels.without_gate = never.choice((*world.node_ids, *[""] * len(world.node_ids)))  # in every other run
+        if world.plan.has_ailments:
+            world.kernels.without_gate = ""
         self._entries = 0
         self._places = dict.fromkeys(ADDRESSES, HOME)
         if mode is None:
@@ -110,7 +112,7 @@ class Clients(SimLoad):
             if self._rng.random() < 0.05:
                 self._places[address] = f"198.51.100.{self._rng.randrange(250)}:4500"
         for kernel in self.world.kernels.all:
-            if kernel.is_open:
+            if kernel.passes:
                 kernel.heard = {s: self._places.get(address_of(entry), HOME) for s, entry in kernel.peers.items()}
         if not self.world.is_over:
             self.world.later(TALK_EVERY_MS * MS, self._talk)
@@ -121,7 +123,7 @@ class Clients(SimLoad):
         if not wanted:
             return ["no client could be added"]
         served = dict.fromkeys(
-            (s, address) for kernel in self.world.kernels.all if kernel.is_open for s, address in kernel.peers.items()
+            (s, address) for kernel in self.world.kernels.all if kernel.passes for s, address in kernel.peers.items()
         )
         wrong = [f"{s} ({address.decode()}) is served by mistake" for s, address in served if wanted.get(s) != address]
         wrong += [f"nobody serves {s}" for s, address in wanted.items() if (s, address) not in served]

@@ -45,6 +45,7 @@ SERVICE_LOOK_MS = 250
 # How much longer it may take in a mode that fetches until all is well. A drain waits for the network for 30 s, or an
 # address that a late request has taken comes back after as long. Then a client may take 20 s to begin a handshake.
 FETCHING_MS = 50_000
+AILS_MAX_MS = 100_000
 QUIET_MS = 60_000  # for how long sessions may go on to end after the run
 
 
@@ -143,6 +144,8 @@ class Ending:
     def _serves_without_repair(self) -> bool:
         """Whether all clients of a calm run are served soon, while a disk that is short of space stays so."""
         world, bound_ms = self.world, self._recovery_bound_ms()
+        if world.plan.has_ailments:  # They end by themselves, and `Service` judges the time until then.
+            world.scheduler.run_until(world.scheduler.now + AILS_MAX_MS * MS, self._have_ailments_ended)
 
         def wrong() -> list[str]:
             leader = world.leader()
@@ -151,6 +154,9 @@ class Ending:
         if not self._comes_right(wrong, bound_ms):
             world.violation("unserved", f"{bound_ms} ms after the end of a calm run: {wrong()[:5]}")
         return not world.violations
+
+    def _have_ailments_ended(self) -> bool:
+        return not self.faults.ends or bool(self.world.violations)
 
     def _start_others(self) -> None:
         self.world.note_reach()

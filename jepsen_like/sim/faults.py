@@ -15,9 +15,9 @@ from __future__ import annotations
 from random import Random
 from typing import NamedTuple
 
+from jepsen_like.sim.faults_ailments import AilmentFaults
 from jepsen_like.sim.faults_certificates import CertificateFaults
 from jepsen_like.sim.faults_machine import KEEPS, MachineFaults
-from jepsen_like.sim.faults_modes import ModeFaults
 from jepsen_like.sim.faults_network import NetworkFaults
 from jepsen_like.sim.faults_restore import RestoreFaults
 from jepsen_like.sim.process import Process, SimMachine
@@ -47,7 +47,7 @@ class _Eight(NamedTuple):
     second: SimMachine | None = None  # the next leader, which has an entry of its term that nobody else has
 
 
-class Faults(NetworkFaults, MachineFaults, RestoreFaults, ModeFaults, CertificateFaults):
+class Faults(NetworkFaults, MachineFaults, RestoreFaults, AilmentFaults, CertificateFaults):
     """Everything that goes wrong in one world."""
 
     def __init__(self, rivals: Rivals) -> None:

@@ -14,12 +14,16 @@ import ctypes
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from enum import Enum, auto
 from random import Random
 from typing import Any
 
 from jepsen_like.sim.defects import patched
 from jepsen_like.sim.virtual_time import SimClock
 from raftstore import gate, gateway
+from raftstore.gateway.api import engine_of
+from raftstore.gateway.health import DATA_PATH
+from raftstore.gateway.installed import Doubt
 from raftstore.gateway.modes.mode import Mode, ModeMaker
 from raftstore.store.node.node import Node
 from raftstore.types import Session
@@ -28,6 +32,19 @@ FAILS = 0.02  # how often a kernel refuses a change
 HANGS = (0.0, 0.005, 0.1)  # how often a change takes long, in three kinds of kernels
 HANGS_LOOKS = (2, 15, 120)  # for how many looks it hangs, unless all kernels recover before
 HANG_LOOK_S = 0.25
+INSPECT_EVERY_S = (2.0, 4.5)  # how often a gateway looks whether an outside host answers. Each has its own pace.
+INSPECTION_S = 0.3
+TIMEOUT_LOOKS = 60  # A program that hangs is killed after so many looks.
+
+
+class Ailment(Enum):
+    """What can be wrong with a kernel for a while, or with what its gateway needs beside it."""
+
+    FALSE_ALARM = auto()  # A check fails, and packets pass.
+    NO_LINK = auto()
+    FAILS = auto()  # Each call of the data path does. The clients in the kernel go on.
+    HANGS = auto()  # the same, but only after a while
+    BUSY = auto()  # Changes are made, and questions wait behind them.
 
 
 def address_of(entry: bytes) -> bytes:
@@ -43,6 +60,9 @@ class Kernel:
         self.peers: dict[str, bytes] = {}  # sessions, with the entries of their clients
         self.heard: dict[str, str] = {}  # from where each client has sent last
         self.has_hung = False
+        self.ailments: set[Ailment] = set()
+        self.ever_ailed: set[Ailment] = set()
+        self.was_left_ailing = False  # whether a gateway has started here, and could not look into the kernel yet
         self.now = kernels.now  # the time of the world
         self._troubles = 0  # how many changes hang now
         self._troubled_at: int | None = None
@@ -55,6 +75,34 @@ class Kernel:
     @property
     def is_open(self) -> bool:
         return not self.has_gate or self._clock.now_ns() < self._deadline_ns
+
+    @property
+    def passes(self) -> bool:
+        """Whether the packets of the clients in this kernel pass."""
+        return self.is_open and Ailment.NO_LINK not in self.ailments
+
+    @property
+    def can_change(self) -> bool:
+        return not self.ailments & {Ailment.FAILS, Ailment.HANGS}
+
+    @property
+    def is_hanging(self) -> bool:
+        return self._troubles > 0
+
+    @property
+    def may_ail(self) -> bool:
+        return self._kernels.may_ail
+
+    def inspection_pause_s(self) -> float:
+        return self._rng.uniform(*INSPECT_EVERY_S)
+
+    def ail(self, ailment: Ailment) -> None:
+        self.ailments.add(ailment)
+        self.ever_ailed.add(ailment)
+        self._kernels.troubled.add(self.node_id)
+
+    def heal(self, ailment: Ailment) -> None:
+        self.ailments.discard(ailment)
 
     @property
     def has_gate(self) -> bool:
@@ -104,6 +152,8 @@ class Kernel:
 
     async def work(self) -> None:
         """Take the time that a change takes. It may fail, or hang for long."""
+        if not self.can_change:
+            await self._fail()
         chance = 1.0 if self._kernels.are_healthy else self._rng.random()
         if chance < self.hangs:
             self.has_hung = True
@@ -116,13 +166,22 @@ class Kernel:
                 raise OSError("the device is busy")
         await asyncio.sleep(self._kernels.steady_s or self._rng.choice((0, 0.001, 0.02)))
 
+    async def _fail(self) -> None:
+        self.has_hung = True
+        with self.trouble():
+            for _ in range(TIMEOUT_LOOKS):
+                if Ailment.HANGS in self.ailments:
+                    await asyncio.sleep(HANG_LOOK_S)
+            raise OSError("the program has failed")
+
 
 class Kernels:
     """The kernels of all machines that have power."""
 
     def __init__(self, violation: Callable[[str, str], None], now: Callable[[], int]) -> None:
         self.all: list[Kernel] = []
-        self.are_healthy = False
+        self.are_healthy = False  # whether no change fails or hangs by chance
+        self.may_ail = False
         self.steady_s = 0.0  # how long each change takes, or 0 if that varies
         self.troubled: set[str] = set()  # the nodes at which a change has ever failed or hung
         self.never = "", b""  # a node whose kernel can never serve the client with this address
@@ -163,6 +222,34 @@ class SimGateway(gateway.Gateway):
     def __init__(self, node: Node, kernel: Kernel, mode: ModeMaker = Mode) -> None:
         super().__init__(node, gate=(lambda _name: SimGate(kernel)) if kernel.has_gate else None, _mode=mode)
         self._kernel = kernel
+        self._has_alarm = False
+        self._has_prepared = False
+        if kernel.may_ail:
+            engine_of(self).health.run_checks = self._run_checks
+
+    async def start(self) -> None:
+        await super().start()
+        if self._kernel.may_ail:
+            engine_of(self).loops.repeat("its inspection", self._inspect, self._kernel.inspection_pause_s())
+
+    async def _inspect(self) -> None:
+        await asyncio.sleep(INSPECTION_S)
+        self._has_alarm = Ailment.FALSE_ALARM in self._kernel.ailments
+
+    async def _run_checks(self) -> None:
+        await asyncio.gather(self._inspect(), engine_of(self).loops.once_more(DATA_PATH))
+
+    def problem(self) -> str | None:
+        if Ailment.NO_LINK in self._kernel.ailments:
+            return "it has no link"
+        return Doubt("a host does not answer") if self._has_alarm else None
+
+    async def prepare(self) -> None:
+        if not self._has_prepared:
+            self._kernel.was_left_ailing = not self._kernel.can_change
+            if not self._kernel.can_change:
+                await self._kernel.work()
+            self._has_prepared = True
 
     async def carry(self, session: Session, entry: bytes) -> None:
         await self._kernel.work()
@@ -176,6 +263,8 @@ class SimGateway(gateway.Gateway):
         self._kernel.remove(session_id)
 
     async def endpoints(self) -> Mapping[str, str | None]:
+        while Ailment.BUSY in self._kernel.ailments:  # noqa: ASYNC110 - a kernel has no events to wait for
+            await asyncio.sleep(HANG_LOOK_S)
         await self._kernel.work()
         return {session_id: self._kernel.heard.get(session_id) for session_id in self._kernel.peers}
 

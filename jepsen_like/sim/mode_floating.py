@@ -81,6 +81,10 @@ class FloatingWatch(ModeWatch):
         record = None if leader is None else leader.core.replica.machine.sessions.get(ADDRESS)
         return (None, object()) if record is None else (record.owner, record.epoch)
 
+    def can_reach(self, node_id: str) -> bool:
+        """Only in calm runs does a cloud answer within a bound."""
+        return self.world.plan.is_calm and (node_id not in self.cloud.refused or self.cloud.at == node_id)
+
     def explains_move(self, event: dict[str, Any]) -> bool:
         return event["session_id"] == ADDRESS and self.failures[event["owner"], event["epoch"]] >= FAILURES_TO_PASS_ON
 

@@ -5,8 +5,9 @@ The checks watch what a gateway asks of its node and of its data path. Each mode
 - A fetch counts as a call of `attach`, so one that was refused has no effect (`attaches`).
 - A gateway that the network has not chosen does not fetch one client twice, unless the network has changed since.
 - A gateway is unhealthy only if its kernel or its disk has had a trouble. Silent clients are no cause.
-- In calm runs, a gateway that should fetch a client does so within `FETCH_MAX_NS`, while all nodes have their leases.
-- In calm runs, a gateway releases no client that it still owns, not even in a drain.
+- In calm runs, a gateway that should fetch a client does so within `FETCH_MAX_NS`, while all nodes have their leases
+  and no program has failed.
+- In calm runs, a gateway releases no client that it still owns, not even in a drain, unless a program has failed.
 """
 
 from __future__ import annotations
@@ -73,7 +74,7 @@ class FetchingGateway(SimGateway, ABC):
     async def release(self, session_id: str) -> None:
         entry = self._kernel.peers.get(session_id)
         is_wanted = entry is not None and entry == self.clients.get(session_id) and self.node.owns(session_id)
-        if self._world.plan.is_calm and is_wanted and not self.process.is_stopping:
+        if self._world.plan.is_calm and is_wanted and not self.process.is_stopping and not self._kernel.has_hung:
             self.violation("needless_end", f"releases {session_id}, which it still owns")
         await super().release(session_id)
         if entry is not None:
@@ -120,6 +121,10 @@ class ModeWatch(ABC):
     def judge(self, event: dict[str, Any]) -> None:
         """Judge an audit event of a session by the rules of the mode."""
 
+    def can_reach(self, node_id: str) -> bool:
+        """Whether the network brings packets to that node, or can be made to."""
+        return True
+
     def explains_move(self, event: dict[str, Any]) -> bool:
         """Whether the mode gives a healthy gateway a cause for this hand-over, for which nobody has asked."""
         return False
@@ -133,7 +138,7 @@ class ModeWatch(ABC):
         for process in running:
             assert isinstance(process.served, FetchingGateway)
             self._judge_health(process.served)
-            if world.plan.is_calm and is_steady:
+            if world.plan.is_calm and is_steady and not any(kernel.has_hung for kernel in world.kernels.all):
                 process.loop.run(self._judge_delays, process.served, former)
         if not world.is_ending:
             world.later(LOOK_NS, self._look)

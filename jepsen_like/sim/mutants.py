@@ -9,6 +9,7 @@ from __future__ import annotations
 from jepsen_like.sim.defects import Mutant
 from jepsen_like.sim.defects_attach import ATTACH_MUTANTS
 from jepsen_like.sim.defects_gateway import GATEWAY_MUTANTS
+from jepsen_like.sim.defects_health import HEALTH_MUTANTS
 from jepsen_like.sim.defects_members import MEMBER_MUTANTS
 from jepsen_like.sim.defects_modes import MODE_MUTANTS
 from jepsen_like.sim.defects_node import NODE_MUTANTS
@@ -21,6 +22,7 @@ from jepsen_like.sim.defects_storage import STORAGE_MUTANTS
 MUTANTS: dict[str, Mutant] = {
     **ATTACH_MUTANTS,
     **GATEWAY_MUTANTS,
+    **HEALTH_MUTANTS,
     **MEMBER_MUTANTS,
     **MODE_MUTANTS,
     **NODE_MUTANTS,

@@ -146,6 +146,8 @@ class Plan:
     has_hooks: bool = False  # whether the gateways run `Hook` in place of `Gateway`
     mode: str = SHARED  # how the packets of clients reach the gateways
     is_calm: bool = False  # whether nothing fails but what `faults_gateway` does
+    has_ailments: bool = False  # whether the scenes of a calm run are those of `faults_ailments`
+    keeps_votes: bool = False  # whether gateways resign as under `raftstore run`, or stop as embedded ones do
     clients: int = 0  # how many clients a calm run begins with
     change_ms: int = 20  # how long a healthy kernel or a program of a hook takes at most for one client
     op_weights: dict[str, float] = field(default_factory=dict)

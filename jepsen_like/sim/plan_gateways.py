@@ -17,6 +17,9 @@ STREAM = "gateways 67"  # With this name, the seeds that once failed and that `.
 MODE_STREAM = "mode 1017612"  # With this name, those seeds stay in the mode `shared`.
 DRAIN_STREAM = "drains 5"  # With this name, those seeds keep their plain drains.
 VARIED_DRAINS = 0.5  # the share of seeds in which operators also force drains, take them back, and do not wait
+AILMENT_STREAM = "ailments 710"  # With this name, those seeds have no ailments.
+AILING = 0.25  # the share of seeds without hooks whose troubles hit all gateways at once
+KEEPS_VOTES = 0.5  # the share of the other seeds without hooks in which gateways resign, and do not stop
 HOOKED = 0.3  # the share of seeds with all faults in which the nodes run `Hook`; half of the calm ones do, too
 CALM = 0.4  # the share of calm seeds
 CLIENTS = {20: 50, 200: 40, 400: 10}  # how many clients a calm run has, and in how many of 100
@@ -28,6 +31,21 @@ OF_MODE = {  # what happens in front of the gateways. These are scenes of calm r
     FLOATING: ("silence", "roaming", "blackout", "moves", "late_request", "refused_holder", "refused_for_good"),
     BALANCED: ("silence", "roaming", "blackout", "rehash", "strangers", "sick"),
 }
+# The first scene of a run with ailments, and what may happen while it lasts. No gateway can know whether its programs
+# or the cloud would work for it, until it has given up its clients. So these two never fail together.
+AT_ONE = ("cut_cable", "program_fails", "restarts")
+BESIDE = ("outage", "newcomers")
+AILMENTS = {
+    "false_alarms": AT_ONE + BESIDE,
+    "programs_fail": ("cut_cable", "restarts", *BESIDE),
+    "links_down": AT_ONE + BESIDE,
+    "disks_short": ("cut_cable", "program_fails", "restarts", "outage"),
+    "program_fails": ("restarts", *BESIDE),
+    "busy": (),
+    "cloud_down": ("restarts", *BESIDE),
+}
+AILMENTS_AT_MS = (16_000, 19_000, 23_000)  # By then the gateways have been healthy for long enough to get clients.
+AILING_CLIENTS = 20
 MODE_FAULT_EVERY_MS = (3_000, 6_000, 15_000)  # on average, in three kinds of runs with all faults
 AS_IF_MANY = 0.5  # the share of seeds in which `Gateway` treats its few clients as it would treat thousands
 BOUNDS = {
@@ -79,6 +97,10 @@ def _with_kind(plan: Plan, mode: str | None) -> Plan:
     has_hooks = rng.random() < (0.5 if is_calm else HOOKED) and mode in (None, SHARED)
     if not has_hooks:
         plan = replace(plan, mode=mode or Random(f"{MODE_STREAM}:{plan.seed}").choice(MODES))
+        ailing = Random(f"{AILMENT_STREAM}:{plan.seed}")
+        if ailing.random() < AILING:
+            return with_ailments(plan, rng, _ailing_scenes(ailing, plan.mode))
+        plan = replace(plan, keeps_votes=ailing.random() < KEEPS_VOTES)
     if is_calm:
         scenes = rng.sample(SCENES_OF_HOOK if has_hooks else SCENES_OF_TABLE + OF_MODE[plan.mode], len(SCENES_AT_MS))
         scenes.sort(key=lambda scene: scene not in ("short_for_good", "late_return"))  # They show when sessions expire.
@@ -87,6 +109,22 @@ def _with_kind(plan: Plan, mode: str | None) -> Plan:
     if has_hooks:
         return replace(plan, has_hooks=True, change_ms=USUAL_PROGRAM_MS, takeover=rng.choice(("auto", "manual")))
     return _with_faults_of_mode(plan) if plan.has_fetching else plan
+
+
+def _ailing_scenes(rng: Random, mode: str) -> list[str]:
+    first = rng.choice([scene for scene in AILMENTS if scene != "cloud_down" or mode == FLOATING])
+    others = AILMENTS[first] + (("rehash",) if mode == BALANCED else ())
+    return [first, *rng.sample(others, min(len(others), len(AILMENTS_AT_MS) - 1))]
+
+
+def with_ailments(plan: Plan, rng: Random, scenes: Sequence[str]) -> Plan:
+    """A calm run in place of this plan, whose scenes follow so closely that their troubles meet."""
+    plan = calm(plan, rng, (), has_hooks=False)
+    moments = [
+        (at_ms, scene) for at_ms, scene in zip(AILMENTS_AT_MS, scenes, strict=False) if at_ms < plan.time_limit_ms
+    ]
+    faults = tuple(Moment(at_ms, scene, rng.getrandbits(40)) for at_ms, scene in moments)
+    return replace(plan, has_ailments=True, keeps_votes=True, clients=AILING_CLIENTS, faults=faults)
 
 
 def _with_faults_of_mode(plan: Plan) -> Plan:

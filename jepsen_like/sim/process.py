@@ -30,6 +30,7 @@ from jepsen_like.sim.virtual_time import MS, Life, Scheduler, SimClock, SimLoop
 from jepsen_like.sim.watch import Promise, Tracker
 from raftstore.config import ClusterConfig
 from raftstore.errors import CorruptionError, RaftstoreError
+from raftstore.gateway.api import engine_of
 from raftstore.members import LEVEL_MIN, ClusterMap
 from raftstore.store.node.environment import LOOKS_PER_STALL, Environment, Watchdog, local_identity
 from raftstore.store.node.node import Node
@@ -234,6 +235,7 @@ class Process:
             self.served = SimHook(self.node, machine.kernel, rng, world.plan.change_ms / 1_000)
         elif world.plan.has_gateways:
             self.served = world.make_gateway(self)
+            engine_of(self.served).lifecycle.keeps_vote = world.plan.keeps_votes
         if world.plan.releases and not world.plan.follows_recipe:
             self.node.on_release(self._release)
         self.node.on_assigned(lambda session: world.on_assigned(self, session))

@@ -45,6 +45,7 @@ from jepsen_like.sim.programs import RecipeLoad
 from jepsen_like.sim.promises import RemoteDataPaths
 from jepsen_like.sim.releases import two_releases
 from jepsen_like.sim.rivals import Rivals
+from jepsen_like.sim.service import Service
 from jepsen_like.sim.virtual_time import MS, Spinning
 from jepsen_like.sim.visitors import Visitors
 from jepsen_like.sim.world import RESTART_MAX_MS, World
@@ -67,6 +68,7 @@ def _watched_clients(world: World) -> SimLoad:
     Gates(world)
     if world.plan.has_hooks:
         return Visitors(world, attaches)
+    Service(world, mode)
     return Crowd(world, mode) if world.plan.is_calm else Clients(world, mode)
 
 
@@ -170,6 +172,8 @@ class Simulation:
         if process.served is not None and process.served.has_given_up:
             if not machine.kernel.has_hung:
                 self.world.violation("node_failed", f"{machine.node_id}: its gateway has given up without a reason")
+            elif self.world.plan.keeps_votes and machine.kernel.has_gate:
+                self.world.violation("node_failed", f"{machine.node_id}: a trouble of its gateway has cost its vote")
             return
         failed = None if process.runtime is None else process.runtime.failed
         disk_failed = bool(machine.disk.failures)

@@ -74,17 +74,17 @@ class Device:
     senders: dict[str, None] = field(default_factory=dict)  # from where packets have come that it cannot read
 
     def serves(self, client: Client) -> bool:
-        return self.kernel.is_open and self.kernel.peers.get(client.session_id) == client.entry
+        return self.kernel.passes and self.kernel.peers.get(client.session_id) == client.entry
 
     def knows(self, client: Client) -> bool:
-        return self.serves(client) or (self.kernel.is_open and self.guests.get(client.session_id) == client.entry)
+        return self.serves(client) or (self.kernel.passes and self.guests.get(client.session_id) == client.entry)
 
     def can_read(self, client: Client) -> bool:
         peer = self.peers.get(client.entry)
         return peer is not None and peer.keys == client.keys != 0 and self.knows(client)
 
     def note_sender(self, place: str) -> None:
-        if self.kernel.is_open:
+        if self.kernel.passes:
             self.senders[place] = None
 
 
@@ -96,7 +96,7 @@ class Tunnels:
 
     def __init__(self, world: World, route: Route) -> None:
         self._world = world
-        self._route = route
+        self.route = route
         self.clients: dict[bytes, Client] = {}  # by entry
         self._devices: dict[Kernel, Device] = {}
         self._table: Table | None = None
@@ -116,7 +116,7 @@ class Tunnels:
         return [self.device_of(kernel) for kernel in self._world.kernels.all]
 
     def reached_by(self, client: Client) -> Device | None:
-        node_id = self._route(client)
+        node_id = self.route(client)
         return None if node_id is None else self.device_of(self._world.machines[node_id].kernel)
 
     # --- what clients do -------------------------------------------------------------------------------------
@@ -273,7 +273,7 @@ class Tunnels:
                 wrong.append(f"{session_id} has not begun to send")
             elif client.habit is not Habit.IS_OFF and not self.is_served(client):
                 at = [device.kernel.node_id for device in self.devices() if device.serves(client)]
-                wrong.append(f"{session_id} has no tunnel: it reaches {self._route(client)}, and is installed at {at}")
+                wrong.append(f"{session_id} has no tunnel: it reaches {self.route(client)}, and is installed at {at}")
         return wrong
 
 

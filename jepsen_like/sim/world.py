@@ -86,6 +86,7 @@ class World:
         self.kernels = Kernels(self.violation, lambda: self.scheduler.now)
         if plan.is_calm:
             self.kernels.are_healthy, self.kernels.steady_s = True, plan.change_ms / 1_000
+        self.kernels.may_ail = plan.has_ailments
         self.machines: dict[str, SimMachine] = {}  # also those of nodes that were removed from the cluster
         self.machine_list: list[SimMachine] = []
         self.started: list[Process] = []  # also those that have ended

@@ -223,13 +223,19 @@ class DataPathHealth(GatewayHealth):
         return not self._failed_polls
 
     def find_trouble(self) -> Trouble | None:
-        """Look at all that is known. The clients in a data path that cannot be changed most likely still pass."""
-        problems = (self._data_path.problem(), self._mode.problem(), self._why_cut_off())
+        """Look at all that is known.
+
+        The clients in a data path that cannot be changed most likely still pass. So they leave for a doubtful gateway
+        only if a check fails here too.
+        """
+        problem = self._data_path.problem()
+        problems = (problem, self._mode.problem(), self._why_cut_off())
         found = [Trouble.of(why) for why in problems if why]
         if disk := self._store.disk_problem():
             found.append(Trouble(disk, Fitness.STRAINED))
         if failure := self._why_unchangeable():
-            found.insert(0, Trouble(failure, Fitness.DOUBTFUL if self._installed.clients else Fitness.UNABLE))
+            may_pass = self._installed.clients and not problem
+            found.insert(0, Trouble(failure, Fitness.DOUBTFUL if may_pass else Fitness.UNABLE))
         worst = min(found, key=lambda trouble: trouble.serves, default=None)
         return None if worst is None else worst._replace(can_change=failure is None)
 

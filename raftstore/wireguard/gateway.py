@@ -327,10 +327,10 @@ class WireguardGateway(Gateway):
             return self._broken
         if unhealthy := [finding for finding in self._findings if finding.severity is Severity.UNHEALTHY]:
             return str(unhealthy[0])
-        if self._broken is not None:
-            return Doubt(self._broken)
         if PINGS in self._loops.last_errors:
             return Doubt(f"{self._settings.health_address} does not answer")
+        if self._broken is not None and DATA_PATH not in self._loops.last_errors:  # Else that is the same trouble.
+            return Doubt(self._broken)
         return None
 
     async def _run_checks(self) -> None:

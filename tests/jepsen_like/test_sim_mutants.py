@@ -10,6 +10,7 @@ import pytest
 from jepsen_like.sim import (
     defects_attach,
     defects_gateway,
+    defects_health,
     defects_members,
     defects_modes,
     defects_node,
@@ -29,6 +30,7 @@ pytestmark = pytest.mark.slow
 TABLES = (
     defects_attach.ATTACH_MUTANTS,
     defects_gateway.GATEWAY_MUTANTS,
+    defects_health.HEALTH_MUTANTS,
     defects_members.MEMBER_MUTANTS,
     defects_modes.MODE_MUTANTS,
     defects_node.NODE_MUTANTS,

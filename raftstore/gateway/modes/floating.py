@@ -115,10 +115,9 @@ class Floating(FetchingMode):
                 is_held=lambda: self.held_epoch() == epoch,
                 on_success=self._context.look_at_all,
             )
-            last, self._last_announcement = self._last_announcement, self._announcement
-            if last is not None and last.epoch == epoch and last.has_succeeded:
-                self._announcement.announced_at = last.announced_at  # Nobody else has held the address since.
-                self._context.look_at_all()
+            if self._last_announcement is not None:
+                self._announcement.continue_from(self._last_announcement)
+            self._last_announcement = self._announcement
 
     async def _look_after_address(self) -> None:
         """Pass the address on if it cannot be announced here, and forget who has refused it when that is over."""
@@ -199,6 +198,12 @@ class Announcement:
     def has_succeeded(self) -> bool:
         """Whether the network has been told at least once."""
         return self.announced_at is not None
+
+    def continue_from(self, former: Announcement) -> None:
+        """Count a success from before an outage, if nobody else has held the address since."""
+        if former.epoch == self.epoch and former.has_succeeded:
+            self.announced_at = former.announced_at
+            self._on_success()
 
     def cancel(self) -> None:
         """Announce no more, and break off an attempt that is under way."""

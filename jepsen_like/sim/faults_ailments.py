@@ -1,0 +1,103 @@
+"""What befalls the things that gateways depend on, above all at all gateways at once. These are scenes of calm runs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from random import Random
+
+from jepsen_like.sim.faults_gateway import NEWCOMERS
+from jepsen_like.sim.faults_machine import SHORT_BYTES
+from jepsen_like.sim.faults_modes import ModeFaults
+from jepsen_like.sim.kernel import Ailment
+from jepsen_like.sim.process import SimMachine
+from jepsen_like.sim.service import BOUNDS_MS
+from jepsen_like.sim.virtual_time import MS
+
+BRIEF_MS = (4_000, 25_000)
+BRIEF = 0.4  # The other ailments outlast the last scene by more than the bound within which clients must be served.
+LAST_SCENE_MS = 27_000  # All scenes and their repairs have begun by then.
+BUSY_MS = 14_000
+TRICKLE_MS = 400  # how often a client comes while a kernel is busy
+
+
+class AilmentFaults(ModeFaults):
+    """Programs, checks, links, disks and the cloud fail."""
+
+    def _lasts_ms(self, rng: Random) -> float:
+        if rng.random() < BRIEF:
+            return rng.uniform(*BRIEF_MS)
+        return LAST_SCENE_MS + BOUNDS_MS[self.world.plan.mode] + 2_000 - self.world.scheduler.now // MS
+
+    def _ail(self, rng: Random, kind: str, machines: Sequence[SimMachine], ailment: Ailment, ms: float) -> str:
+        kernels = [machine.kernel for machine in machines if ailment not in machine.kernel.ailments]
+
+        def heal() -> None:
+            for kernel in kernels:
+                kernel.heal(ailment)
+
+        for kernel in kernels:
+            kernel.ail(ailment)
+        return f"{[kernel.node_id for kernel in kernels]} for {self._until(rng, kind, machines[0], heal, ms)}"
+
+    def _ail_all(self, rng: Random, kind: str, ailment: Ailment) -> str:
+        return self._ail(rng, kind, self.world.machine_list, ailment, self._lasts_ms(rng))
+
+    def _ail_busiest(self, rng: Random, kind: str, ailment: Ailment) -> str:
+        return self._ail(rng, kind, [self._busiest()[0].machine], ailment, self._lasts_ms(rng))
+
+    # --- at all gateways at once -----------------------------------------------------------------------------
+    def _false_alarms(self, rng: Random, target: SimMachine) -> str | None:
+        """A host that all gateways ping is switched off. Each notices that at its own next check."""
+        return self._ail_all(rng, "false_alarms", Ailment.FALSE_ALARM)
+
+    def _programs_fail(self, rng: Random, target: SimMachine) -> str | None:
+        """No gateway can change or ask its kernel, as during an upgrade of a package."""
+        return self._ail_all(rng, "programs_fail", rng.choice((Ailment.FAILS, Ailment.FAILS, Ailment.HANGS)))
+
+    def _links_down(self, rng: Random, target: SimMachine) -> str | None:
+        """The switch towards the clients restarts."""
+        return self._ail(rng, "links_down", self.world.machine_list, Ailment.NO_LINK, rng.uniform(*BRIEF_MS))
+
+    def _disks_short(self, rng: Random, target: SimMachine) -> str | None:
+        """All disks are short of space."""
+
+        def tell(free: int | None) -> None:
+            for machine in self.world.machine_list:
+                machine.disk.told_free = free
+
+        tell(SHORT_BYTES)
+        return self._until(rng, "disks_short", target, lambda: tell(None), self._lasts_ms(rng))
+
+    def _cloud_down(self, rng: Random, target: SimMachine) -> str | None:
+        """The cloud takes no request. The virtual IP stays where it is."""
+        refused = self._floating.cloud.refused
+        refused.update(self.world.node_ids)
+        return self._until(rng, "cloud_down", target, refused.clear, self._lasts_ms(rng))
+
+    # --- at some of them -------------------------------------------------------------------------------------
+    def _cut_cable(self, rng: Random, target: SimMachine) -> str | None:
+        """The busiest gateway loses its link."""
+        return self._ail_busiest(rng, "cut_cable", Ailment.NO_LINK)
+
+    def _program_fails(self, rng: Random, target: SimMachine) -> str | None:
+        """The busiest gateway cannot change or ask its kernel."""
+        return self._ail_busiest(rng, "program_fails", rng.choice((Ailment.FAILS, Ailment.HANGS)))
+
+    def _busy(self, rng: Random, target: SimMachine) -> str | None:
+        """Clients keep coming, and each question to a kernel waits behind them."""
+        for after_ms in range(0, BUSY_MS, TRICKLE_MS):
+            self.world.later(after_ms * MS, self._unless_ending, self._clients.add, 1)
+        return self._ail(rng, "busy", [self._busiest()[0].machine], Ailment.BUSY, BUSY_MS)
+
+    def _restarts(self, rng: Random, target: SimMachine) -> str | None:
+        """The processes of all gateways but the busiest are killed, and start again at once."""
+        _, *others = self._busiest()
+        for process in others:
+            self.world.kill(process.machine)
+            self.world.start(process.machine)
+        return f"{[process.node_id for process in others]}"
+
+    def _newcomers(self, rng: Random, target: SimMachine) -> str | None:
+        """New clients come."""
+        self._clients.add(NEWCOMERS)
+        return f"{NEWCOMERS} clients"

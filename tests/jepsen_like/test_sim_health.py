@@ -1,0 +1,47 @@
+"""Tests of troubles that hit all gateways at once, in the simulator. Each defect must be noticed by its check."""
+
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from jepsen_like.sim.defects_health import HEALTH_MUTANTS, MODE_OF_HEALTH
+from jepsen_like.sim.plan import draw
+from jepsen_like.sim.plan_gateways import with_ailments
+from jepsen_like.sim.run import Options, run_plan
+
+pytestmark = pytest.mark.slow
+
+SEEDS = range(10)
+SCENES = {  # with the check that notices the defect, and words that it says
+    "old-report-believed": ("false_alarms", "needless_move", "the same ailments"),
+    "all-troubles-rank-alike": ("false_alarms cut_cable", "unserved", "could"),
+    "sessions-wait-for-the-data-path": ("programs_fail", "needless_end", "its client is there"),
+    "half-a-client-shuts-the-gate": ("programs_fail newcomers", "unserved", "could"),
+    "giving-up-costs-the-vote": ("program_fails", "node_failed", "vote"),
+    "resigned-for-good": ("program_fails", "liveness", ""),
+    "busy-counts-as-hung": ("busy", "unhealthy", "makes progress"),
+    "last-gateway-takes-nobody": ("false_alarms rehash", "unserved", "could"),
+    "last-gateway-fails-the-check": ("false_alarms cut_cable", "unserved", "could"),
+    "outage-forgets-the-announcement": ("cloud_down outage newcomers", "unserved", "could"),
+}
+
+
+def scene_plan(mode, names, seed):
+    usual = replace(draw(seed, time_limit_s=25, workload="gateway"), mode=mode)
+    plan = with_ailments(usual, Random(seed), names.split())
+    return replace(plan, clients=6, change_ms=20, timing=plan.timing | {"lease_ttl_ms": 3_000})
+
+
+@pytest.mark.plain
+@pytest.mark.parametrize("mutant", HEALTH_MUTANTS)
+def test_a_scene_fails_with_its_defect_alone(mutant):
+    """One of a few seeds shows the defect, and the same run passes without it."""
+    names, check, words = SCENES[mutant]
+    for seed in SEEDS:
+        plan = scene_plan(MODE_OF_HEALTH[mutant], names, seed)
+        if any(found == check and words in said for found, said in run_plan(plan, Options(mutant=mutant)).found):
+            sound = run_plan(plan)
+            assert sound.valid is True, sound.line()
+            return
+    pytest.fail(f"{check} has not noticed the defect")
