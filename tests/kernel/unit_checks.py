@@ -163,8 +163,8 @@ def test_devices_and_an_address_that_come_late_are_waited_for(journal):
     assert unit("MainPID") == pid
 
 
-def test_a_gateway_that_has_given_up_is_restarted(journal):
-    """For this one process `wg` removes no peer. So the gateway cannot get rid of a client that was removed."""
+def test_a_gateway_that_has_given_up_keeps_trying(journal):
+    """For a while `wg` removes no peer. So the gateway cannot get rid of a client that was removed."""
     run("raftstore wireguard add bob")
     until(lambda: len(run("wg show wg0 peers").split()) == 2, "the gateway serves both clients")
     pid, broken = unit("MainPID"), Path("/usr/local/bin/wg")
@@ -172,13 +172,13 @@ def test_a_gateway_that_has_given_up_is_restarted(journal):
     broken.write_text(f'#!/bin/sh\n{refusal}\nexec /usr/bin/wg "$@"\n')
     broken.chmod(0o755)
     try:
-        succeeds("raftstore wireguard remove bob")  # The node may stop before it answers.
-        journal.wait_for("status=75")
+        succeeds("raftstore wireguard remove bob")  # The node may lose its lease before it answers.
+        journal.wait_for("gives up its lease")
     finally:
         broken.unlink()
-    until(lambda: unit("MainPID") not in (pid, "0"), "systemd starts another process")
     wait_served()
     assert len(run("wg show wg0 peers").split()) == 1
+    assert unit("MainPID") == pid
 
 
 def test_a_node_with_damaged_data_stays_down(journal):
