@@ -31,6 +31,7 @@ from raftstore.system.programs import CommandError, run
 from raftstore.types import Session
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
 from raftstore.wireguard.dialler import Dialler
+from raftstore.wireguard.fellows import FellowWatch
 from raftstore.wireguard.kernel import inspection
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.device import AGAIN_AFTER_S, AT_ONCE, Batches, Peer, usable_endpoint
@@ -89,6 +90,7 @@ class WireguardGateway(Gateway):
         # Which peers belong to a session, as they were when they came. There are two while a client changes its key.
         self._peers: dict[str, dict[str, Peer]] = {}
         self._dialler = Dialler(settings.address)
+        self._fellows = FellowWatch(self._engine.store)
         self._hosts = ClusterHosts(node, settings)
         self._refusals: dict[Peer, str] = {}  # from a batch of checks, until `carry` takes them
         self._heard_from: dict[str, str | None] = {}  # by key, as `_watch_endpoints` has seen it last
@@ -130,6 +132,7 @@ class WireguardGateway(Gateway):
             if self._path.sockets:
                 await self._do(self._path.check, self.gate)
             await self.close()
+            await self._do(self._path.follow, self._fellows.look())
             await self._do(self._path.open, self.gate)
         except CommandError as problem:
             self._broken = str(problem)
@@ -193,6 +196,8 @@ class WireguardGateway(Gateway):
     async def endpoints(self) -> Mapping[str, str | None]:
         """Restore what the kernel has lost, and ask the device. A peer that fits no client is called "peer KEY"."""
         await self._do(self._path.check_devices)
+        await self._do(self._path.follow, self._fellows.look())
+        self._fellows.report(self._path.own_addresses)
         if time.monotonic() >= self._restore_at_s or not has_link(self._settings.device):
             await self._restore()
         peers = await self._do(self._path.peers if self._is_hurried else self._path.look)  # `look` counts seconds.

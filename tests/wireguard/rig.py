@@ -18,7 +18,9 @@ from jepsen_like.tunnel.user import (
 )
 from raftstore import Binding, Node, Session, SessionState
 from raftstore.config import WireguardTable
+from raftstore.gate import Gate
 from raftstore.gateway.installed import InstalledClient
+from raftstore.members import ClusterMap, Member
 from raftstore.system.programs import run
 from raftstore.testing.devices import make_device
 from raftstore.testing.files import loopback_nodes, write_config
@@ -62,6 +64,10 @@ class Gateway(Loop):
         super().__init__(host)
         self.path: WireguardGateway | None = None
         self.host = host
+        self._has_ipv6 = False
+        self.has_gate = False
+        self.gate: Gate | None = None  # Only the tests open it.
+        self.members: list[str] | None = ["127.0.0.1:7400"]  # their addresses, or None before the bootstrap
         self._directory = directory
         self.device = make_device(host)
         key = directory / "server.key"
@@ -78,6 +84,8 @@ class Gateway(Loop):
         """Begin a new process that finds the same table, and to which the same clients belong."""
         entries = self.path.clients
         self.start()
+        if self._has_ipv6:  # The new process has taken it for a former virtual IP.
+            self.run(self.add_ipv6())
         self.path.clients = entries
         self.path._installed.clients.update({key: InstalledClient(entry) for key, entry in entries.items()})
 
@@ -97,11 +105,19 @@ class Gateway(Loop):
 
     async def open(self) -> None:
         config = write_config(self._directory / "cluster.conf", loopback_nodes(["vpn-1"]))
-        self.path = WireguardGateway(Node(config, "vpn-1"), self.settings, gate=None)
+        node = Node(config, "vpn-1")
+        node.cluster_map = self._cluster_map
+        self.path = WireguardGateway(node, self.settings, gate=None)
+        self.gate = self.path._engine.deadline.gate = Gate.open("vpn-1", watch=True) if self.has_gate else None
         await self.path.prepare()
+
+    def _cluster_map(self) -> ClusterMap | None:
+        members = tuple(Member(f"vpn-{n}", address) for n, address in enumerate(self.members or (), 1))
+        return ClusterMap(1, "c1", 1, members, ()) if members else None
 
     async def add_ipv6(self) -> None:
         """Give the gateway a second virtual IP, so that one site serves for both kinds."""
+        self._has_ipv6 = True
         second = SharedIp("outer", SHARED[1])
         self.path._path.sockets.append(second.socket)
         second.restore()

@@ -1,20 +1,30 @@
 """A gateway that stands by is an ordinary machine: all reach it, and it claims no address that it does not serve."""
 
+import asyncio
 import socket
 import struct
+from dataclasses import replace
 from ipaddress import ip_address
 
 import pytest
 
+from jepsen_like.tunnel.user import udp, why_no_laboratory
+from raftstore.gate import FOR_GOOD
 from raftstore.system.programs import NotReadyYet
-from raftstore.testing.network import PORT, SHARED
+from raftstore.testing.network import CLIENTS, INSIDE, PORT, SHARED, Site
 from raftstore.testing.waiting import wait_until
+from raftstore.wireguard.clients.keys import new_key, public_key
 from raftstore.wireguard.kernel import routes
 from raftstore.wireguard.kernel.neighbours import ANSWERS, ARP, ARP_LAYOUT, ASKS, BROADCAST, arp
+from tests.support.effort import BUSY_TIMING
+from tests.wireguard.rig import sh
+from tests.wireguard.test_gateway import PATIENCE_S
+from tests.wireguard.test_no_harm import NEAR, is_answered
 
 pytestmark = pytest.mark.slow
 
 ASKER = ip_address("203.0.113.201").packed
+OWN = ("203.0.113.1", "fd01::1")
 SECOND_CARD = "203.0.113.71"
 
 
@@ -67,6 +77,121 @@ def test_no_card_of_a_dead_gateway_claims_the_virtual_ip_or_a_tunnel_address(lon
     assert is_claimed(lone, SECOND_CARD)
     assert not is_claimed(lone, SHARED[0])
     assert not is_claimed(lone, "10.20.128.1")
+
+
+def test_a_card_with_proxy_arp_claims_clients_only_while_the_gate_is_open(lone):
+    gateway = lone.first
+    add_second_card(lone)
+    gateway.sh("cd /proc/sys/net/ipv4; echo 0 | tee conf/*/rp_filter neigh/wlan/proxy_delay")
+    gateway.sh("cd /proc/sys/net/ipv4; echo 1 | tee ip_forward conf/wlan/proxy_arp")
+    gateway.has_gate = True
+    gateway.start()
+    addresses = ("10.20.128.1", "10.20.64.1")
+    gateway.run(gateway.carry(public_key(new_key()), addresses))
+    gateway.gate.open_until(FOR_GOOD)
+    assert all(is_claimed(lone, address) for address in addresses)
+    gateway.gate.shut()
+    assert not any(is_claimed(lone, address) for address in addresses)
+    gateway.sh("ip link del wlan")
+    assert gateway.host.inside(gateway.gate.is_attached)
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_a_dead_gateway_does_not_claim_a_client_of_a_former_range(lone, is_restarted):
+    """Its answer for the address of another program comes later, and so shows that the question was heard."""
+    gateway, inside = lone.first, lone.net.inside
+    clients, witnesses = ("10.20.128.1", "fd02::8:1"), ("10.20.128.2", "fd02::8:2")
+    gateway.has_gate = True
+    gateway.start(clients=CLIENTS if is_restarted else ("10.20.64.0/24",))
+    gateway.run(gateway.carry(public_key(new_key()), clients))
+    if is_restarted:
+        gateway.start(clients=("10.20.64.0/24",))
+    gateway.end_process()
+    for address in witnesses:
+        gateway.sh(f"ip address add {address} dev inner {'nodad' if ':' in address else ''}")
+
+    def found():
+        sh(inside, "ip neigh flush dev inner")
+        for pair in zip(clients, witnesses, strict=True):
+            with udp(inside, INSIDE[":" in pair[0]]) as asker:
+                for address in pair:
+                    asker.sendto(b"?", (address, 9))
+        wait_until(lambda: all("lladdr" in sh(inside, f"ip neigh show {address}") for address in witnesses))
+        return tuple(address for address in clients if "lladdr" in sh(inside, f"ip neigh show {address}"))
+
+    assert found() == ()
+    gateway.gate.open_until(FOR_GOOD)
+    wait_until(lambda: found() == clients)
+
+
+def test_a_client_leaves_whole_although_one_of_its_proxy_entries_has_gone(lone):
+    gateway, key = lone.first, public_key(new_key())
+    gateway.start()
+    gateway.run(gateway.carry(key, ("10.20.128.1", "10.20.128.2")))
+    gateway.sh("ip neigh del proxy 10.20.128.1 dev inner")
+    gateway.run(gateway.path.release(key))
+    assert gateway.sh("ip -4 route show dev wg0; ip neigh show proxy") == ""
+
+
+# --- who reaches the machine -----------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("mode", "address"), [("shared", SHARED[0]), ("floating", SHARED[1])])
+def test_the_old_server_keeps_its_address_until_the_bootstrap(lone, caplog, mode, address):
+    gateway, server = lone.first, lone.net.add_host(outer=100)
+    add_second_card(lone)
+    gateway.members = None
+    gateway.start(mode=mode, address=address, masquerade=True)
+    gateway.restore()
+    with udp(server, address) as old, udp(gateway.host, OWN[":" in address]) as new:
+        wait_until(lambda: is_answered(old, new))
+    assert "03:bf" not in sh(server, "ip neigh") + gateway.sh("ip maddress")
+    assert gateway.host.inside(gateway.path._path.virtual_ip._mac_to_tell) is None
+
+    gateway.members = ["127.0.0.1:7400"]
+    gateway.run(gateway.path.endpoints())
+    assert f"src {address} " in gateway.sh(f"ip route get {NEAR[':' in address]} ipproto 17 sport {PORT}")
+    assert "has set again" not in caplog.text
+
+
+@pytest.mark.parametrize(("version", "place"), [(0, "203.0.113.2:7400"), (0, "vpn-2.test:7400"), (1, "[fd01::2]:7400")])
+def test_with_nat_a_client_reaches_a_standby_that_has_joined_later(site, monkeypatch, version, place):
+    holder, client = site.first, site.net.near
+    standby = ("203.0.113.2", "fd01::2")[version]
+    look_up = socket.getaddrinfo
+    monkeypatch.setattr(
+        socket, "getaddrinfo", lambda host, *a, **k: look_up(host.replace("vpn-2.test", standby), *a, **k)
+    )
+    user = site.user(client)
+    holder.path._path._settings = replace(holder.settings, mode="floating", address=SHARED[version], masquerade=True)
+    client.run("wg", "set", "wg0", "peer", user.entry.server_key, "allowed-ips", "0.0.0.0/0,::/0")
+    client.run("ip", "route", "add", standby, "dev", "wg0")
+    holder.members = ["127.0.0.1:7400", place]
+
+    def is_reached():
+        holder.run(holder.path.endpoints())
+        with udp(client, user.addresses[version]) as near, udp(site.second.host, standby) as far:
+            return any(is_answered(near, far) for _ in range(20))
+
+    wait_until(is_reached)
+
+
+def test_gateways_tell_each_other_the_addresses_that_the_cluster_map_lacks(monkeypatch):
+    """The nodes talk by IPv4 in the inner network, and the virtual IP is an IPv6 address of the outer one."""
+    if why := why_no_laboratory():
+        pytest.skip(why)
+    monkeypatch.setattr("raftstore.testing.processes.READY_WAIT_S", PATIENCE_S)
+
+    async def main():
+        async with Site(BUSY_TIMING, mode="floating", address=SHARED[1], masquerade=True) as site:
+
+            def are_all_spared():
+                tables = [sh(host, "nft list ruleset") for host in site.hosts.values()]
+                return all(f"ip6 daddr fd01::{n} masquerade" in table for table in tables for n in (1, 2, 3))
+
+            await asyncio.to_thread(wait_until, are_all_spared)
+
+    asyncio.run(main())
 
 
 # --- the start -------------------------------------------------------------------------------------------------------

@@ -11,26 +11,31 @@ from __future__ import annotations
 import contextlib
 import socket
 from collections.abc import Collection, Iterable
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 
 from raftstore.system import error_texts
-from raftstore.system.programs import HARDWARE_ADDRESS, ask_device, run
+from raftstore.system.programs import HARDWARE_ADDRESS, CommandError, ask_device, run
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.neighbours import ARP, ASKS, BROADCAST, OVERRIDE, advertisement, arp, ndp_socket
+from raftstore.wireguard.kernel.routes import machine_routes
 from raftstore.wireguard.kernel.state import MAIN_TABLE, MARK, Network
 
 
 def proxy_entries(device: str) -> dict[str, bool]:
     """Return the address of each proxy entry of a device, and whether it is marked."""
-    entries = kernel.ip_json("neigh", "show", "proxy", "dev", device)
+    entries = kernel.ip_json("neigh", "show", "proxy", "dev", device, ignore=error_texts.NO_DEVICE)
     return {entry["dst"]: entry.get("protocol") == str(MARK) for entry in entries}
 
 
-def routed_elsewhere(tunnel: str) -> set[str]:
-    """Return the single addresses that have a route through another device."""
-    routes = [route for version in kernel.ip_versions() for route in kernel.routes(version, without=tunnel)]
-    hosts = [r.destination for r in routes if r.table == MAIN_TABLE and r.destination.num_addresses == 1]
-    return {str(host.network_address) for host in hosts}
+def routed_elsewhere(addresses: Iterable[str], tunnel: str) -> set[str]:
+    """Return those of the addresses that have a route of their own through another device."""
+    hosts = [ip_network(address) for address in addresses]
+    found = set()
+    for version in {host.version for host in hosts}:
+        routes = machine_routes(version, tunnel).where(lambda route: route.table == MAIN_TABLE)
+        to_hosts = routes.where(lambda route: route.destination.num_addresses == 1)
+        found |= {str(route.destination.network_address) for route in to_hosts.overlapping(hosts)}
+    return found
 
 
 class ClientAddresses:
@@ -49,10 +54,9 @@ class ClientAddresses:
         earlier process was of the release that marked none. An address that is routed to another device belongs to
         another gateway on this machine.
         """
-        elsewhere = routed_elsewhere(self._tunnel)
         entries = proxy_entries(self._inner)
         left = {a for a, is_marked in entries.items() if is_marked or any(ip_address(a) in n for n in unmarked_in)}
-        adopted = (left - elsewhere) | (entries.keys() & of_peers)
+        adopted = (left - routed_elsewhere(left, self._tunnel)) | (entries.keys() & of_peers)
         run("ip", "-batch", "-", text="\n".join(self._proxy_command(a) for a in adopted if not entries[a]))
         self._ours |= adopted.union(of_peers)
         return adopted
@@ -74,10 +78,16 @@ class ClientAddresses:
         If the tunnel has gone, so have its routes, and another device may have its name.
         """
         ours = self._ours.intersection(addresses)
-        lines = [f"neigh del proxy {address} dev {self._inner}" for address in ours]
-        lines += [f"route del {address} dev {self._tunnel}" for address in ours if has_tunnel]
-        run("ip", "-force", "-batch", "-", text="\n".join(lines), ignore=error_texts.ENTRY_IS_GONE)
+        routes = [f"route del {address} dev {self._tunnel}" for address in ours if has_tunnel]
+        try:
+            run("ip", "-batch", "-", text="\n".join(self._unproxy_commands(ours) + routes))
+        except CommandError:  # `ip` ends at a proxy entry that has gone, even with -force.
+            lines = self._unproxy_commands(ours.intersection(proxy_entries(self._inner))) + routes
+            run("ip", "-force", "-batch", "-", text="\n".join(lines), ignore=error_texts.ENTRY_IS_GONE)
         self._ours -= ours
+
+    def _unproxy_commands(self, addresses: Iterable[str]) -> list[str]:
+        return [f"neigh del proxy {address} dev {self._inner}" for address in addresses]
 
     def claimed(self) -> set[str]:
         """Ask the kernel for which clients' addresses this machine answers."""

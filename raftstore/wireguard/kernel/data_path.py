@@ -21,6 +21,7 @@ from raftstore.config import WireguardTable
 from raftstore.gate import Gate
 from raftstore.system.programs import CommandError, NotReadyYet, run
 from raftstore.wireguard.clients.keys import read_key
+from raftstore.wireguard.fellows import Fellows
 from raftstore.wireguard.kernel import inspection
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.client_addresses import ClientAddresses
@@ -28,8 +29,10 @@ from raftstore.wireguard.kernel.client_networks import ClientNetworks, Surroundi
 from raftstore.wireguard.kernel.client_setup import EntryReader
 from raftstore.wireguard.kernel.device import Device, Peer, host_network, tunnel_mtu
 from raftstore.wireguard.kernel.findings import Finding
-from raftstore.wireguard.kernel.forwarding import restore_forwarding
-from raftstore.wireguard.kernel.masquerade import check_masquerade, restore_masquerade
+from raftstore.wireguard.kernel.forwarding import remove_former_forwarding, restore_forwarding
+from raftstore.wireguard.kernel.gating import Gating
+from raftstore.wireguard.kernel.leftovers import remove_former_devices, remove_leftovers
+from raftstore.wireguard.kernel.masquerade import addresses_to_spare, check_masquerade, restore_masquerade
 from raftstore.wireguard.kernel.return_path import AnswerWatch
 from raftstore.wireguard.kernel.source_routes import source_routes_of
 from raftstore.wireguard.kernel.state import Address
@@ -59,6 +62,10 @@ class KernelPath:
         self.virtual_ip: OuterAddress
         self.sockets: list[socket.socket] = []
         self._source_routes = source_routes_of(settings)
+        self._gating = Gating(settings, node_id, None)
+        self._fellows = Fellows()
+        self.own_addresses: list[Address] = []  # that the other gateways must know. Any thread may read this.
+        self._has_leftovers = True  # whether a former configuration may have left something
         self._answers: AnswerWatch | None = None
         self._ranges = {ip_network(text) for text in settings.clients}  # and the clients that are outside of them
         self._numbers: dict[str, int] = {}  # of the devices. Without them nobody may be let in.
@@ -75,7 +82,8 @@ class KernelPath:
             run("ping", "-V")  # If the command is missing, say so before anybody is served.
         key = read_key(settings.key)
         findings = inspection.check_device(settings, self._node_id) + inspection.check_links(settings)
-        findings += inspection.check_port(settings) + (inspection.check_filters(settings) if gate else [])
+        findings += inspection.check_port(settings, self._node_id)
+        findings += inspection.check_filters(settings) if gate else []
         inspection.raise_if_unable(findings + check_masquerade(settings))
         return key
 
@@ -89,13 +97,11 @@ class KernelPath:
         """Set everything up, unless `check` refuses the machine."""
         settings = self._settings
         key = self.check(gate)
+        remove_former_devices(settings, self._node_id)
         self.device = self._make_device(key)
         self.entries = EntryReader(settings, key)
-        if gate is not None:  # before the device gets its first peer
-            gate.attach_tunnel(settings.device)
-            gate.attach_port(settings.outer, settings.port)
-            for clients in settings.clients:
-                gate.attach_addresses(settings.inner, clients)
+        self._gating = Gating(settings, self._node_id, gate)
+        self._gating.attach()  # before the device gets its first peer
         has_peers = self._clear_up()
         self.virtual_ip = self._make_virtual_ip()
         self.sockets += self.virtual_ip.readers
@@ -132,6 +138,7 @@ class KernelPath:
         self.device.remove(peers.keys() - {peer.key for peer in whole})
         self.addresses.release((claimed | of_peers) - _addresses_of(whole))
         self._networks.release(routed - _networks_of(whole))
+        self._gating.cover(_addresses_of(whole))
         self._widen_ranges(_addresses_of(whole))
         return bool(whole)
 
@@ -142,6 +149,15 @@ class KernelPath:
             self.sockets.pop().close()
         if self._answers is not None:
             self._answers.close()
+
+    def follow(self, fellows: Fellows) -> None:
+        """Take the virtual IP when the node has joined a cluster, and keep it out of packets for other gateways."""
+        if fellows != self._fellows:
+            self._fellows = fellows
+            for step in (self._restore_masquerade, self._restore_virtual_ip, self._restore_source_routes):
+                with contextlib.suppress(CommandError):  # `open` or the next comparison tries again, and tells.
+                    self.check_devices()
+                    step()
 
     def check_devices(self) -> None:
         """Raise NotReadyYet if a device was made anew since `open`. It has no gate, and may be somebody else's."""
@@ -171,6 +187,7 @@ class KernelPath:
         """Set the peers, which calls them, and then announce their addresses and route their networks."""
         self.check_devices()
         addresses = _addresses_of(peers)
+        self._gating.cover(addresses)
         if self._widen_ranges(addresses):
             self._restore_forwarding()
         self.call(peers)
@@ -238,7 +255,7 @@ class KernelPath:
 
     def findings(self) -> list[Finding]:
         """Return what was found wrong with the routes to clients, outside and inside. Any thread may ask."""
-        return self._route_findings + (self._answers.findings() if self._answers else [])
+        return self._route_findings + self._gating.findings + (self._answers.findings() if self._answers else [])
 
     # --- comparing and restoring --------------------------------------------------------------------------------------
     def machine_steps(self) -> list[Callable[[], list[str]]]:
@@ -255,19 +272,38 @@ class KernelPath:
 
     def _steps(self) -> Collection[Callable[[], list[str]]]:
         return (
-            partial(restore_masquerade, self._settings),
+            self._restore_masquerade,
             self._restore_device,
+            self._remove_leftovers,
+            self._gating.restore_proxy_cards,
             partial(restore_tunnel_addresses, self._settings),
             self._restore_forwarding,
-            self.virtual_ip.restore,
+            self._restore_virtual_ip,
             self._restore_source_routes,
         )
+
+    def _remove_leftovers(self) -> list[str]:
+        """Do it once in each process. The gate goes last, because it guards the others."""
+        if self._has_leftovers:
+            remove_leftovers(self._settings, self._node_id)
+            remove_former_forwarding(self._settings, self._ranges)
+            self._gating.remove_former()
+            self._has_leftovers = False
+        return []
+
+    def _restore_masquerade(self) -> list[str]:
+        return restore_masquerade(self._settings, self._fellows.addresses)
+
+    def _restore_virtual_ip(self) -> list[str]:
+        """A node that has just started may not know its cluster yet. So an address that is there stays."""
+        return self.virtual_ip.restore() if self._fellows.is_member else []
 
     def _restore_device(self) -> list[str]:
         settings = self._settings
         links = kernel.links()
         if not links.keys() >= {settings.device, settings.outer}:
             raise NotReadyYet(f"{settings.device} or {settings.outer} has gone")
+        self.own_addresses = addresses_to_spare(settings, links)
         link = links[settings.device]
         mtu = tunnel_mtu(settings, links[settings.outer].mtu)
         changed = self.device.restore_link(link, alias=inspection.ALIAS + self._node_id, mtu=mtu)
@@ -280,7 +316,7 @@ class KernelPath:
         return changed + restore_forwarding(self._settings, self._ranges)
 
     def _restore_source_routes(self) -> list[str]:
-        changed = self._source_routes.restore()
+        changed = self._source_routes.restore() if self._fellows.is_member else []
         if changed:  # A client that was called from another address has not heard it, or sends there now.
             self._miscalled |= self._called
         self._called = set()

@@ -44,6 +44,26 @@ def restore_forwarding(settings: WireguardTable, clients: Collection[Network]) -
     return changed
 
 
+def remove_former_forwarding(settings: WireguardTable, clients: Collection[Network]) -> None:
+    """End the forwarding for devices and ranges that this gateway had before, unless another gateway may need it.
+
+    The switches go first, so that the machine is no open router for a moment. `restore_forwarding` removes their rules.
+    """
+    if any(link.alias.startswith(ALIAS) and link.name != settings.device for link in kernel.links().values()):
+        return
+    versions = {network.version for network in clients}
+    needed = {f"ipv4/conf/{device}/forwarding" for device in exits(settings) if 4 in versions}
+    is_ipv6_needed = 6 in versions
+    _switch_off([s for s in _marked_switches() if s not in needed and not (is_ipv6_needed and s.startswith("ipv6"))])
+    for version in kernel.ip_versions():
+        wanted = {_to_range(network) for network in clients}
+        present = filter(None, map(_words_of, kernel.rules(version)))
+        former = [
+            words for words in present if words.startswith(f"priority {ALLOW_PRIORITY} to ") and words not in wanted
+        ]
+        kernel.ip_batch(version, (f"rule del {words} {KEPT}" for words in former))
+
+
 def has_remains() -> bool:
     """Return whether a gateway has left a switch or a rule."""
     return bool(_marked_switches()) or any(_words_of(rule) for v in kernel.ip_versions() for rule in kernel.rules(v))
@@ -51,14 +71,18 @@ def has_remains() -> bool:
 
 def end_forwarding() -> None:
     """Switch off what gateways have switched on, and only then remove the rules. No gateway may run on this machine."""
+    _switch_off(_marked_switches())
+    for version in kernel.ip_versions():
+        _set_rules(version, [], [])
+
+
+def _switch_off(switches: Iterable[str]) -> None:
     # The switch for all of IPv6 also clears these, which somebody else has set.
     forced = [name for name in kernel.settings_like("ipv6/conf/*/force_forwarding") if kernel.setting(name)]
-    for name in _marked_switches():
+    for name in switches:
         kernel.ensure_setting(name, 0)
     for name in forced:
         kernel.ensure_setting(name, 1)
-    for version in kernel.ip_versions():
-        _set_rules(version, [], [])
 
 
 def _marked_switches() -> list[str]:

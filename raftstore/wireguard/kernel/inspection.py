@@ -124,7 +124,7 @@ def _check_virtual_ip(settings: WireguardTable, links: Iterable[Link]) -> list[F
     ]
 
 
-def check_port(settings: WireguardTable, node_id: str = "") -> list[Finding]:
+def check_port(settings: WireguardTable, node_id: str) -> list[Finding]:
     """Look whether something listens on the UDP port other than `device`, or the device of a former configuration."""
     if not is_port_in_use("udp", settings.port):
         return []
@@ -135,7 +135,7 @@ def check_port(settings: WireguardTable, node_id: str = "") -> list[Finding]:
                 if listen_port(link.name) == settings.port:
                     return []
             except CommandError as problem:
-                if link.alias.startswith(ALIAS):  # Of another device, `check_device` tells.
+                if link.alias == ALIAS + node_id:  # Of another device, `check_device` tells.
                     return [Finding(Severity.WAITS, str(problem), f"find out why `wg show {link.name}` fails")]
     remedy = "stop what `ss -ulpn` or `wg` shows there, or set wireguard.port on all gateways to a port that is free"
     return [Finding(Severity.REFUSES, f"UDP port {settings.port} is in use", remedy)]

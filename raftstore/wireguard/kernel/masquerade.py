@@ -6,11 +6,14 @@ In the mode "floating", packets that leave by `outer` get the virtual IP as thei
 then sees the same address after a failover, and its answers follow the virtual IP. The rule is the same at all
 gateways, so nothing has to be changed at a takeover. A cloud may drop such packets at a former holder that still has
 clients. Its own address would not help there, because it would break each of these connections for good.
+
+Packets for another gateway are the exception. That one has the virtual IP too, so it would drop them, or answer itself.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import re
+from collections.abc import Collection, Iterator, Mapping
 from ipaddress import ip_address, ip_network
 
 from raftstore.config import WireguardTable
@@ -19,7 +22,7 @@ from raftstore.system import error_texts
 from raftstore.system.programs import CommandError, run, which
 from raftstore.wireguard.kernel.fallback_routes import site_addresses
 from raftstore.wireguard.kernel.findings import Finding, Severity
-from raftstore.wireguard.kernel.state import MARK
+from raftstore.wireguard.kernel.state import MARK, Address, Link
 
 _FAMILIES = {4: "ip", 6: "ip6"}
 _UNPRIVILEGED_PORTS = range(1024, 65_536)
@@ -33,15 +36,16 @@ def check_masquerade(settings: WireguardTable) -> list[Finding]:
     return [Finding(Severity.REFUSES, problem, "run `apt install nftables`")]
 
 
-def restore_masquerade(settings: WireguardTable) -> list[str]:
+def restore_masquerade(settings: WireguardTable, gateways: Collection[Address] = ()) -> list[str]:
     """Make the table what it should be, or remove it if `masquerade` is false. Return what had to be changed.
 
     The table is replaced in one transaction, so no packet finds it half made, and tracked connections stay.
+    `gateways` are the addresses of the cluster's gateways.
     """
     if missing := check_masquerade(settings):
         raise CommandError(str(missing[0]))
     table = _table_of(settings.device)
-    wanted = _definition(table, settings) if settings.masquerade else ""
+    wanted = _definition(table, settings, gateways) if settings.masquerade else ""
     present = _listing(table)
     if present.split() == wanted.split():
         return []
@@ -56,9 +60,27 @@ def restore_masquerade(settings: WireguardTable) -> list[str]:
     return [] if _listing(table) == present else [f"the nftables table {table}"]
 
 
-def has_table(device: str) -> bool:
-    """Return whether the kernel has the table of the gateway with this device."""
-    return bool(_listing(_table_of(device)))
+def addresses_to_spare(settings: WireguardTable, links: Mapping[str, Link]) -> list[Address]:
+    """Return the addresses of this machine for which other gateways must not use the virtual IP, `outer`'s first."""
+    if not settings.masquerade or settings.mode != FLOATING:
+        return []
+    virtual_ip = ip_address(settings.address)
+    cards = [settings.outer, settings.inner]
+    own = (address.ip for card in dict.fromkeys(cards) if card in links for address in links[card].addresses)
+    return [address for address in own if address.version == virtual_ip.version and address != virtual_ip]
+
+
+def devices_with_table() -> list[str]:
+    """Return the devices after which gateways' tables are named. A machine on which `nft` does not work has none."""
+    try:
+        return re.findall(r"^table inet raftstore-(\S+)$", run("nft", "list", "tables"), re.MULTILINE)
+    except CommandError:
+        return []
+
+
+def remove_table(device: str) -> None:
+    """Remove the table of the gateway with this device."""
+    run("nft", "delete", "table", *_table_of(device).split())
 
 
 def _table_of(device: str) -> str:
@@ -75,9 +97,9 @@ def _listing(table: str) -> str:
         return ""
 
 
-def _definition(table: str, settings: WireguardTable) -> str:
+def _definition(table: str, settings: WireguardTable, gateways: Collection[Address]) -> str:
     """Return the table in the words in which `nft` prints it."""
-    chains = [_chain("postrouting", "type nat hook postrouting priority srcnat", _translations(settings))]
+    chains = [_chain("postrouting", "type nat hook postrouting priority srcnat", _translations(settings, gateways))]
     if settings.mode == FLOATING:
         chains.append(_chain("input", "type filter hook input priority filter", [_no_resets(settings)]))
         chains.append(_chain("prerouting", "type filter hook prerouting priority raw", [_between_clients(settings)]))
@@ -88,7 +110,7 @@ def _chain(name: str, kind: str, rules: list[str]) -> str:
     return "\n".join([f"chain {name} {{", f"{kind}; policy accept;", *rules, "}"])
 
 
-def _translations(settings: WireguardTable) -> list[str]:
+def _translations(settings: WireguardTable, gateways: Collection[Address]) -> list[str]:
     rules = [
         f'iifname != "{settings.device}" return',
         f'oifname "{settings.device}" return',
@@ -98,8 +120,11 @@ def _translations(settings: WireguardTable) -> list[str]:
     # A connection that got WireGuard's own port would take the packets that its other end sends to the gateway.
     from_our_port = f"udp sport {settings.port}"
     other_ports = _ports_without(settings.port)
+    to_own_address = [f"{from_our_port} masquerade to :{other_ports}", "masquerade"]
     if settings.mode == FLOATING:
         address = ip_address(settings.address)
+        for gateway in sorted(str(each) for each in gateways if each.version == address.version):
+            rules += [f"{_FAMILIES[address.version]} daddr {gateway} {rule}" for rule in to_own_address]
         outwards = f'oifname "{settings.outer}"'
         snat = f"snat {_FAMILIES[address.version]} to"
         host = f"[{address}]" if address.version == 6 else address
@@ -109,7 +134,7 @@ def _translations(settings: WireguardTable) -> list[str]:
         for clients in map(ip_network, settings.clients):
             rules.append(f'oifname "{settings.inner}" {_FAMILIES[clients.version]} daddr {clients} return')
         rules += _to_sites(settings)
-    return [*rules, f"{from_our_port} masquerade to :{other_ports}", "masquerade"]
+    return rules + to_own_address
 
 
 def _to_sites(settings: WireguardTable) -> Iterator[str]:

@@ -94,7 +94,7 @@ class SourceRoutes:
         return {route for routes in tables for route in routes.where(self._is_our_route)}
 
     def _free_table(self, rules: list[Rule]) -> int | None:
-        taken = {int(rule.fields.get("table", 0)) for rule in rules if not self._is_our_rule(rule)}
+        taken = {_table_of(rule) for rule in rules if not self._is_our_rule(rule)}
         unused = (table for table in SOURCE_TABLES if table not in taken)
         return next((t for t in unused if not table_routes(self._version, t).where(self._is_foreign_route)), None)
 
@@ -138,7 +138,7 @@ class SourceRoutes:
 
     # --- the rule -----------------------------------------------------------------------------------------------------
     def _is_our_rule(self, rule: Rule) -> bool:
-        return _is_rule_for(self._port, rule)
+        return _port_of(rule) == self._port
 
     def _set_rule(self, priority: int, table: int, rules: list[Rule]) -> list[str]:
         """Add before removing. Of two rules that differ only in their protocol, `ip` removes the older one."""
@@ -170,26 +170,9 @@ class SourceRoutes:
 class NoSourceRoutes:
     """Takes the place of `SourceRoutes` where there is no virtual IP, so that WireGuard uses the machine's address."""
 
-    def __init__(self, tunnel: str, port: int) -> None:
-        self._tunnel = tunnel
-        self._port = port
-
     def restore(self) -> list[str]:
-        """Remove the rule and the routes that a run with a virtual IP has left, and return what had to be changed."""
-        changed = []
-        for version in kernel.ip_versions():
-            if rules := [rule for rule in kernel.rules(version) if _is_rule_for(self._port, rule)]:
-                tables = {int(rule.fields["table"]) for rule in rules} - _tables_of_others(version, self._port)
-                routes = [route for table in tables for route in table_routes(version, table)]
-                lines = [f"route del {_place(route)}" for route in routes if route.source and route.is_kept]
-                lines += [f"rule del {_rule_words(self._port, rule.priority, rule.fields['table'])}" for rule in rules]
-                kernel.ip_batch(version, lines)
-                changed = ["the source of handshake initiations"]
-        return changed
-
-    def has_remains(self) -> bool:
-        """Return whether `restore` would remove something."""
-        return any(_is_rule_for(self._port, rule) for version in kernel.ip_versions() for rule in kernel.rules(version))
+        """Change nothing."""
+        return []
 
     def findings(self) -> list[Finding]:
         """Return nothing, because the machine's own routes are the operator's matter."""
@@ -203,28 +186,46 @@ class NoSourceRoutes:
 def source_routes_of(settings: WireguardTable) -> SourceRoutes | NoSourceRoutes:
     """Return the source routes that a gateway with these settings needs."""
     if not settings.address:
-        return NoSourceRoutes(settings.device, settings.port)
+        return NoSourceRoutes()
     return SourceRoutes(settings.outer, settings.device, settings.address, settings.port)
 
 
-def is_source_for_others(address: str, port: int) -> bool:
-    """Return whether a gateway on this machine sends from this virtual IP, and has another port."""
+def former_lines(settings: WireguardTable, version: int, ports_of_others: Collection[int]) -> list[str]:
+    """Return the commands of `ip` that remove the rules and routes of another port or virtual IP than in `settings`.
+
+    What belongs to the gateways with `ports_of_others` stays. The rules go last, because they lead to the routes.
+    """
+    source = ip_address(settings.address) if settings.address else None
+    needed_port = settings.port if source is not None and source.version == version else None
+    rules = kernel.rules(version)
+    marked = [(port, rule) for rule in rules if (port := _port_of(rule)) and (rule.is_kept or port == settings.port)]
+    ours = [(port, rule) for port, rule in marked if port not in ports_of_others]
+    tables = {_table_of(rule) for _, rule in ours}
+    tables -= {_table_of(rule) for rule in rules if (_port_of(rule), rule) not in ours}
+    routes = (route for table in tables for route in table_routes(version, table))
+    lines = [f"route del {_place(r)}" for r in routes if r.is_kept and r.source not in (None, str(source))]
+    return lines + [
+        f"rule del {_rule_words(port, r.priority, _table_of(r))}" for port, r in ours if port != needed_port
+    ]
+
+
+def is_source_for(address: str, ports: Collection[int]) -> bool:
+    """Return whether a gateway with one of these ports sends from this virtual IP."""
     version = ip_address(address).version
-    tables = _tables_of_others(version, port)
+    tables = {_table_of(rule) for rule in kernel.rules(version) if _port_of(rule) in ports}
     return any(route.source == address for table in tables for route in table_routes(version, table))
 
 
-def _tables_of_others(version: int, port: int) -> set[int]:
-    others = (rule for rule in kernel.rules(version) if not _is_rule_for(port, rule))
-    return {int(rule.fields.get("table", 0)) for rule in others}.intersection(SOURCE_TABLES)
+def _table_of(rule: Rule) -> int:
+    return int(rule.fields.get("table", 0))
 
 
-def _is_rule_for(port: int, rule: Rule) -> bool:
-    fields = dict(rule.fields)
-    table = int(fields.pop("table", 0))
-    protocol = str(fields.pop("ipproto", ""))
-    is_udp = protocol.removeprefix("ipproto-") in ("udp", str(socket.IPPROTO_UDP))
-    return table in SOURCE_TABLES and is_udp and fields == {"src": "all", "iif": "lo", "sport": port}
+def _port_of(rule: Rule) -> int | None:
+    """Return the UDP port of a rule that looks like a gateway's, or None."""
+    fields = {name: value for name, value in rule.fields.items() if name != "table"}
+    port = fields.pop("sport", None)
+    is_udp = str(fields.pop("ipproto", "")).removeprefix("ipproto-") in ("udp", str(socket.IPPROTO_UDP))
+    return port if _table_of(rule) in SOURCE_TABLES and is_udp and fields == {"src": "all", "iif": "lo"} else None
 
 
 def _selector(port: int) -> str:

@@ -33,6 +33,7 @@ class VirtualIp:
     def __init__(self, outer: str, address: str) -> None:
         self._outer = outer
         self._address = ip_address(address)
+        self._is_set = False
         self.readers: dict[socket.socket, Callable[[], None]] = {}  # what to call when a socket has something to read
 
     def restore(self) -> list[str]:
@@ -45,6 +46,7 @@ class VirtualIp:
             words = (str(self._address), "dev", "lo", "metric", str(kernel.MARK), *flags)
             run("ip", "address", "add", *words, ignore=error_texts.ADDRESS_EXISTS)
             changed.append(f"the virtual IP {self._address}")
+        self._is_set = True
         return changed
 
 
@@ -92,17 +94,17 @@ class SharedIp(AnsweredIp):
         super().__init__(outer, address)
         self._mac = multicast_mac(self._address)
 
-    def _mac_to_tell(self) -> bytes:
-        return self._mac
+    def _mac_to_tell(self) -> bytes | None:
+        return self._mac if self._is_set else None  # Before the bootstrap the address may be that of the old server.
 
     def restore(self) -> list[str]:
         """Also let the network card listen to the multicast address."""
         changed = super().restore()
-        if not listens_to(self._outer, self._mac):
+        if self._outer not in listeners(self._mac):
             # A driver without a multicast filter, such as Xen's, calls this invalid. It passes everything on anyway.
             mac = self._mac.hex(":")
             run("ip", "maddress", "add", mac, "dev", self._outer, ignore=error_texts.MAC_ADDRESS_NOT_ADDED)
-            changed += [f"the multicast address {mac}"] if listens_to(self._outer, self._mac) else []
+            changed += [f"the multicast address {mac}"] if self._outer in listeners(self._mac) else []
         return changed
 
 
@@ -112,10 +114,16 @@ def multicast_mac(address: kernel.Address) -> bytes:
     return b"\x03\xbf" + address.packed[-4:]
 
 
-def listens_to(device: str, mac: bytes) -> bool:
-    """Return whether the network card takes packets for this multicast address."""
+def listeners(mac: bytes) -> list[str]:
+    """Return the cards that were told to listen to this multicast address. A bond's ports only follow their bond."""
     entries = [line.split() for line in (kernel.TABLES / "dev_mcast").read_text(errors="replace").splitlines()]
-    return any((entry[1], entry[-1]) == (device, mac.hex()) for entry in entries)
+    return [card for _, card, _, is_told, address in entries if address == mac.hex() and is_told != "0"]
+
+
+def marked_addresses() -> list[str]:
+    """Return the virtual IPs that gateways have set on this machine."""
+    entries = [entry for link in kernel.ip_json("address", "show", "dev", "lo") for entry in link["addr_info"]]
+    return [entry["local"] for entry in entries if entry.get("metric") == kernel.MARK]
 
 
 class FloatingIp(AnsweredIp):

@@ -1,0 +1,123 @@
+"""Where a WireGuard gateway attaches its gate, and when a filter of a former configuration may go.
+
+The gate guards the tunnel, the UDP port on `outer`, and each ARP or NDP answer that claims a client's address. The
+kernel gives such answers on `inner` because of our proxy entries. On a card with the sysctl `proxy_arp` it gives them
+because of our routes into the tunnel.
+
+**Why removing a filter lets no second gateway serve a client.** Filters go only after the present ones were attached,
+and after the devices and proxy entries of former configurations have gone. Each client's packet passes a tunnel, and
+ours keeps its gate. If another device has this node's gate as a tunnel and could pass packets, all filters stay. So
+does the filter of a former port at which something listens.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Iterable
+from ipaddress import ip_address, ip_network
+
+from raftstore.config import WireguardTable
+from raftstore.errors import InvalidArgument
+from raftstore.gate import Gate, GateError, use_of_hosts, use_of_range
+from raftstore.wireguard.kernel import state as kernel
+from raftstore.wireguard.kernel.findings import Finding, Severity
+from raftstore.wireguard.kernel.gate_filters import TUNNEL, DeviceFilters, gated_devices
+
+PROXY_CARDS_MAX = 16  # Of more cards with `proxy_arp`, the oldest are gated. Containers have the newest.
+
+log = logging.getLogger("raftstore.gateway")
+
+
+class Gating:
+    """The filters of one gateway's gate. Without a gate it does nothing. All methods block."""
+
+    def __init__(self, settings: WireguardTable, node_id: str, gate: Gate | None) -> None:
+        self._settings = settings
+        self._node_id = node_id
+        self._gate = gate
+        self._ranges = [ip_network(text) for text in settings.clients]
+        self._outsiders: set[kernel.Address] = set()  # the clients' addresses that are in none of the ranges
+        self._done: set[tuple[str, str]] = set()  # the cards with `proxy_arp`, and the uses that were attached there
+        self.findings: list[Finding] = []  # Any thread may read this.
+
+    def attach(self) -> None:
+        """Gate the tunnel, the port and the clients' ranges. Call this before the device gets its first peer."""
+        if self._gate is not None:
+            self._gate.attach_tunnel(self._settings.device)
+            self._gate.attach_port(self._settings.outer, self._settings.port)
+            for clients in self._settings.clients:
+                self._gate.attach_addresses(self._settings.inner, clients)
+
+    def cover(self, addresses: Iterable[str]) -> None:
+        """Also gate the clients that were added while `clients` had other ranges. Call this before claiming them."""
+        outsiders = {a for a in map(ip_address, addresses) if not any(a in clients for clients in self._ranges)}
+        if self._gate is not None and not outsiders <= self._outsiders:
+            self._gate.attach_hosts(self._settings.inner, map(str, outsiders))
+            self._outsiders |= outsiders
+            self.restore_proxy_cards()
+
+    def restore_proxy_cards(self) -> list[str]:
+        """Gate the cards with `proxy_arp`, and return what had to be changed. One that cannot be gated is a warning."""
+        if self._gate is None:
+            return []
+        changed = []
+        findings = []
+        for card in self._proxy_cards():
+            try:
+                changed += self._restore_proxy_card(self._gate, card)
+            except (GateError, InvalidArgument) as problem:
+                risk = f"{card} has proxy_arp, and would claim clients' addresses if this gateway hung: {problem}"
+                findings.append(Finding(Severity.WARNS, risk, f"or switch proxy_arp off for {card}"))
+        self.findings = findings
+        return changed
+
+    def _proxy_cards(self) -> list[str]:
+        if not any(map(kernel.setting, kernel.settings_like("ipv4/conf/*/proxy_arp"))):
+            return []
+        links = sorted(kernel.links().values(), key=lambda link: link.number)
+        cards = [link.name for link in links if link.has_arp and not link.is_port and link.name != self._settings.inner]
+        if not kernel.setting("ipv4/conf/all/proxy_arp"):
+            cards = [card for card in cards if kernel.setting(f"ipv4/conf/{card}/proxy_arp")]
+        return cards[:PROXY_CARDS_MAX]
+
+    def _restore_proxy_card(self, gate: Gate, card: str) -> list[str]:
+        """Attach to each card once in each process, because a filter of an earlier one has that one's hosts."""
+        present = {each.use for each in DeviceFilters.read(self._node_id, card).ours if (card, each.use) in self._done}
+        missing = self._address_uses((4,)) - present
+        try:
+            for clients in self._ranges:
+                if use_of_range(clients) in missing:
+                    gate.attach_addresses(card, str(clients))
+            if use_of_hosts(4) in missing:
+                gate.attach_hosts(card, (str(address) for address in self._outsiders if address.version == 4))
+        finally:
+            if card != self._settings.outer:
+                gate.forget(card)  # It may go at any time, and the gateway works without it.
+        self._done |= {(card, use) for use in missing}
+        return [f"the gate on {card}"] if missing else []
+
+    def _address_uses(self, versions: Collection[int]) -> set[str]:
+        of_ranges = {use_of_range(clients) for clients in self._ranges if clients.version in versions}
+        return of_ranges | {use_of_hosts(v) for v in versions if any(a.version == v for a in self._outsiders)}
+
+    def remove_former(self) -> None:
+        """Remove the filters that no longer fit. `attach` and `cover` must be done, and all other leftovers gone."""
+        if self._gate is None:
+            return
+        settings = self._settings
+        port = f"udp-{settings.port}"
+        wanted = {(settings.device, TUNNEL), (settings.outer, port)}
+        wanted |= {(settings.inner, use) for use in self._address_uses((4, 6))}
+        wanted |= {(card, use) for card in self._proxy_cards() for use in self._address_uses((4,))}
+        former = [
+            (filters, [each for each in filters.ours if (filters.device, each.use) not in wanted])
+            for filters in gated_devices(self._node_id)
+        ]
+        if any(each.use == TUNNEL and filters.why_needed(TUNNEL) for filters, unfit in former for each in unfit):
+            return
+        for filters, unfit in former:
+            if unneeded := [each for each in unfit if each.use == port or not filters.why_needed(each.use)]:
+                log.info("%s removes the gate of a former configuration from %s", self._node_id, filters.device)
+                for each in unneeded:
+                    self._gate.forget(filters.device, each.handle)
+                filters.remove(unneeded)

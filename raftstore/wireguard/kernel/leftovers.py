@@ -1,0 +1,118 @@
+"""What bears a gateway's marks and no longer fits its configuration, because cluster.conf was changed.
+
+Each step is planned from what the kernel has, and marks go last, so a later call finishes an interrupted one. What
+another gateway on this machine needs stays. `gating.py` removes former filters of the gate, when all this has gone.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Collection, Iterable, Iterator
+from functools import partial
+from ipaddress import ip_address
+
+from raftstore.config import WireguardTable
+from raftstore.config.tables import SHARED
+from raftstore.system import error_texts
+from raftstore.system.programs import run
+from raftstore.system.steps import PlannedStep, take_steps
+from raftstore.wireguard.kernel import masquerade, source_routes, virtual_ip
+from raftstore.wireguard.kernel import state as kernel
+from raftstore.wireguard.kernel.client_addresses import proxy_entries, routed_elsewhere
+from raftstore.wireguard.kernel.device import host_network
+from raftstore.wireguard.kernel.inspection import ALIAS, is_port_in_use, listen_port
+
+PORT_FREE_WAIT_S = 3.0  # `wireguard-go` closes its port a moment after its device has gone.
+_PORT_POLL_S = 0.02
+
+log = logging.getLogger("raftstore.gateway")
+
+
+def remove_former_devices(settings: WireguardTable, node_id: str) -> None:
+    """Remove this node's devices of other names, with their peers.
+
+    Do that before the gate opens. It would open for those peers too, and nobody would ever release them.
+    """
+    links = kernel.links()
+    former = [link.name for link in links.values() if link.alias == ALIAS + node_id and link.name != settings.device]
+    _take(map(device_step, former), node_id)
+    if former and settings.device not in links:
+        until_s = time.monotonic() + PORT_FREE_WAIT_S
+        while is_port_in_use("udp", settings.port) and time.monotonic() < until_s:
+            time.sleep(_PORT_POLL_S)
+
+
+def remove_leftovers(settings: WireguardTable, node_id: str) -> None:
+    """Remove all else, after `remove_former_devices`."""
+    _take(_leftover_steps(settings, node_id), node_id)
+
+
+def _take(steps: Iterable[PlannedStep], node_id: str) -> None:
+    take_steps(steps, partial(log.info, "%s clears up after a former configuration: %s", node_id), dry_run=False)
+
+
+def _leftover_steps(settings: WireguardTable, node_id: str) -> Iterator[PlannedStep]:
+    for card in cards_with_proxy_entries():
+        if card != settings.inner:
+            yield from proxy_steps(card, settings.device)
+    links = kernel.links()
+    for device in masquerade.devices_with_table():
+        if device != settings.device and device not in links:
+            yield nat_step(device)
+    yield from address_steps(settings, node_id)
+
+
+# --- steps that `uninstall` takes too ---------------------------------------------------------------------------------
+def device_step(device: str) -> PlannedStep:
+    """Return the step that removes a WireGuard device, which takes its peers, addresses and routes along."""
+    return PlannedStep(f"remove the device {device} with its peers", partial(run, "ip", "link", "del", "dev", device))
+
+
+def cards_with_proxy_entries() -> list[str]:
+    """Return the cards on which the kernel answers ARP or NDP for single addresses of others."""
+    return sorted({entry["dev"] for entry in kernel.ip_json("neigh", "show", "proxy") if "dev" in entry})
+
+
+def proxy_steps(card: str, tunnel: str) -> Iterator[PlannedStep]:
+    """Yield the step that removes the marked proxy entries of a card, except those of another gateway's clients."""
+    marked = {address for address, is_marked in proxy_entries(card).items() if is_marked}
+    if ours := marked - routed_elsewhere(marked, tunnel):
+        lines = "\n".join(f"neigh del proxy {address} dev {card}" for address in ours)
+        remove = partial(run, "ip", "-force", "-batch", "-", text=lines, ignore=error_texts.ENTRY_IS_GONE)
+        yield PlannedStep(f"remove the clients' proxy entries from {card}", remove)
+
+
+def nat_step(device: str) -> PlannedStep:
+    """Return the step that removes the nftables table which is named after this device."""
+    return PlannedStep(f"remove the nftables table of {device}", partial(masquerade.remove_table, device))
+
+
+def address_steps(settings: WireguardTable, node_id: str) -> Iterator[PlannedStep]:
+    """Yield the steps that remove other virtual IPs than that of `settings`, and the rules of other ports."""
+    links = kernel.links().values()
+    others = (link.name for link in links if link.alias.startswith(ALIAS) and link.alias != ALIAS + node_id)
+    ports_of_others = {listen_port(device) for device in others}
+    for version in kernel.ip_versions():
+        if lines := source_routes.former_lines(settings, version, ports_of_others):
+            change = partial(kernel.ip_batch, version, lines, error_texts.ENTRY_IS_GONE)
+            yield PlannedStep("remove the rule and the routes for handshake initiations", change)
+    for address in virtual_ip.marked_addresses():
+        if source_routes.is_source_for(address, ports_of_others):
+            continue
+        is_mac_needed = bool(settings.address) and settings.mode == SHARED and _mac(settings.address) == _mac(address)
+        yield from _multicast_steps(_mac(address), except_on=[settings.outer] if is_mac_needed else [])
+        if not settings.address or ip_address(address) != ip_address(settings.address):
+            remove = partial(run, "ip", "address", "del", host_network(address), "dev", "lo")
+            yield PlannedStep(f"remove the virtual IP {address}", remove)
+
+
+def _mac(address: str) -> bytes:
+    return virtual_ip.multicast_mac(ip_address(address))
+
+
+def _multicast_steps(mac: bytes, except_on: Collection[str]) -> Iterator[PlannedStep]:
+    for card in virtual_ip.listeners(mac):
+        if card not in except_on:
+            remove = partial(run, "ip", "maddress", "del", mac.hex(":"), "dev", card)
+            yield PlannedStep(f"remove the multicast address {mac.hex(':')} from {card}", remove)
