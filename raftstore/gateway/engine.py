@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 
 from raftstore.gateway.client_table import ClientTable
 from raftstore.gateway.deadline import GateChoice, GateDeadline, Look
-from raftstore.gateway.health import DATA_PATH, DataPathHealth
+from raftstore.gateway.health import DATA_PATH, STALLED_POLLS_MAX, DataPathHealth
 from raftstore.gateway.installed import DataPath, InstalledClients
 from raftstore.gateway.lifecycle import Lifecycle
 from raftstore.gateway.loops import COMPARE_S, GUARD_S, Loops
@@ -215,5 +215,10 @@ class Engine:
         return found
 
     def _is_stuck(self) -> bool:
-        """Return whether none of the clients that hold the gate back has left for as long as a lease lasts."""
-        return self.deadline.departures.looks_without_progress * GUARD_S * 10**9 > self.reconciler.lease_ns
+        """Return whether none of the clients that hold the gate back has left for as long as a lease lasts.
+
+        While clients are coming, a release may only be waiting behind them. Then it gets as long as a poll.
+        """
+        looks = self.deadline.departures.looks_without_progress
+        may_be_busy = self.installed.carrying > 0 and looks <= STALLED_POLLS_MAX
+        return looks * GUARD_S * 10**9 > self.reconciler.lease_ns and not may_be_busy

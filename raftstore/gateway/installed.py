@@ -98,6 +98,7 @@ class InstalledClients:
         self.clients: dict[str, InstalledClient] = {}  # what `endpoints` has found, and all that has changed since
         self.revision = 0  # It grows whenever a client comes, or its entry stops counting.
         self.changes = 0  # how many calls of `carry` and `release` have succeeded
+        self.carrying = 0  # how many calls of `carry` are under way
         self._was_polled = asyncio.Event()
         self._touched: set[str] = set()  # clients that were changed since the last poll began
         self._silent_ns: dict[str, int] = {}  # since when clients of lost gateways are silent that are not here yet
@@ -161,7 +162,11 @@ class InstalledClients:
             self._mode.carry_own(session.session_id)
             return
         binding = self._mode.install_with(session.session_id)
-        await self.data_path.carry(session if binding is None else session._replace(binding=binding), entry)
+        self.carrying += 1
+        try:
+            await self.data_path.carry(session if binding is None else session._replace(binding=binding), entry)
+        finally:
+            self.carrying -= 1
         self.changes += 1
 
     async def release(self, session_id: str) -> None:

@@ -117,6 +117,7 @@ class Reconciler:
             work.add_done_callback(partial(self._log_last_release, session_id))
             await asyncio.wait((work,), timeout=LAST_RELEASE_S)
         else:
+            work.add_done_callback(_forgive)
             await asyncio.shield(work)
 
     def _log_last_release(self, session_id: str, work: asyncio.Task[None]) -> None:
@@ -390,6 +391,12 @@ class Reconciler:
             has_failed_before = session.session_id in self._loops.last_errors
             if not has_failed_before or not self._mode.reaches_all or not await self._sessions.pass_on(session):
                 raise
+
+
+def _forgive(release: asyncio.Task[None]) -> None:
+    """Take the error of a release for which the node may wait no longer. It has logged that, and the client stays."""
+    if not release.cancelled():
+        release.exception()
 
 
 class Agenda:

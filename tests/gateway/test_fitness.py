@@ -182,6 +182,22 @@ def test_a_data_path_that_is_busy_with_clients_does_not_hang():
     asyncio.run(main())
 
 
+def test_a_release_that_waits_behind_new_clients_is_not_stuck():
+    async def main():
+        async with gateways(1) as (path,):
+            await serve([path], "alice")
+            path.may_carry.clear()
+            path.may_release.clear()
+            await change(path.node, {"client/bob": b"bob"})
+            await until(lambda: "bob" in path.busy)
+            await change(path.node, {"client/alice": None})
+            departures = path.engine.deadline.departures
+            await until(lambda: path.has_given_up or departures.looks_without_progress > 20)  # more than a lease
+            assert not path.has_given_up
+
+    asyncio.run(main())
+
+
 def test_a_gateway_that_gives_up_keeps_its_vote_and_comes_back():
     async def main():
         async with gateways(3, takeover="auto") as paths:

@@ -10,6 +10,7 @@ OPTIONS = {
     "mix": Options(),
     "gateway": Options(workload="gateway"),
     "gateway-timing": Options(workload="gateway", has_gateway_timing=True),
+    "balanced": Options(workload="gateway", mode="balanced"),
     "floating": Options(workload="gateway", mode="floating"),
 }
 SEEDS = {
@@ -19,6 +20,7 @@ SEEDS = {
         52063094, 100070037, 132287272, 157998551, 227981007, 244290434,
     ),
     "gateway-timing": (9000230,),
+    "balanced": (119,),
     "floating": (47,),
 }  # fmt: skip
 
