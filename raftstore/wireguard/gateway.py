@@ -15,10 +15,9 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
-from ipaddress import ip_address
 from typing import Any, TypeVar
 
-from raftstore.config import Address, WireguardTable
+from raftstore.config import WireguardTable
 from raftstore.errors import Unavailable
 from raftstore.gate import Gate
 from raftstore.gateway import NOWHERE, Gateway
@@ -31,14 +30,13 @@ from raftstore.system.programs import CommandError, run
 from raftstore.types import Session
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
 from raftstore.wireguard.dialler import Dialler
+from raftstore.wireguard.entry_guard import FOLLOW_EVERY_S, REVIEW_EVERY_S, EntryGuard
 from raftstore.wireguard.fellows import FellowWatch
 from raftstore.wireguard.kernel import inspection
-from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.device import AGAIN_AFTER_S, AT_ONCE, Batches, Peer, usable_endpoint
 from raftstore.wireguard.kernel.findings import Finding, Severity
 from raftstore.wireguard.kernel.state import has_link
 from raftstore.wireguard.modes.sides import side_of
-from raftstore.wireguard.resolver import BackgroundResolver
 
 RESTORE_EVERY_S = 5
 INSPECT_EVERY_S = 5
@@ -91,12 +89,10 @@ class WireguardGateway(Gateway):
         self._peers: dict[str, dict[str, Peer]] = {}
         self._dialler = Dialler(settings.address)
         self._fellows = FellowWatch(self._engine.store)
-        self._hosts = ClusterHosts(node, settings)
-        self._refusals: dict[Peer, str] = {}  # from a batch of checks, until `carry` takes them
+        self._guard = EntryGuard(node, settings, self._path, self._do, self._known_clients)
         self._heard_from: dict[str, str | None] = {}  # by key, as `_watch_endpoints` has seen it last
         self._is_hurried = False  # whether the next round comes early because of that
         self._retrying: Future[None] | None = None  # the last repetition of calls
-        self._checking = Batches(self._check_networks)
         self._adding = Batches(self._add_peers)
         self._removing = Batches(self._remove_peers)
         self._engine.health.run_checks = self._run_checks
@@ -116,6 +112,8 @@ class WireguardGateway(Gateway):
         await super().start()
         self._loops.repeat(INSPECTION, self._inspect, INSPECT_EVERY_S)
         self._loops.repeat("the endpoints of its clients", self._watch_endpoints, WATCH_EVERY_S)
+        self._loops.repeat("the review of its clients", self._guard.review, REVIEW_EVERY_S)
+        self._loops.repeat("the clients of other gateways", self._guard.follow, FOLLOW_EVERY_S)
         if self._settings.health_address:
             self._loops.repeat(PINGS, self._ping, PING_EVERY_S)
 
@@ -152,18 +150,15 @@ class WireguardGateway(Gateway):
     async def carry(self, session: Session, entry: bytes) -> None:
         """Set the peer, which sends a handshake initiation, and then announce its addresses."""
         peer, dialled = self._path.entries.read(entry)
-        if peer.networks:
-            await self._checking.add(peer)
-            if why := self._refusals.pop(peer, None):
-                raise CommandError(why)
+        await self._guard.check(peer)
         remote = usable_endpoint((session.binding or NOWHERE).remote)
         self._peers.setdefault(session.session_id, {})[peer.key] = replace(peer, endpoint=remote)
         endpoint = remote if dialled is None else self._dialler.add(peer.key, dialled, remote)
         await self._adding.add(replace(peer, endpoint=endpoint))
 
-    async def _check_networks(self, peers: list[Peer]) -> None:
-        hosts = await self._hosts.find()
-        self._refusals.update(await self._do(self._path.refusals, peers, hosts))
+    def _known_clients(self) -> Mapping[str, bytes] | None:
+        """Return None until the node has caught up, because the table only seems to be empty."""
+        return self.clients if self.clients or self._engine.table.version >= 0 else None
 
     async def _add_peers(self, peers: list[Peer]) -> None:
         await self._do(self._path.add_peers, peers)
@@ -251,7 +246,7 @@ class WireguardGateway(Gateway):
                 client.notes["last_handshake"] = peer.last_handshake
                 client.notes["received_bytes"] = peer.received_bytes
                 client.notes["sent_bytes"] = peer.sent_bytes
-        self._engine.data_path_status = {"client_counts": self._count(served)}
+        self._engine.data_path_status = {"client_counts": self._count(served), "routers": self._guard.routers()}
 
     def _count(self, served: Mapping[str, Peer]) -> dict[str, int]:
         """Count the clients by their states, for the status and the metrics. docs/monitor.md explains each."""
@@ -354,7 +349,8 @@ class WireguardGateway(Gateway):
     def warnings(self) -> Sequence[str]:
         """Tell of rules and routes that are missing for some of the clients' packets, and of unknown names."""
         findings = (*self._findings, *self._path.findings())
-        return [str(finding) for finding in findings if finding.severity is Severity.WARNS] + self._dialler.warnings()
+        warnings = [str(finding) for finding in findings if finding.severity is Severity.WARNS]
+        return warnings + self._dialler.warnings() + self._guard.warnings()
 
     async def _ping(self) -> None:
         """Return at the first answer. Each ping is a command of its own, because `ping` ends at an ICMP error."""
@@ -368,27 +364,3 @@ class WireguardGateway(Gateway):
                 await asyncio.sleep(next_s - time.monotonic())
             else:
                 return
-
-
-class ClusterHosts:
-    """The hosts that a gateway must go on to reach without the tunnel, whatever lies behind its clients.
-
-    These are the nodes, and the addresses that the table [wireguard] names.
-    """
-
-    def __init__(self, node: Node, settings: WireguardTable) -> None:
-        self._node = node
-        self._names = BackgroundResolver()
-        named = {settings.address: "the virtual IP", settings.health_address: "the host in health_address"}
-        self._named = {ip_address(address): whose for address, whose in named.items() if address}
-
-    async def find(self) -> dict[kernel.Address, str]:
-        """Return for each address whose it is. A name that cannot be looked up within `LOOKUP_WAIT_S` is left out."""
-        nodes = {node.peer: node.id for node in self._node.config.nodes}
-        with contextlib.suppress(Unavailable):  # A node that does not run knows only its file.
-            if (cluster_map := self._node.cluster_map()) is not None:
-                nodes |= {Address.parse(member.address): member.node_id for member in cluster_map.members}
-        self._names.keep_only(nodes)
-        await self._names.wait_for(nodes)
-        of_nodes = {ip: f"node {node_id}" for place, node_id in nodes.items() for ip in self._names.addresses(place)}
-        return of_nodes | self._named

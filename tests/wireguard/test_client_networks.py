@@ -21,7 +21,9 @@ pytestmark = pytest.mark.slow
 NETWORKS = ("192.168.7.0/24", "fd07::/64", "192.168.9.9/32")
 BEHIND = ("192.168.7.5", "fd07::5", "192.168.9.9")
 TUNNEL = ("10.20.128.1", "fd02::8:1")
-ROUTING = "ip route; ip -6 route | grep -v fe80; ip rule | sort; ip -6 rule | sort; ip neigh show proxy | sort"
+# The fallback routes stay for as long as the client is in the table.
+ROUTING = """(ip route; ip -6 route) | grep -Ev 'fe80|metric 82[0-9]{7}'
+    ip rule | sort; ip -6 rule | sort; ip neigh show proxy | sort"""
 
 
 def talk_from_behind(client, inside):
@@ -109,7 +111,7 @@ def test_no_network_takes_what_the_machine_reaches_otherwise(lone):
         "10.20.5.0/24": "overlaps 10.20.0.0/16 on inner",
         "10.0.0.0/8": "overlaps 10.20.0.0/16 on inner",
         "fd01::/16": "overlaps fd01::/64 on outer",
-        "198.18.0.0/24": "a router of this machine",
+        "198.18.0.0/24": "router for 0.0.0.0/0",
         "172.16.0.0/16": "contains 172.16.5.0/24, which this machine reaches through inner",
         "172.17.0.0/16": "node vpn-9",
         "172.18.0.0/16": "health_address",

@@ -7,15 +7,13 @@ a route. One by way of the client's own address follows the client from gateway 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from ipaddress import ip_address, ip_network
+from collections.abc import Collection, Iterable
+from ipaddress import ip_network
 
-from raftstore.config import WireguardTable
-from raftstore.config.tables import IPV6_MTU_MIN
 from raftstore.system import error_texts
 from raftstore.system.programs import run
 from raftstore.wireguard.kernel import state as kernel
-from raftstore.wireguard.kernel.state import MAIN_TABLE, MARK, Address, KernelRoute, Network
+from raftstore.wireguard.kernel.state import MARK, Network
 
 # A larger network, such as half of the Internet, would take the place of the default route.
 IPV4_PREFIX_MIN = 8
@@ -65,56 +63,6 @@ class ClientNetworks:
         lines = [f"route {verb} {n} dev {self._tunnel} protocol {MARK} metric {1 if ':' in n else 0}" for n in networks]
         if lines:
             run("ip", "-force", "-batch", "-", text="\n".join(lines), ignore=ignore)
-
-
-class Surroundings:
-    """What the machine reaches without the tunnel now, and no client may take from it.
-
-    `hosts` says for more addresses whose they are, such as those of the other nodes.
-    """
-
-    def __init__(self, settings: WireguardTable, hosts: Mapping[Address, str]) -> None:
-        self._ranges = [ip_network(text) for text in settings.clients]
-        self._virtual_ip = settings.address
-        links = kernel.links()
-        tunnel = links.pop(settings.device, None)
-        self._has_ipv6 = 6 in kernel.ip_versions() and tunnel is not None and tunnel.mtu >= IPV6_MTU_MIN
-        self._lans = {address.network: link.name for link in links.values() for address in link.addresses}
-        routes = [
-            route for version in kernel.ip_versions() for route in kernel.routes(version, without=settings.device)
-        ]
-        self._routes = [route for route in routes if route.table == MAIN_TABLE and not self._leads_to_gateways(route)]
-        routers = {ip_address(hop.router) for route in self._routes for hop in route.next_hops if hop.router}
-        self._hosts = {**dict.fromkeys(routers, "a router of this machine"), **hosts}
-
-    def _leads_to_gateways(self, route: KernelRoute) -> bool:
-        """Such a route is for the time in which another gateway serves the client. So is one that leads nowhere."""
-        return self._is_for_clients(route.destination) or all(
-            hop.router is not None and (hop.router == self._virtual_ip or self._is_for_clients(ip_network(hop.router)))
-            for hop in route.next_hops
-        )
-
-    def _is_for_clients(self, network: Network) -> bool:
-        return any(kernel.covers(clients, network) for clients in self._ranges)
-
-    def refusal(self, networks: Iterable[str]) -> str | None:
-        """Return why one of these networks cannot lie behind a client of this gateway, or None."""
-        for network in map(ip_network, sorted(networks)):
-            if why := next(self._objections(network), None):
-                return f"the network {network} behind the client {why}; add the client again without it"
-        return None
-
-    def _objections(self, network: Network) -> Iterator[str]:
-        if problem := why_not_routable(network):
-            yield problem
-        if network.version == 6 and not self._has_ipv6:
-            yield f"needs a kernel with IPv6, and a tunnel with an MTU of at least {IPV6_MTU_MIN}"
-        if not self._is_for_clients(network):  # The clients' ranges are free, although they are a part of a LAN.
-            yield from (f"overlaps {lan} on {device}" for lan, device in self._lans.items() if network.overlaps(lan))
-        yield from (f"contains {host}, which is {whose}" for host, whose in self._hosts.items() if host in network)
-        for route in self._routes:
-            if kernel.covers(network, route.destination):
-                yield f"contains {route.destination}, which this machine reaches through {route.next_hops[0].device}"
 
 
 def why_not_routable(network: Network) -> str | None:

@@ -24,8 +24,9 @@ from raftstore.wireguard.clients.keys import read_key
 from raftstore.wireguard.fellows import Fellows
 from raftstore.wireguard.kernel import inspection
 from raftstore.wireguard.kernel import state as kernel
+from raftstore.wireguard.kernel.absent_clients import AbsentClients
 from raftstore.wireguard.kernel.client_addresses import ClientAddresses
-from raftstore.wireguard.kernel.client_networks import ClientNetworks, Surroundings
+from raftstore.wireguard.kernel.client_networks import ClientNetworks
 from raftstore.wireguard.kernel.client_setup import EntryReader
 from raftstore.wireguard.kernel.device import Device, Peer, host_network, tunnel_mtu
 from raftstore.wireguard.kernel.findings import Finding
@@ -59,6 +60,7 @@ class KernelPath:
         self.entries: EntryReader
         self.addresses: ClientAddresses
         self._networks = ClientNetworks(settings.device)
+        self.absent = AbsentClients(settings)
         self.virtual_ip: OuterAddress
         self.sockets: list[socket.socket] = []
         self._source_routes = source_routes_of(settings)
@@ -178,11 +180,6 @@ class KernelPath:
                 peers[key] = replace(peer, addresses=peer.addresses - hosts, networks=networks)
         return peers
 
-    def refusals(self, peers: list[Peer], hosts: Mapping[Address, str]) -> dict[Peer, str]:
-        """Return why the networks of some of these peers cannot be routed here. None may contain one of `hosts`."""
-        surroundings = Surroundings(self._settings, hosts)
-        return {peer: why for peer in peers if (why := surroundings.refusal(peer.networks))}
-
     def add_peers(self, peers: list[Peer]) -> None:
         """Set the peers, which calls them, and then announce their addresses and route their networks."""
         self.check_devices()
@@ -190,6 +187,7 @@ class KernelPath:
         self._gating.cover(addresses)
         if self._widen_ranges(addresses):
             self._restore_forwarding()
+        self.absent.before_arrival()
         self.call(peers)
         self.addresses.claim(addresses)
         self._claim_networks(_networks_of(peers))
@@ -238,6 +236,8 @@ class KernelPath:
     def remove_peers(self, peers: Collection[Peer]) -> None:
         """Remove these peers with their addresses and networks. A device that has gone has taken its peers along."""
         has_tunnel = self.device.exists()
+        if has_tunnel:
+            self.absent.before_departure(peers)
         self.addresses.release(_addresses_of(peers), has_tunnel=has_tunnel)
         if has_tunnel:
             self.device.remove(peer.key for peer in peers)

@@ -1,0 +1,191 @@
+"""Keeps a client's entry from harming the cluster, the machine or another client.
+
+The guard refuses a client that covers a node or a router, and takes it out of the data path if the node or the router
+comes later. That needs no quorum, because such a client may be the reason why there is none. The reconciler then tries
+to serve the client again, and so the refusal gets into the status.
+
+The guard also keeps the kernel in step with the clients that are not served here (`kernel/absent_clients.py`).
+
+A check that fails stops no client. The guard judges by what it knew last, and warns.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from typing import Any
+
+from raftstore.config import WireguardTable
+from raftstore.config.tables import FLOATING
+from raftstore.errors import Unavailable
+from raftstore.members import ClusterMap
+from raftstore.store.gateway_api import Node
+from raftstore.system.programs import CommandError
+from raftstore.wireguard.clients.entry import printable
+from raftstore.wireguard.clients.hosts import NamedHosts
+from raftstore.wireguard.kernel.absent_clients import AbsencePlan, plan_absences
+from raftstore.wireguard.kernel.client_setup import Prefixes, prefixes_of
+from raftstore.wireguard.kernel.data_path import KernelPath
+from raftstore.wireguard.kernel.device import Batches, Peer
+from raftstore.wireguard.kernel.fallback_routes import remove_fallback_routes
+from raftstore.wireguard.kernel.silent_neighbours import SilentNeighbours
+from raftstore.wireguard.kernel.state import Address
+from raftstore.wireguard.kernel.surroundings import Machine, Surroundings
+
+FOLLOW_EVERY_S = 0.25  # A new client is served a lease after its entry has come. All gateways must know it by then.
+REVIEW_EVERY_S = 5.0
+
+log = logging.getLogger("raftstore.gateway")
+
+Table = Mapping[str, bytes]
+
+
+class EntryGuard:
+    """The guard of one gateway. Call the methods in the event loop.
+
+    `do` runs a function in the thread of the data path. `table` returns the clients' entries, or None while the node
+    has not caught up. Until then all stays as an earlier process has left it, unless it covers a node or a router.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        settings: WireguardTable,
+        path: KernelPath,
+        do: Callable[..., Awaitable[Any]],
+        table: Callable[[], Table | None],
+    ) -> None:
+        self._node = node
+        self._settings = settings
+        self._path = path
+        self._do = do
+        self._table = table
+        self._names = NamedHosts(settings)
+        self._neighbours = SilentNeighbours(settings.inner)
+        self._checking = Batches(self._check_all)
+        self._refusals: dict[Peer, str] = {}  # from a batch of checks, until `check` takes them
+        self._lock = asyncio.Lock()
+        self._machine: Machine | None = None
+        self._judged: tuple[object, ...] = ()  # from what the next three follow
+        self._clients: dict[str, Prefixes] = {}
+        self._surroundings = Surroundings(settings, Machine(), {}, {})
+        self._plan: AbsencePlan | None = None
+        self._prefixes: dict[bytes, Prefixes] = {}  # by entry, so that each is read once
+        self._silent: list[str] = []  # the clients of other gateways that cannot be reached from here
+        self._failures: dict[str, str] = {}  # by what could not be done
+
+    async def check(self, peer: Peer) -> None:
+        """Raise CommandError if this gateway must not serve the client."""
+        await self._checking.add(peer)
+        if why := self._refusals.pop(peer, None):
+            raise CommandError(why)
+
+    async def _check_all(self, peers: list[Peer]) -> None:
+        if self._machine is None or any(peer.networks for peer in peers):  # A takeover of others waits for no program.
+            await self._read_machine()
+        await self.follow()
+        self._refusals.update({peer: why for peer in peers if (why := self._surroundings.refusal(peer))})
+
+    async def follow(self) -> None:
+        """Judge anew if the table, the nodes or the machine have changed. Otherwise this costs next to nothing."""
+        named = await self._names.find(self._node.config, self._cluster_map())
+        async with self._lock:
+            machine = self._machine
+            table = self._table()
+            if machine is None or self._judged == (machine, named, table):
+                return
+            former = self._plan
+            await asyncio.to_thread(self._judge, machine, named, table)
+            self._judged = (machine, named, table)
+            if self._plan != former:
+                await self._restore()
+
+    async def review(self) -> None:
+        """Look at the machine again, take out the clients that cover a host by now, and restore the rest."""
+        await self._read_machine()
+        await self.follow()
+        with self._trying("check the clients that it serves"):
+            await self._do(self._take_out, self._surroundings)
+        async with self._lock:
+            await self._restore()
+        if self._settings.mode != FLOATING:
+            with self._trying("read its neighbour entries"):
+                self._silent = await self._do(self._silent_clients)
+
+    def _cluster_map(self) -> ClusterMap | None:
+        with contextlib.suppress(Unavailable):  # A node that does not run knows only its file.
+            return self._node.cluster_map()
+        return None
+
+    async def _read_machine(self) -> None:
+        with self._trying("read its routes"):
+            self._machine = await asyncio.to_thread(Machine.read, self._settings.device)
+
+    def _judge(self, machine: Machine, named: Mapping[Address, str], table: Table | None) -> None:
+        entries = table or {}
+        self._prefixes = {entry: self._prefixes.get(entry) or prefixes_of(entry) for entry in entries.values()}
+        self._clients = {name: self._prefixes[entry] for name, entry in entries.items()}
+        sites = {a.network_address: c.networks for c in self._clients.values() if c.networks for a in c.addresses}
+        self._surroundings = Surroundings(self._settings, machine, named, sites)
+        self._plan = None if table is None else plan_absences(self._settings, self._clients, self._surroundings)
+
+    async def _restore(self) -> None:
+        with self._trying("route the packets for clients that it does not serve"):
+            await self._do(self._restore_absent, self._plan, self._surroundings)
+
+    @contextlib.contextmanager
+    def _trying(self, what: str) -> Iterator[None]:
+        try:
+            yield
+        except CommandError as problem:
+            self._failures[what] = str(problem)
+        else:
+            self._failures.pop(what, None)
+
+    # --- in the thread of the data path -------------------------------------------------------------------------------
+    def _take_out(self, surroundings: Surroundings) -> None:
+        self._path.check_devices()
+        harmful = [peer for peer in self._path.peers().values() if surroundings.covers_a_host(peer)]
+        for peer in harmful:
+            log.warning("%s takes the peer %s out: %s", self._node.node_id, peer.key, surroundings.refusal(peer))
+        if harmful:
+            self._path.remove_peers(harmful)
+
+    def _restore_absent(self, plan: AbsencePlan | None, surroundings: Surroundings) -> None:
+        self._path.check_devices()
+        if plan is None:
+            remove_fallback_routes([self._settings.device], covering=surroundings.hosts)
+        else:
+            self._path.absent.restore(plan, is_idle=not self._path.peers())
+
+    def _silent_clients(self) -> list[str]:
+        self._path.check_devices()
+        served = {address for peer in self._path.peers().values() for address in peer.addresses}
+        addresses = ((name, str(a.network_address)) for name, client in self._clients.items() for a in client.addresses)
+        absent = {text: name for name, text in addresses if text not in served}
+        return [absent[address] for address in self._neighbours.look(absent)]
+
+    # --- what the status tells ----------------------------------------------------------------------------------------
+    def routers(self) -> dict[str, list[str]]:
+        """Return the machine's routers with the destinations of their routes. `wireguard add` keeps clear of them."""
+        return {str(router): list(map(str, to)) for router, to in self._surroundings.machine.routers.items()}
+
+    def warnings(self) -> list[str]:
+        """Tell what has failed, and why clients of different gateways do not reach each other."""
+        found = [f"the gateway cannot {what}: {why}" for what, why in self._failures.items()]
+        if self._plan is not None and self._plan.unreachable and self._settings.mode != FLOATING:
+            network, name = next(iter(self._plan.unreachable.items()))
+            found.append(
+                f"clients of other gateways cannot reach {network} behind {printable(name)}, because that client has "
+                f"no IPv{network.version} address to which they could route it; add it again with one"
+            )
+        if self._silent:
+            found.append(
+                f"packets for the client {printable(self._silent[0])} are lost, because no gateway answers ARP or NDP "
+                f"for it on {self._settings.inner}; if `raftstore wireguard list` shows its gateway, there is no route "
+                'between the two, so give the gateways a common LAN, such as the VXLAN of the page "Which network do '
+                'you have?"'
+            )
+        return found

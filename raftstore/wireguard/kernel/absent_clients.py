@@ -1,0 +1,136 @@
+"""Decides what a gateway does with the packets of clients that it does not serve, and keeps the kernel to that.
+
+The packets get to the client's gateway through `inner`, or they are dropped. They never take the default route
+(`fallback_routes.py`), and they never go to another client or come from one (`placeholder.py`).
+
+There is one exception. Without NAT the inner network has a way back to the clients, which may be its router. A gateway
+that serves nobody is an inside host like any other, and answers clients by that way.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from ipaddress import ip_network
+
+from raftstore.config import WireguardTable
+from raftstore.system.programs import CommandError
+from raftstore.wireguard.clients.client_file import without
+from raftstore.wireguard.kernel import state as kernel
+from raftstore.wireguard.kernel.client_networks import why_not_routable
+from raftstore.wireguard.kernel.client_setup import Prefixes
+from raftstore.wireguard.kernel.device import Peer
+from raftstore.wireguard.kernel.fallback_routes import Ways, set_fallback_routes
+from raftstore.wireguard.kernel.masquerade import restore_masquerade
+from raftstore.wireguard.kernel.placeholder import hold_places
+from raftstore.wireguard.kernel.routes import KernelRoute, NextHop
+from raftstore.wireguard.kernel.state import Network
+from raftstore.wireguard.kernel.surroundings import Surroundings
+
+
+@dataclass(frozen=True)
+class AbsencePlan:
+    """What the kernel needs for the clients of a table, whichever of them this gateway serves."""
+
+    ways: Ways
+    ways_when_idle: Ways
+    nested: frozenset[str]  # the prefixes that lie within another client's network
+    unreachable: Mapping[Network, str]  # networks that no other gateway can find, with the names of their clients
+
+
+def plan_absences(settings: WireguardTable, clients: Mapping[str, Prefixes], surroundings: Surroundings) -> AbsencePlan:
+    """Return the plan. It leaves out what the gateway would refuse, so that no route covers a node or a router."""
+    on_link = NextHop(settings.inner, None)
+    machine = surroundings.machine
+    hosts = [ip_network(host) for host in surroundings.hosts]
+    ranges = [ip_network(text) for text in settings.clients]
+    nested = _nested(clients)
+    ways: dict[Network, NextHop | None] = {}
+    unreachable = {}
+    for name, client in clients.items():
+        for network in (network for network in client.networks if not surroundings.objection(network)):
+            router = next((each for each in client.addresses if each.version == network.version), None)
+            if router is None:
+                unreachable[network] = name
+            if network not in ranges:
+                ways[network] = None if router is None else NextHop(settings.inner, str(router.network_address))
+
+    addresses = (address for client in clients.values() for address in client.addresses)
+    strays = [a for a in addresses if a in nested or not any(a.network_address in clients for clients in ranges)]
+    for network in (*ranges, *strays):
+        if not why_not_routable(network) and (network in nested or not _is_on_link(machine.route_to(network))):
+            ways |= dict.fromkeys(without(network, hosts), on_link)
+
+    ways = {to: hop for to, hop in ways.items() if to.version in kernel.ip_versions()}
+    when_idle = {to: hop for to, hop in ways.items() if not _is_way_back(settings, machine.route_to(to))}
+    return AbsencePlan(ways, when_idle, frozenset(map(str, nested)), unreachable)
+
+
+def _is_on_link(route: KernelRoute | None) -> bool:
+    """A default route without a router, as that of PPP, leads to no LAN."""
+    return route is not None and route.destination.prefixlen > 1 and all(not hop.router for hop in route.next_hops)
+
+
+def _is_way_back(settings: WireguardTable, route: KernelRoute | None) -> bool:
+    if settings.masquerade or route is None:
+        return False
+    return route.destination.prefixlen > 1 or all(hop.device == settings.inner for hop in route.next_hops)
+
+
+def _nested(clients: Mapping[str, Prefixes]) -> set[Network]:
+    """The time for this grows with the number of different prefix lengths, and not with that of the networks."""
+    owners: defaultdict[tuple[int, int], dict[int, str]] = defaultdict(dict)  # by IP version and mask
+    for name, client in clients.items():
+        for network in client.networks:
+            owners[network.version, int(network.netmask)][int(network.network_address)] = name
+    return {
+        prefix
+        for (version, mask), networks in owners.items()
+        for name, client in clients.items()
+        for prefix in (*client.addresses, *client.networks)
+        if prefix.version == version
+        and int(prefix.netmask) > mask
+        and networks.get(int(prefix.network_address) & mask, name) != name
+    }
+
+
+class AbsentClients:
+    """Carries a plan out. All methods block, and belong into the thread of the data path.
+
+    No client fails because of an error here. `restore` meets the same error within seconds, and raises it.
+    """
+
+    def __init__(self, settings: WireguardTable) -> None:
+        self._settings = settings
+        self._tunnel = settings.device
+        self._plan: AbsencePlan | None = None
+        self._is_idle = True
+
+    def restore(self, plan: AbsencePlan, *, is_idle: bool) -> None:
+        """Make the kernel follow this plan. `is_idle` says that the gateway serves no client."""
+        self._plan = plan
+        self._is_idle = is_idle
+        try:
+            hold_places(self._tunnel, plan.nested)
+        finally:
+            self._set_routes(plan.ways_when_idle if is_idle else plan.ways)
+
+    def _set_routes(self, ways: Ways) -> None:
+        if set_fallback_routes(self._tunnel, ways) and self._settings.masquerade:
+            restore_masquerade(self._settings)  # It spares the packets for sites.
+
+    def before_arrival(self) -> None:
+        """Prepare for clients that will be served from now on."""
+        if self._is_idle and self._plan is not None and self._plan.ways != self._plan.ways_when_idle:
+            with contextlib.suppress(CommandError):
+                self._set_routes(self._plan.ways)
+        self._is_idle = False
+
+    def before_departure(self, peers: Collection[Peer]) -> None:
+        """Let the placeholder take over from these peers, which are about to be removed."""
+        nested = frozenset() if self._plan is None else self._plan.nested
+        if nested and any(not nested.isdisjoint(peer.allowed_ips) for peer in peers):
+            with contextlib.suppress(CommandError):
+                hold_places(self._tunnel, nested, {peer.key for peer in peers})

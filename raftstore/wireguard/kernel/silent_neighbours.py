@@ -1,0 +1,35 @@
+"""Notices that packets for the clients of other gateways do not get there, because `inner` is no common LAN.
+
+The gateway that serves a client answers ARP and NDP for it, even while the client sleeps. So a neighbour entry for a
+client fails only if that gateway is out of reach, or if there is none. Clients to which nobody sends prove nothing.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Container
+
+from raftstore.system import error_texts
+from raftstore.system.programs import run
+from raftstore.wireguard.kernel import state as kernel
+
+SILENT_LOOKS = 2  # An entry must have failed at so many looks in a row, because a client may just be moving.
+ASKED_AGAIN_MAX = 64
+
+
+class SilentNeighbours:
+    """Watches the neighbour entries of the device `inner`."""
+
+    def __init__(self, inner: str) -> None:
+        self._inner = inner
+        self._looks: Counter[str] = Counter()
+
+    def look(self, absent: Container[str]) -> list[str]:
+        """Return those of these addresses for which nobody answers, and let the kernel ask again. This blocks."""
+        entries = kernel.ip_json("neigh", "show", "dev", self._inner, "nud", "failed", "nud", "incomplete")
+        silent = sorted(entry["dst"] for entry in entries if entry["dst"] in absent)[:ASKED_AGAIN_MAX]
+        self._looks = Counter({address: self._looks[address] + 1 for address in silent})
+        if silent:  # An old release of `ip` does not know `use`. Then only the clients' packets make the kernel ask.
+            lines = (f"neigh replace {address} dev {self._inner} nud none use" for address in silent)
+            run("ip", "-force", "-batch", "-", text="\n".join(lines), ignore=error_texts.ANY_ERROR)
+        return [address for address, looks in self._looks.items() if looks >= SILENT_LOOKS]
