@@ -237,9 +237,8 @@ class Core:
         Until then it ends with the first map, which `recover` gives the version 2 (raftstore/store/founding.py).
         """
         journal = self.journal
-        return (
-            newest.version > FIRST_MAP_VERSION_MAX or not journal.base_index < journal.map_index == journal.last_index
-        )
+        ends_with_map = journal.base_index < journal.map_index == journal.last_index
+        return not (ends_with_map and newest.version <= FIRST_MAP_VERSION_MAX)
 
     def _use_settings(self, cluster_map: ClusterMap | None) -> RaftTiming:
         """Go by the settings of the newest cluster map in the log, in place of those in cluster.conf."""
