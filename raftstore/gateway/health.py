@@ -229,8 +229,8 @@ class DataPathHealth(GatewayHealth):
         only if a check fails here too.
         """
         problem = self._data_path.problem()
-        problems = (problem, self._mode.problem(), self._why_cut_off())
-        found = [Trouble.of(why) for why in problems if why]
+        found = [Trouble.of(problem)] if problem else []
+        found += [Trouble(why, Fitness.DOUBTFUL) for why in (self._mode.problem(), self._why_cut_off()) if why]
         if disk := self._store.disk_problem():
             found.append(Trouble(disk, Fitness.STRAINED))
         if failure := self._why_unchangeable():
@@ -239,8 +239,8 @@ class DataPathHealth(GatewayHealth):
         worst = min(found, key=lambda trouble: trouble.serves, default=None)
         return None if worst is None else worst._replace(can_change=failure is None)
 
-    def _why_cut_off(self) -> Doubt | None:
-        return Doubt("no client answers") if SystemClock.now_ns() < self._unreachable_until_ns else None
+    def _why_cut_off(self) -> str | None:
+        return "no client answers" if SystemClock.now_ns() < self._unreachable_until_ns else None
 
     def _why_unchangeable(self) -> str | None:
         error = self._loops.last_errors.get(DATA_PATH)

@@ -23,7 +23,6 @@ from itertools import starmap
 from typing import NamedTuple, Protocol
 
 from raftstore.config.tables import BALANCED
-from raftstore.gateway.installed import Doubt
 from raftstore.gateway.modes.mode import NETWORK_LEAVES_S, FetchingMode, ModeContext
 from raftstore.gateway_names import NOWHERE
 from raftstore.store.gateway_api import Steering
@@ -174,7 +173,7 @@ class Balanced(FetchingMode):
     def problem(self) -> str | None:
         """A gateway that cannot listen would fetch nobody, so the balancer had better choose another one."""
         error = self._context.last_error(LISTENING)
-        return error and Doubt(f"it cannot listen for clients: {error}")
+        return error and f"it cannot listen for clients: {error}"
 
 
 def _is_awake(session: Session) -> bool:

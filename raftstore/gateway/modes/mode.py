@@ -135,7 +135,7 @@ class Mode:
 
     # --- what operators are told --------------------------------------------------------------------------------------
     def problem(self) -> str | None:
-        """Return why this gateway is unhealthy in this mode, or None."""
+        """Return why this gateway is doubtful in this mode, or None."""
         return None
 
     def why_forbidden(self) -> str | None:
