@@ -15,6 +15,8 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping
+from ipaddress import ip_network
+from itertools import islice
 from typing import Any
 
 from raftstore.config import WireguardTable
@@ -22,13 +24,13 @@ from raftstore.config.tables import FLOATING
 from raftstore.errors import Unavailable
 from raftstore.members import ClusterMap
 from raftstore.store.gateway_api import Node
-from raftstore.system.programs import CommandError
+from raftstore.system.programs import CommandError, NotReadyYet
 from raftstore.wireguard.clients.entry import printable
 from raftstore.wireguard.clients.hosts import NamedHosts
 from raftstore.wireguard.kernel.absent_clients import AbsencePlan, plan_absences
 from raftstore.wireguard.kernel.client_setup import Prefixes, prefixes_of
 from raftstore.wireguard.kernel.data_path import KernelPath
-from raftstore.wireguard.kernel.device import Batches, Peer
+from raftstore.wireguard.kernel.device import Batches, Device, Peer
 from raftstore.wireguard.kernel.fallback_routes import remove_fallback_routes
 from raftstore.wireguard.kernel.silent_neighbours import SilentNeighbours
 from raftstore.wireguard.kernel.state import Address
@@ -36,6 +38,7 @@ from raftstore.wireguard.kernel.surroundings import Machine, Surroundings
 
 FOLLOW_EVERY_S = 0.25  # A new client is served a lease after its entry has come. All gateways must know it by then.
 REVIEW_EVERY_S = 5.0
+CLIENTS_TOLD_MAX = 3  # in the warnings of each kind
 
 log = logging.getLogger("raftstore.gateway")
 
@@ -72,6 +75,7 @@ class EntryGuard:
         self._clients: dict[str, Prefixes] = {}
         self._surroundings = Surroundings(settings, Machine(), {}, {})
         self._plan: AbsencePlan | None = None
+        self._restored: tuple[AbsencePlan | None, Device | None] = (None, None)  # which plan was tried on which device
         self._prefixes: dict[bytes, Prefixes] = {}  # by entry, so that each is read once
         self._silent: list[str] = []  # the clients of other gateways that cannot be reached from here
         self._failures: dict[str, str] = {}  # by what could not be done
@@ -94,18 +98,18 @@ class EntryGuard:
         async with self._lock:
             machine = self._machine
             table = self._table()
-            if machine is None or self._judged == (machine, named, table):
-                return
-            former = self._plan
-            await asyncio.to_thread(self._judge, machine, named, table)
-            self._judged = (machine, named, table)
-            if self._plan != former:
+            if machine is not None and self._judged != (machine, named, table):
+                await asyncio.to_thread(self._judge, machine, named, table)
+                self._judged = (machine, named, table)
+            if self._plan is not None and self._restored != (self._plan, self._open_device()):
                 await self._restore()
 
     async def review(self) -> None:
         """Look at the machine again, take out the clients that cover a host by now, and restore the rest."""
         await self._read_machine()
         await self.follow()
+        if self._open_device() is None:
+            return
         with self._trying("check the clients that it serves"):
             await self._do(self._take_out, self._surroundings)
         async with self._lock:
@@ -113,6 +117,14 @@ class EntryGuard:
         if self._settings.mode != FLOATING:
             with self._trying("read its neighbour entries"):
                 self._silent = await self._do(self._silent_clients)
+
+    def _open_device(self) -> Device | None:
+        """Return the device, which is another object after each `open`. While it is not ready, the gateway says so."""
+        try:
+            self._path.check_devices()
+        except NotReadyYet:
+            return None
+        return self._path.device
 
     def _cluster_map(self) -> ClusterMap | None:
         with contextlib.suppress(Unavailable):  # A node that does not run knows only its file.
@@ -128,12 +140,16 @@ class EntryGuard:
         self._prefixes = {entry: self._prefixes.get(entry) or prefixes_of(entry) for entry in entries.values()}
         self._clients = {name: self._prefixes[entry] for name, entry in entries.items()}
         sites = {a.network_address: c.networks for c in self._clients.values() if c.networks for a in c.addresses}
-        self._surroundings = Surroundings(self._settings, machine, named, sites)
+        # Without the table, any next hop may be a site, unless it leads to a node or to the Internet.
+        self._surroundings = Surroundings(self._settings, machine, named, machine.routers if table is None else sites)
         self._plan = None if table is None else plan_absences(self._settings, self._clients, self._surroundings)
 
     async def _restore(self) -> None:
-        with self._trying("route the packets for clients that it does not serve"):
-            await self._do(self._restore_absent, self._plan, self._surroundings)
+        device = self._open_device()
+        self._restored = (self._plan, device)
+        if device is not None:
+            with self._trying("route the packets for clients that it does not serve"):
+                await self._do(self._restore_absent, self._plan, self._surroundings)
 
     @contextlib.contextmanager
     def _trying(self, what: str) -> Iterator[None]:
@@ -158,14 +174,15 @@ class EntryGuard:
         if plan is None:
             remove_fallback_routes([self._settings.device], covering=surroundings.hosts)
         else:
-            self._path.absent.restore(plan, is_idle=not self._path.peers())
+            self._path.absent.restore(plan, is_idle=lambda: not self._path.peers())
 
     def _silent_clients(self) -> list[str]:
         self._path.check_devices()
-        served = {address for peer in self._path.peers().values() for address in peer.addresses}
-        addresses = ((name, str(a.network_address)) for name, client in self._clients.items() for a in client.addresses)
-        absent = {text: name for name, text in addresses if text not in served}
-        return [absent[address] for address in self._neighbours.look(absent)]
+        failed = {ip_network(address): address for address in self._neighbours.failed()}
+        clients = self._clients if failed else {}
+        names = {failed[each]: name for name, client in clients.items() for each in client.addresses if each in failed}
+        served = {address for peer in self._path.peers().values() for address in peer.addresses} if names else set()
+        return [names[address] for address in self._neighbours.confirm(names.keys() - served)]
 
     # --- what the status tells ----------------------------------------------------------------------------------------
     def routers(self) -> dict[str, list[str]]:
@@ -174,18 +191,24 @@ class EntryGuard:
 
     def warnings(self) -> list[str]:
         """Tell what has failed, and why clients of different gateways do not reach each other."""
-        found = [f"the gateway cannot {what}: {why}" for what, why in self._failures.items()]
-        if self._plan is not None and self._plan.unreachable and self._settings.mode != FLOATING:
-            network, name = next(iter(self._plan.unreachable.items()))
-            found.append(
+        failures = [f"the gateway cannot {what}: {why}" for what, why in self._failures.items()]
+        if self._plan is None or self._settings.mode == FLOATING:
+            return failures
+        return [*failures, *self._missing_between_gateways(self._plan)]
+
+    def _missing_between_gateways(self, plan: AbsencePlan) -> Iterator[str]:
+        inner = self._settings.inner
+        remedy = 'give the gateways a common LAN, such as the VXLAN of the page "Which network do you have?"'
+        for version in sorted(plan.without_lan):
+            why = f"{inner} has no {'ARP' if version == 4 else 'NDP'}"
+            yield f"there is no IPv{version} route to the clients of other gateways, because {why}; {remedy}"
+        for network, name in islice(plan.unreachable.items(), CLIENTS_TOLD_MAX):
+            yield (
                 f"clients of other gateways cannot reach {network} behind {printable(name)}, because that client has "
                 f"no IPv{network.version} address to which they could route it; add it again with one"
             )
-        if self._silent:
-            found.append(
-                f"packets for the client {printable(self._silent[0])} are lost, because no gateway answers ARP or NDP "
-                f"for it on {self._settings.inner}; if `raftstore wireguard list` shows its gateway, there is no route "
-                'between the two, so give the gateways a common LAN, such as the VXLAN of the page "Which network do '
-                'you have?"'
+        for name in list(dict.fromkeys(self._silent))[:CLIENTS_TOLD_MAX]:
+            yield (
+                f"packets for the client {printable(name)} are lost, because no gateway answers ARP or NDP for it on "
+                f"{inner}; if `raftstore wireguard list` shows its gateway, there is no route to that, so {remedy}"
             )
-        return found

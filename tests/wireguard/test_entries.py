@@ -101,6 +101,7 @@ def test_a_client_is_taken_out_when_a_node_or_a_router_comes_later(lone, address
     for client in (*clients, innocent):
         gateway.run(gateway.serve(client))
     gateway.sh("ip route add default via 10.20.128.254 dev inner onlink; ip route add 172.18.5.0/24 dev outer")
+    gateway.sh("ip route add 172.18.0.0/16 via 10.20.128.3 dev inner onlink metric 9")  # It makes no router of a site.
     review(gateway)
     assert gateway.claimed() == {"10.20.128.2", "10.20.128.3"}
 
@@ -178,6 +179,16 @@ def test_no_packet_for_an_absent_client_takes_the_default_route(lone, keys):
     assert sorted(gateway.sh(ROUTES).splitlines()) == sorted(before.splitlines())
 
 
+def test_a_device_without_arp_gets_no_packet_for_an_absent_client(lone):
+    """With PPP on a machine with one card, that would be the default route by another name."""
+    gateway = lone.first
+    gateway.sh("ip tuntap add ppp0 mode tun; ip link set ppp0 up; ip route add default dev ppp0")
+    gateway.start(inner="ppp0", clients=RANGES[:1], masquerade=True)
+    tell([gateway], entry("10.8.0.2"))
+    assert (way(gateway, "10.8.0.2"), way(gateway, "10.9.0.2")) == (None, "ppp0")
+    assert any("other gateways, because ppp0 has no ARP" in warning for warning in gateway.path.warnings())
+
+
 def test_a_range_in_the_lan_gets_no_route(lone):
     gateway = lone.first
     gateway.sh(DEFAULT_ROUTES)
@@ -247,6 +258,12 @@ def test_nested_networks_go_to_the_right_site_wherever_it_is_served(site, keys):
     check()
     assert first.peers().keys() == {north.key, alice.key}
     assert first.path.warnings() == second.path.warnings() == []
+
+    if "masquerade" in keys:  # The table is printed as it was written, so it is not written again and again.
+        tell([first], entry("10.8.0.10", "fd00:8::10", networks=("192.168.7.0/24", "fd09::/64")))
+        with_handles = first.sh("nft --handle list ruleset")
+        first.restore()
+        assert first.sh("nft --handle list ruleset") == with_handles
 
     first.path.clients = {name: value for name, value in first.path.clients.items() if name != south.key}
     review(first)

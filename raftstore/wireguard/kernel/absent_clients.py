@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Set
 from dataclasses import dataclass
 from ipaddress import ip_network
 
@@ -38,6 +38,7 @@ class AbsencePlan:
     ways_when_idle: Ways
     nested: frozenset[str]  # the prefixes that lie within another client's network
     unreachable: Mapping[Network, str]  # networks that no other gateway can find, with the names of their clients
+    without_lan: Set[int]  # the IP versions in which `inner` cannot look for another gateway
 
 
 def plan_absences(settings: WireguardTable, clients: Mapping[str, Prefixes], surroundings: Surroundings) -> AbsencePlan:
@@ -63,9 +64,11 @@ def plan_absences(settings: WireguardTable, clients: Mapping[str, Prefixes], sur
         if not why_not_routable(network) and (network in nested or not _is_on_link(machine.route_to(network))):
             ways |= dict.fromkeys(without(network, hosts), on_link)
 
-    ways = {to: hop for to, hop in ways.items() if to.version in kernel.ip_versions()}
+    without_lan = {to.version for to in ways if not machine.has_neighbours(settings.inner, to.version)}
+    versions = kernel.ip_versions()
+    ways = {to: None if to.version in without_lan else hop for to, hop in ways.items() if to.version in versions}
     when_idle = {to: hop for to, hop in ways.items() if not _is_way_back(settings, machine.route_to(to))}
-    return AbsencePlan(ways, when_idle, frozenset(map(str, nested)), unreachable)
+    return AbsencePlan(ways, when_idle, frozenset(map(str, nested)), unreachable, without_lan)
 
 
 def _is_on_link(route: KernelRoute | None) -> bool:
@@ -106,16 +109,23 @@ class AbsentClients:
         self._settings = settings
         self._tunnel = settings.device
         self._plan: AbsencePlan | None = None
-        self._is_idle = True
+        self._has_idle_ways = False
+        self._may_have_placeholder = True  # An earlier process may have left one.
 
-    def restore(self, plan: AbsencePlan, *, is_idle: bool) -> None:
-        """Make the kernel follow this plan. `is_idle` says that the gateway serves no client."""
+    def restore(self, plan: AbsencePlan, *, is_idle: Callable[[], bool]) -> None:
+        """Make the kernel follow this plan. `is_idle` asks whether the gateway serves no client.
+
+        The device is asked only where that matters, because it takes long with thousands of peers.
+        """
         self._plan = plan
-        self._is_idle = is_idle
         try:
-            hold_places(self._tunnel, plan.nested)
+            if plan.nested or self._may_have_placeholder:
+                self._may_have_placeholder = True
+                hold_places(self._tunnel, plan.nested)
+                self._may_have_placeholder = bool(plan.nested)
         finally:
-            self._set_routes(plan.ways_when_idle if is_idle else plan.ways)
+            self._has_idle_ways = plan.ways != plan.ways_when_idle and is_idle()
+            self._set_routes(plan.ways_when_idle if self._has_idle_ways else plan.ways)
 
     def _set_routes(self, ways: Ways) -> None:
         if set_fallback_routes(self._tunnel, ways) and self._settings.masquerade:
@@ -123,10 +133,10 @@ class AbsentClients:
 
     def before_arrival(self) -> None:
         """Prepare for clients that will be served from now on."""
-        if self._is_idle and self._plan is not None and self._plan.ways != self._plan.ways_when_idle:
+        if self._has_idle_ways and self._plan is not None:
+            self._has_idle_ways = False
             with contextlib.suppress(CommandError):
                 self._set_routes(self._plan.ways)
-        self._is_idle = False
 
     def before_departure(self, peers: Collection[Peer]) -> None:
         """Let the placeholder take over from these peers, which are about to be removed."""

@@ -7,7 +7,7 @@ client fails only if that gateway is out of reach, or if there is none. Clients 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container
+from collections.abc import Iterable
 
 from raftstore.system import error_texts
 from raftstore.system.programs import run
@@ -18,16 +18,20 @@ ASKED_AGAIN_MAX = 64
 
 
 class SilentNeighbours:
-    """Watches the neighbour entries of the device `inner`."""
+    """Watches the neighbour entries of the device `inner`. The methods block."""
 
     def __init__(self, inner: str) -> None:
         self._inner = inner
         self._looks: Counter[str] = Counter()
 
-    def look(self, absent: Container[str]) -> list[str]:
-        """Return those of these addresses for which nobody answers, and let the kernel ask again. This blocks."""
+    def failed(self) -> list[str]:
+        """Ask the kernel for which addresses it has got no answer."""
         entries = kernel.ip_json("neigh", "show", "dev", self._inner, "nud", "failed", "nud", "incomplete")
-        silent = sorted(entry["dst"] for entry in entries if entry["dst"] in absent)[:ASKED_AGAIN_MAX]
+        return [entry["dst"] for entry in entries]
+
+    def confirm(self, failed: Iterable[str]) -> list[str]:
+        """Let the kernel ask again for these addresses, and return those that have failed at the last looks too."""
+        silent = sorted(failed)[:ASKED_AGAIN_MAX]
         self._looks = Counter({address: self._looks[address] + 1 for address in silent})
         if silent:  # An old release of `ip` does not know `use`. Then only the clients' packets make the kernel ask.
             lines = (f"neigh replace {address} dev {self._inner} nud none use" for address in silent)

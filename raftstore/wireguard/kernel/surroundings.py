@@ -27,6 +27,7 @@ class Machine:
         self.lans: dict[Network, str] = {}  # with their devices
         self.routers: dict[Address, list[Network]] = {}  # of all tables, with the destinations of their routes
         self._routes: dict[int, Routes] = {}
+        self._without_neighbours: set[tuple[str, int]] = set()
 
     @classmethod
     def read(cls, tunnel: str) -> Machine:
@@ -36,9 +37,16 @@ class Machine:
         device = links.pop(tunnel, None)
         machine.has_ipv6 = 6 in kernel.ip_versions() and device is not None and device.mtu >= IPV6_MTU_MIN
         machine.lans = {address.network: link.name for link in links.values() for address in link.addresses}
+        for link in links.values():
+            is_off = {4: False, 6: kernel.setting(f"ipv6/conf/{link.name}/disable_ipv6") != 0}
+            machine._without_neighbours |= {(link.name, v) for v in is_off if is_off[v] or not link.has_arp}
         machine._routes = {version: machine_routes(version, tunnel) for version in kernel.ip_versions()}
         machine.routers = _routers([route for routes in machine._routes.values() for route in routes.outline()])
         return machine
+
+    def has_neighbours(self, device: str, version: int) -> bool:
+        """Return false for a device without ARP or NDP, such as one of PPP. It sends all to its other end."""
+        return (device, version) not in self._without_neighbours
 
     def routes_in(self, network: Network) -> Iterator[KernelRoute]:
         """Yield routes of the main table that lie in this network, at least one for each next hop."""
