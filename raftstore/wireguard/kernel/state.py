@@ -1,4 +1,4 @@
-"""Reads the kernel's devices, routes, rules and settings as typed values, in the network namespace of the thread.
+"""Reads the kernel's devices, rules and settings as typed values, in the network namespace of the thread.
 
 `ip -Numeric` prints numbers in place of the names that files in /etc may give to tables and protocols.
 """
@@ -57,24 +57,6 @@ class Link(NamedTuple):
     addresses: tuple[IPv4Interface | IPv6Interface, ...]  # without the link-local ones, which the kernel gives
 
 
-class NextHop(NamedTuple):
-    """Where a route sends packets."""
-
-    device: str
-    router: str | None
-
-
-class KernelRoute(NamedTuple):
-    """An entry of a routing table."""
-
-    table: int
-    destination: Network
-    metric: int
-    source: str | None
-    next_hops: tuple[NextHop, ...]  # There are none if the route does not forward, as a local one or a blackhole.
-    is_kept: bool  # whether it has the protocol in `KEPT`
-
-
 class Rule(NamedTuple):
     """A rule of policy routing."""
 
@@ -109,33 +91,6 @@ def has_link(device: str) -> bool:
     except OSError:  # There is no such device.
         return False
     return ~flags & (_IFF_UP | _IFF_RUNNING) == 0
-
-
-def routes(version: int, *, without: str = "") -> list[KernelRoute]:
-    """Return the routes of all tables for this IP version, except those through the device `without`.
-
-    `ip route show dev` would leave out those with several next hops, or their routers.
-    """
-    found = []
-    for entry in ip_json(f"-{version}", "route", "show", "table", "all"):
-        if entry.get("dev") == without:  # The tunnel has one for each client.
-            continue
-        hops = [] if "type" in entry else entry.get("nexthops", [entry])
-        found.append(
-            KernelRoute(
-                table=int(entry.get("table", MAIN_TABLE)),
-                destination=EVERYWHERE[version] if entry["dst"] == "default" else ip_network(entry["dst"]),
-                metric=entry.get("metric", 0),
-                source=entry.get("prefsrc"),
-                next_hops=tuple(_next_hop(hop) for hop in hops if "dev" in hop and "dead" not in hop["flags"]),
-                is_kept=entry.get("protocol") == _KERNEL_PROTOCOL,
-            )
-        )
-    return found
-
-
-def _next_hop(entry: dict[str, Any]) -> NextHop:
-    return NextHop(entry["dev"], entry.get("gateway") or entry.get("via", {}).get("host"))
 
 
 def rules(version: int) -> list[Rule]:
