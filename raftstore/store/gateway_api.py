@@ -103,6 +103,7 @@ class GatewayApi:
         gateway = self._runtime.gateway
         if not gateway.may_say_goodbye:  # Two would share the gate, and one could open it while the other one stops.
             raise InvalidArgument("node", "has a gateway already; serve all clients with one")
+        gateway.is_attached = True
         gateway.may_say_goodbye = False
         gateway.status = status
         gateway.why_not_serving = why_not_serving

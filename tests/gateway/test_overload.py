@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 async def fill_disk(node: Node) -> None:
     node._runtime.persistence.watch._free_bytes_min = 1 << 62
     node._call(lambda runtime: runtime.persistence.watch.on_space(1_000))
-    await until(lambda: "disk space is short" in str(node.status()["not_ready"]))
+    await until(lambda: node._runtime.core.why_storage_refuses())
 
 
 async def fill_queue(node: Node) -> None:
@@ -41,6 +41,22 @@ def test_clients_leave_a_gateway_that_is_short_of_space_and_no_new_ones_come(mon
             await serve(paths, new)
             await until(lambda: carrier(paths, new) in paths[:2])
             assert not short.has_given_up
+
+    asyncio.run(main())
+
+
+def test_gateways_stay_ready_and_fetch_clients_when_all_disks_are_short():
+    async def main():
+        async with gateways(3) as paths:
+            (name,) = names_for(paths, "vpn-3")
+            await serve(paths, name)
+            for path in paths:
+                await fill_disk(path.node)
+            await until(lambda: all("disk is short" in str(path.node.status()["warnings"]) for path in paths))
+            await until(lambda: all(passed for path in paths for _, passed, _ in path.node.ready()))
+            assert all(path.node.status()["ready"] for path in paths)
+            await paths[0].engine.store.fetch(name, NOWHERE)
+            await until(lambda: carrier(paths, name) is paths[0])
 
     asyncio.run(main())
 

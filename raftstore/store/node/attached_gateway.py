@@ -32,6 +32,7 @@ class AttachedGateway:
 
     status: Callable[[], GatewayStatus] = GatewayStatus  # what the node's status tells besides. Any thread may ask.
     why_not_serving: Callable[[], str | None] = lambda: None
+    is_attached: bool = False
     may_say_goodbye: bool = True  # Others may serve its clients as soon as they hear the node's goodbye.
     lacks_gate: bool = False  # If so, `attach` lets clients in only while the other nodes know that.
     steering: Steering = field(default_factory=Steering)

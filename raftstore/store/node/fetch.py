@@ -117,7 +117,8 @@ class Fetch:
     async def ask(self, session: Session, left_ms: int) -> None:
         """Return when the owner has handed the session over. After a reason of PASSING, look again."""
         core = self._runtime.core
-        if problem := core.why_storage_refuses():  # This node would resume the session, but it is to get no new ones.
+        # A node with a short disk is to get no new sessions, unless nobody else can serve the client.
+        if not self._is_certain and (problem := core.why_storage_refuses()):
             raise Unavailable(Reason.OVERLOADED, f"{self._node.node_id}: {problem}")
         level = self._runtime.machine.level
         deadline_ms = core.cluster_clock.now_ms() + left_ms if level >= HAND_OVER_DEADLINE_LEVEL else None

@@ -66,12 +66,23 @@ def role(runtime: Runtime) -> Role:
     return "candidate" if raft.role == CANDIDATE else "follower"
 
 
+def _why_unready(runtime: Runtime) -> Unavailable | None:
+    """Return the refusal that callers get, unless it is about a disk in spite of which a gateway serves.
+
+    That gateway counts the disk among its own troubles, and knows whether another one is fitter.
+    """
+    core = runtime.core
+    refusal = core.why_refused()
+    is_of_disk = refusal is not None and refusal.reason is Reason.OVERLOADED and not core.proposals.is_full
+    return None if is_of_disk and runtime.gateway.is_attached else refusal
+
+
 def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
     """Return everything that an operator asks first. `why_not_serving` is what a gateway in this process says."""
     core = runtime.core
     raft = runtime.core.raft
     machine = runtime.machine
-    refusal = runtime.core.why_refused()
+    refusal = _why_unready(runtime)
     not_ready = why_not_serving if refusal is None else str(refusal)
     cluster_map = machine.cluster_map
     certificates = runtime.links.certificates
@@ -277,7 +288,7 @@ def ready(runtime: Runtime, why_not_serving: str | None = None) -> list[tuple[st
     """Return whether this node can take operations now. Each check has a name, a result and a detail."""
     core = runtime.core
     raft = runtime.core.raft
-    refusal = runtime.core.why_refused()
+    refusal = _why_unready(runtime)
     lag = raft.commit_index - raft.last_applied
     behind = counted(lag, "committed entry", "committed entries")
     certificates = runtime.links.certificates
