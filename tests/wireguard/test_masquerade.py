@@ -24,7 +24,7 @@ FAR = ("203.0.113.50", "fd01::50")
 
 def restore(gateway, **keys):
     settings = replace(gateway.settings, **{"masquerade": True, **keys})
-    return gateway.host.inside(lambda: restore_masquerade(settings))
+    return gateway.host.inside(lambda: restore_masquerade(settings, ()))
 
 
 def source_seen(client, address, server, destination, port=0, far_port=0):

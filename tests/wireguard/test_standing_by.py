@@ -4,7 +4,7 @@ import asyncio
 import socket
 import struct
 from dataclasses import replace
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 
 import pytest
 
@@ -15,6 +15,7 @@ from raftstore.testing.network import CLIENTS, INSIDE, PORT, SHARED, Site
 from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients.keys import new_key, public_key
 from raftstore.wireguard.kernel import routes
+from raftstore.wireguard.kernel.absent_clients import AbsencePlan
 from raftstore.wireguard.kernel.neighbours import ANSWERS, ARP, ARP_LAYOUT, ASKS, BROADCAST, arp
 from tests.support.effort import BUSY_TIMING
 from tests.wireguard.rig import sh
@@ -174,6 +175,16 @@ def test_with_nat_a_client_reaches_a_standby_that_has_joined_later(site, monkeyp
             return any(is_answered(near, far) for _ in range(20))
 
     wait_until(is_reached)
+
+
+def test_nat_still_spares_the_gateways_when_the_routes_for_absent_clients_change(lone):
+    gateway = lone.first
+    gateway.members = ["203.0.113.2:7400"]
+    gateway.start(mode="floating", masquerade=True)
+    ways = {ip_network("10.8.0.0/24"): None}
+    plan = AbsencePlan(ways, ways, frozenset(), {}, without_lan=frozenset())
+    gateway.host.inside(lambda: gateway.path._path.absent.restore(plan, is_idle=lambda: False))
+    assert "ip daddr 203.0.113.2 masquerade" in gateway.sh("nft list ruleset")
 
 
 def test_gateways_tell_each_other_the_addresses_that_the_cluster_map_lacks(monkeypatch):

@@ -23,7 +23,6 @@ from raftstore.wireguard.kernel.client_networks import why_not_routable
 from raftstore.wireguard.kernel.client_setup import Prefixes
 from raftstore.wireguard.kernel.device import Peer
 from raftstore.wireguard.kernel.fallback_routes import Ways, set_fallback_routes
-from raftstore.wireguard.kernel.masquerade import restore_masquerade
 from raftstore.wireguard.kernel.placeholder import hold_places
 from raftstore.wireguard.kernel.routes import KernelRoute, NextHop
 from raftstore.wireguard.kernel.state import Network
@@ -105,7 +104,8 @@ class AbsentClients:
     No client fails because of an error here. `restore` meets the same error within seconds, and raises it.
     """
 
-    def __init__(self, settings: WireguardTable) -> None:
+    def __init__(self, settings: WireguardTable, restore_masquerade: Callable[[], object]) -> None:
+        self._restore_masquerade = restore_masquerade
         self._settings = settings
         self._tunnel = settings.device
         self._plan: AbsencePlan | None = None
@@ -129,7 +129,7 @@ class AbsentClients:
 
     def _set_routes(self, ways: Ways) -> None:
         if set_fallback_routes(self._tunnel, ways) and self._settings.masquerade:
-            restore_masquerade(self._settings)  # It spares the packets for sites.
+            self._restore_masquerade()  # It spares the packets for sites.
 
     def before_arrival(self) -> None:
         """Prepare for clients that will be served from now on."""

@@ -60,7 +60,7 @@ class KernelPath:
         self.entries: EntryReader
         self.addresses: ClientAddresses
         self._networks = ClientNetworks(settings.device)
-        self.absent = AbsentClients(settings)
+        self.absent = AbsentClients(settings, self._restore_masquerade)
         self.virtual_ip: OuterAddress
         self.sockets: list[socket.socket] = []
         self._source_routes = source_routes_of(settings)

@@ -36,7 +36,7 @@ def check_masquerade(settings: WireguardTable) -> list[Finding]:
     return [Finding(Severity.REFUSES, problem, "run `apt install nftables`")]
 
 
-def restore_masquerade(settings: WireguardTable, gateways: Collection[Address] = ()) -> list[str]:
+def restore_masquerade(settings: WireguardTable, gateways: Collection[Address]) -> list[str]:
     """Make the table what it should be, or remove it if `masquerade` is false. Return what had to be changed.
 
     The table is replaced in one transaction, so no packet finds it half made, and tracked connections stay.
