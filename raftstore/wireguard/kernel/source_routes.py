@@ -11,6 +11,7 @@ import json
 import socket
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
+from heapq import nsmallest
 from ipaddress import ip_address
 
 from raftstore.config import WireguardTable
@@ -153,8 +154,9 @@ class SourceRoutes:
     # --- what the kernel makes of it ----------------------------------------------------------------------------------
     def _misrouted(self, copies: Iterable[KernelRoute]) -> str | None:
         """Ask the kernel, and return an address to which WireGuard's packets would not go from the virtual IP."""
-        networks = sorted((copy.destination for copy in copies), key=lambda network: (network.prefixlen, network))
-        places = [self._sample(network) for network in networks if not network.is_link_local][:PROBES_MAX]
+        networks = (copy.destination for copy in copies if not copy.destination.is_link_local)
+        widest = nsmallest(PROBES_MAX, networks, key=lambda network: (network.prefixlen, int(network.network_address)))
+        places = [self._sample(network) for network in widest]
         questions = "\n".join(f"route get {place} {_selector(self._port)}" for place in places)
         # A place without a route is an error for `ip`. Here it is an answer, so every message is ignored.
         said = run("ip", "-Numeric", "-json", "-force", "-batch", "-", text=questions, ignore=error_texts.ANY_ERROR)
