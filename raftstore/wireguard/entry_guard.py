@@ -98,7 +98,7 @@ class EntryGuard:
         async with self._lock:
             machine = self._machine
             table = self._table()
-            if machine is not None and self._judged != (machine, named, table):
+            if self._judged != (machine, named, table):
                 await asyncio.to_thread(self._judge, machine, named, table)
                 self._judged = (machine, named, table)
             if self._plan is not None and self._restored != (self._plan, self._open_device()):
@@ -135,14 +135,17 @@ class EntryGuard:
         with self._trying("read its routes"):
             self._machine = await asyncio.to_thread(Machine.read, self._settings.device)
 
-    def _judge(self, machine: Machine, named: Mapping[Address, str], table: Table | None) -> None:
+    def _judge(self, read: Machine | None, named: Mapping[Address, str], table: Table | None) -> None:
+        """If the machine could never be read, only the nodes are known. Then no route is safe to add."""
+        machine = read or Machine()
         entries = table or {}
         self._prefixes = {entry: self._prefixes.get(entry) or prefixes_of(entry) for entry in entries.values()}
         self._clients = {name: self._prefixes[entry] for name, entry in entries.items()}
         sites = {a.network_address: c.networks for c in self._clients.values() if c.networks for a in c.addresses}
         # Without the table, any next hop may be a site, unless it leads to a node or to the Internet.
         self._surroundings = Surroundings(self._settings, machine, named, machine.routers if table is None else sites)
-        self._plan = None if table is None else plan_absences(self._settings, self._clients, self._surroundings)
+        if read is not None and table is not None:
+            self._plan = plan_absences(self._settings, self._clients, self._surroundings)
 
     async def _restore(self) -> None:
         device = self._open_device()

@@ -139,7 +139,10 @@ def test_routes_that_cannot_be_read_stop_no_client(lone, monkeypatch):
     gateway = lone.first
     gateway.start()
     monkeypatch.setattr("raftstore.wireguard.kernel.surroundings.machine_routes", fail)
-    gateway.run(gateway.serve(entry("10.20.128.2")))
+    add_node(gateway, "10.20.128.9")
+    gateway.run(gateway.serve(entry("10.20.128.2", networks=("fd07::/64",))))
+    with pytest.raises(CommandError, match="node vpn-9"):
+        gateway.run(gateway.serve(entry("10.20.128.9")))
     review(gateway)
     assert gateway.claimed() == {"10.20.128.2"} and gateway.problem() is None
     assert gateway.path.warnings() == ["the gateway cannot read its routes: out of order"]

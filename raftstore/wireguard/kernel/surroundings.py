@@ -23,7 +23,7 @@ class Machine:
     """The machine's networks and routes at one moment, without those of the tunnel. It knows none before `read`."""
 
     def __init__(self) -> None:
-        self.has_ipv6 = False  # whether the tunnel can carry it
+        self.has_ipv6 = True  # whether the tunnel can carry it
         self.lans: dict[Network, str] = {}  # with their devices
         self.routers: dict[Address, list[Network]] = {}  # of all tables, with the destinations of their routes
         self._routes: dict[int, Routes] = {}
