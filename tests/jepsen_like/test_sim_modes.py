@@ -49,7 +49,7 @@ SCENES = {
     "handshake-lets-packets-pass": Scene("rehash", "two_gateways"),
     "hint-is-a-proof": Scene("strangers", "without_proof"),
     "proof-used-again": Scene("rehash", "without_proof"),
-    "proof-never-expires": Scene("sick", "without_proof", seconds=22),
+    "proof-never-expires": Scene("roaming sick", "without_proof", seconds=30),
     "hints-ignored": Scene("roaming blackout", "unserved", seconds=17),
     "calls-without-a-pause": Scene("strangers", "calls"),
     "unhealthy-gateway-fetches": Scene("sick", "unfit_fetch"),
