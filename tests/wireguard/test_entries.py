@@ -274,6 +274,22 @@ def test_nested_networks_go_to_the_right_site_wherever_it_is_served(site, keys):
     assert sorted(first.sh("wg show wg0 peers").split()) == sorted([north.key, alice.key])
 
 
+def test_a_nested_network_stays_apart_while_its_client_is_called(lone, monkeypatch):
+    """For a handshake initiation, the peer is removed and set anew."""
+    gateway, south = lone.first, entry("10.20.128.3", networks=("172.16.7.0/24",))
+    gateway.start()
+    for client in (entry("10.20.128.2", networks=("172.16.0.0/16",)), south):
+        gateway.run(gateway.serve(client))
+    device, meanwhile = gateway.path._path.device, []
+    update = device.update
+    monkeypatch.setattr(
+        device, "update", lambda p: (meanwhile.append(gateway.sh("wg show wg0 allowed-ips")), update(p))
+    )
+    gateway.run(gateway.serve(south, "203.0.113.201:4000"))
+    assert south.key not in meanwhile[0] and "172.16.7.0/24" in meanwhile[0]
+    assert gateway.peers()[south.key].networks == {"172.16.7.0/24"}
+
+
 def test_the_gateway_names_what_keeps_clients_of_two_gateways_apart(site):
     start_both(site, masquerade=True)
     alice, bob = remote(site, 2), remote(site, 3)

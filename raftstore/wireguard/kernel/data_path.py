@@ -207,6 +207,7 @@ class KernelPath:
         """Set the peers. Those with an endpoint get a handshake initiation."""
         self.check_devices()
         self._called.update(peer.key for peer in peers if peer.endpoint)
+        self.absent.before_departure([peer for peer in peers if peer.endpoint])  # They leave for a moment.
         self.device.set(peers)
 
     def retry_handshakes(self, peers: list[Peer]) -> None:
