@@ -54,7 +54,7 @@ def test_a_gateway_with_the_wrong_key_refuses_the_client(site: Site, tmp_path: P
     """WireGuard would ignore the client without a word. After a refusal, another gateway gets the client."""
     user = site.user(site.net.near)
     (tmp_path / "server.key").write_text(new_key())
-    site.second.run(site.second.path.prepare())
+    site.second.start()
     with pytest.raises(CommandError, match=r"server\.key is not the key that this client expects"):
         site.second.take(user, site.first.give_up(user))
     assert not site.second.peers()
