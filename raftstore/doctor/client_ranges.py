@@ -9,7 +9,7 @@ from raftstore.config import ClusterConfig, WireguardTable
 from raftstore.doctor.host_names import ResolvedNames
 from raftstore.doctor.report import Check, Verdict
 from raftstore.wireguard.kernel.client_networks import why_not_routable
-from raftstore.wireguard.kernel.surroundings import Machine
+from raftstore.wireguard.kernel.surroundings import Topology
 
 NAME = "routes"
 
@@ -22,7 +22,7 @@ def check_ranges_are_free(config: ClusterConfig, settings: WireguardTable, names
     """
     in_use = {
         router: f"this machine's router for {destinations[0]}"
-        for router, destinations in Machine.read(settings.device).routers.items()
+        for router, destinations in Topology.read(settings.device).routers.items()
         if why_not_routable(destinations[0])
     }
     for node in config.nodes:

@@ -34,7 +34,7 @@ from raftstore.wireguard.kernel.device import Batches, Device, Peer
 from raftstore.wireguard.kernel.fallback_routes import remove_fallback_routes
 from raftstore.wireguard.kernel.silent_neighbours import SilentNeighbours
 from raftstore.wireguard.kernel.state import Address
-from raftstore.wireguard.kernel.surroundings import Machine, Surroundings
+from raftstore.wireguard.kernel.surroundings import Surroundings, Topology
 
 FOLLOW_EVERY_S = 0.25  # A new client is served a lease after its entry has come. All gateways must know it by then.
 REVIEW_EVERY_S = 5.0
@@ -70,10 +70,10 @@ class EntryGuard:
         self._checking = Batches(self._check_all)
         self._refusals: dict[Peer, str] = {}  # from a batch of checks, until `check` takes them
         self._lock = asyncio.Lock()
-        self._machine: Machine | None = None
+        self._machine: Topology | None = None
         self._judged: tuple[object, ...] = ()  # from what the next three follow
         self._clients: dict[str, Prefixes] = {}
-        self._surroundings = Surroundings(settings, Machine(), {}, {})
+        self._surroundings = Surroundings(settings, Topology(), {}, {})
         self._plan: AbsencePlan | None = None
         self._restored: tuple[AbsencePlan | None, Device | None] = (None, None)  # which plan was tried on which device
         self._prefixes: dict[bytes, Prefixes] = {}  # by entry, so that each is read once
@@ -133,11 +133,11 @@ class EntryGuard:
 
     async def _read_machine(self) -> None:
         with self._trying("read its routes"):
-            self._machine = await asyncio.to_thread(Machine.read, self._settings.device)
+            self._machine = await asyncio.to_thread(Topology.read, self._settings.device)
 
-    def _judge(self, read: Machine | None, named: Mapping[Address, str], table: Table | None) -> None:
+    def _judge(self, read: Topology | None, named: Mapping[Address, str], table: Table | None) -> None:
         """If the machine could never be read, only the nodes are known. Then no route is safe to add."""
-        machine = read or Machine()
+        machine = read or Topology()
         entries = table or {}
         self._prefixes = {entry: self._prefixes.get(entry) or prefixes_of(entry) for entry in entries.values()}
         self._clients = {name: self._prefixes[entry] for name, entry in entries.items()}

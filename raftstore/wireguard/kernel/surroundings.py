@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass, field
 from ipaddress import ip_address, ip_network
 
 from raftstore.config import WireguardTable
@@ -19,34 +20,38 @@ ROUTERS_MAX = 256
 DESTINATIONS_MAX = 16  # Of more routes by way of one router, those for the largest networks count.
 
 
-class Machine:
-    """The machine's networks and routes at one moment, without those of the tunnel. It knows none before `read`."""
+@dataclass(frozen=True, eq=False)
+class Topology:
+    """The machine's networks and routes at one moment, without those of the tunnel. The default knows none."""
 
-    def __init__(self) -> None:
-        self.has_ipv6 = True  # whether the tunnel can carry it
-        self.lans: dict[Network, str] = {}  # with their devices
-        self.routers: dict[Address, list[Network]] = {}  # of all tables, with the destinations of their routes
-        self._routes: dict[int, Routes] = {}
-        self._without_neighbours: set[tuple[str, int]] = set()
+    has_ipv6: bool = True  # whether the tunnel can carry it
+    lans: Mapping[Network, str] = field(default_factory=dict)  # with their devices
+    # Of all tables, with the destinations of their routes
+    routers: Mapping[Address, list[Network]] = field(default_factory=dict)
+    routes: Mapping[int, Routes] = field(default_factory=dict)  # by IP version
+    without_neighbours: Collection[tuple[str, int]] = ()  # devices and IP versions
 
     @classmethod
-    def read(cls, tunnel: str) -> Machine:
+    def read(cls, tunnel: str) -> Topology:
         """Ask the kernel. This blocks, and raises CommandError if that fails."""
-        machine = cls()
         links = kernel.links()
         device = links.pop(tunnel, None)
-        machine.has_ipv6 = 6 in kernel.ip_versions() and device is not None and device.mtu >= IPV6_MTU_MIN
-        machine.lans = {address.network: link.name for link in links.values() for address in link.addresses}
+        without_neighbours: set[tuple[str, int]] = set()
         for link in links.values():
             is_off = {4: False, 6: kernel.setting(f"ipv6/conf/{link.name}/disable_ipv6") != 0}
-            machine._without_neighbours |= {(link.name, v) for v in is_off if is_off[v] or not link.has_arp}
-        machine._routes = {version: machine_routes(version, tunnel) for version in kernel.ip_versions()}
-        machine.routers = _routers([route for routes in machine._routes.values() for route in routes.outline()])
-        return machine
+            without_neighbours |= {(link.name, v) for v in is_off if is_off[v] or not link.has_arp}
+        routes = {version: machine_routes(version, tunnel) for version in kernel.ip_versions()}
+        return cls(
+            has_ipv6=6 in kernel.ip_versions() and device is not None and device.mtu >= IPV6_MTU_MIN,
+            lans={address.network: link.name for link in links.values() for address in link.addresses},
+            routers=_routers([route for of_version in routes.values() for route in of_version.outline()]),
+            routes=routes,
+            without_neighbours=without_neighbours,
+        )
 
     def has_neighbours(self, device: str, version: int) -> bool:
         """Return false for a device without ARP or NDP, such as one of PPP. It sends all to its other end."""
-        return (device, version) not in self._without_neighbours
+        return (device, version) not in self.without_neighbours
 
     def routes_in(self, network: Network) -> Iterator[KernelRoute]:
         """Yield routes of the main table that lie in this network, at least one for each next hop."""
@@ -58,7 +63,7 @@ class Machine:
         return min(covering, key=lambda route: (-route.destination.prefixlen, route.metric), default=None)
 
     def _overlapping(self, network: Network) -> Iterator[KernelRoute]:
-        if (routes := self._routes.get(network.version)) is not None:
+        if (routes := self.routes.get(network.version)) is not None:
             found = routes.overlapping([network], of_each_group=DESTINATIONS_MAX)
             yield from (route for route in found if route.table == MAIN_TABLE)
 
@@ -74,7 +79,7 @@ def _routers(routes: list[KernelRoute]) -> dict[Address, list[Network]]:
 class Surroundings:
     """Judges clients for a machine. `named` are the cluster's own hosts, and `sites` those of the shared table."""
 
-    def __init__(self, settings: WireguardTable, machine: Machine, named: Mapping[Address, str], sites: Sites) -> None:
+    def __init__(self, settings: WireguardTable, machine: Topology, named: Mapping[Address, str], sites: Sites) -> None:
         self.machine = machine
         self.hosts = HostsInUse(named, machine.routers).owners(sites)  # whose each address in use is
         self._ranges = [ip_network(text) for text in settings.clients]
