@@ -282,9 +282,14 @@ def test_a_nested_network_stays_apart_while_its_client_is_called(lone, monkeypat
         gateway.run(gateway.serve(client))
     device, meanwhile = gateway.path._path.device, []
     update = device.update
-    monkeypatch.setattr(
-        device, "update", lambda p: (meanwhile.append(gateway.sh("wg show wg0 allowed-ips")), update(p))
-    )
+
+    def look_and_update(peers):
+        peers = list(peers)
+        if any(peer.endpoint for peer in peers):  # A comparison updates peers too, but calls nobody.
+            meanwhile.append(gateway.sh("wg show wg0 allowed-ips"))
+        update(peers)
+
+    monkeypatch.setattr(device, "update", look_and_update)
     gateway.run(gateway.serve(south, "203.0.113.201:4000"))
     assert south.key not in meanwhile[0] and "172.16.7.0/24" in meanwhile[0]
     assert gateway.peers()[south.key].networks == {"172.16.7.0/24"}
