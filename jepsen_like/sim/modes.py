@@ -133,6 +133,7 @@ class ModeWatch(ABC):
         world = self.world
         running = [process for process in world.serving() if process.is_serving]
         is_steady = len(running) == len(world.machine_list) and all(process.has_lease for process in running)
+        is_steady &= not world.cut_off()  # Leases go on for a while in an outage, and no fetch can be committed.
         self._troubled.update(machine.node_id for machine in world.machine_list if machine.disk.has_had_trouble)
         former, self._due_since = self._due_since, {}
         for process in running:

@@ -189,7 +189,13 @@ class Reconciler:
             session = await self._sessions.get(session_id)
             if session is not None and session_id in self._table.entries:
                 self._mode.see(session)
-            if self._next_step(self.facts(session_id, session), session_id) is not None:
+            step = self._next_step(self.facts(session_id, session), session_id)
+            if step is None:
+                continue
+            if session is not None and step.action is Action.RENEW and self._sessions.is_locked(session_id):
+                with contextlib.suppress(RaftstoreError):  # Its repair waits for the data path, which may hang.
+                    await self._change(session, step)
+            else:
                 self.enqueue(session_id)
 
     def refresh_cluster(self) -> None:
