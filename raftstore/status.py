@@ -103,6 +103,11 @@ class AddressStatus(TypedDict):
     problem: str | None  #: Why the last attempt has failed.
 
 
+ProbeStep = Literal["handshake", "tunnel", "forwarding", "virtual_ip", "return_path"]
+# A step that "fails" counts against the gateway. One that is "closed" fails at all gateways, and may be meant to.
+ProbeResult = Literal["passes", "fails", "closed", "unknown"]
+
+
 class GatewayStatus(TypedDict, total=False):
     """The keys that a gateway adds to the status of its node. A node without a gateway has none of them."""
 
@@ -113,6 +118,9 @@ class GatewayStatus(TypedDict, total=False):
     client_counts: dict[str, int]  #: How many clients are in each state, as `/metrics` shows them. Only with WireGuard.
     routers: dict[str, list[str]]  #: The machine's routers and what they lead to, which no client may have as address.
     address: AddressStatus  #: The virtual IP. Only at its holder in the mode "floating".
+    fitness: str  #: "healthy", "strained", "doubtful" or "unable". Not in older releases.
+    trouble: str | None  #: Why it is not healthy, or None. Not in older releases.
+    probed: dict[ProbeStep, ProbeResult]  #: How the others' probes of this gateway end. Only with WireGuard and probes.
 
 
 class Status(GatewayStatus):
