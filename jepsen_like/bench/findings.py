@@ -25,6 +25,17 @@ RATE_GOAL = 120_000.0
 ASYNCIO_CLIENT = "etcd-aetcd"
 NATIVE_BEST = "etcd-wire"
 NOT_COMPARED = "not asked for: --parts comparison"
+# People read the subject of a target. Programs that read bench.json know it by its key.
+SUBJECTS = {
+    "1": "throughput",
+    "2": "latency",
+    "3": "reads",
+    "4": "outages",
+    "5": "refusals",
+    "6": "scale",
+    "7": "resources",
+    "8": "gateways",
+}
 
 Entries = Mapping[tuple[str, str], Mapping[str, Any]]
 
@@ -32,7 +43,7 @@ Entries = Mapping[tuple[str, str], Mapping[str, Any]]
 def compared(
     summary: Sequence[Mapping[str, Any]], known: Mapping[str, float], *, is_asked: bool = True
 ) -> list[Finding]:
-    """Return the findings for targets 1, 2 and 3. Ratios compare figures of the same run only."""
+    """Return the findings for throughput, latency and reads. Ratios compare figures of the same run only."""
     entries = {(entry["case"], entry["peer"]): entry for entry in summary}
     found = [*_rates(entries), *_latencies(entries, known), *_reads(entries, known)]
     return found if is_asked else [dataclasses.replace(finding, note=NOT_COMPARED) for finding in found]
@@ -142,6 +153,7 @@ def rows(findings: Sequence[Finding]) -> list[dict[str, Any]]:
     return [
         {
             "target": finding.target,
+            "subject": SUBJECTS[finding.target],
             "what": finding.what,
             "measured": finding.measured,
             "unit": finding.unit,
@@ -169,7 +181,7 @@ def table(targets: Sequence[Mapping[str, Any]]) -> Table:
         is_last = number + 1 == len(targets) or targets[number + 1]["target"] != row["target"]
         is_known = row["measured"] is not None
         found.add_row(
-            row["target"],
+            row["subject"],
             row["what"],
             _shown(row["measured"], row["unit"]) if is_known else "",
             f"{'>=' if row['at_least'] else '<='} {_shown(row['bound'], row['unit'])}" if row["unit"] else "",

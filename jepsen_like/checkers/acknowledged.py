@@ -9,8 +9,7 @@ version, because each version of a session was made by one transition. If no ack
 does exactly what a refused op had asked for and no op of unknown outcome had, then the refused op made it. Nodes also
 act by themselves (they undo late commits, drain, sweep), but that never looks like a refused op.
 
-Nodes may tell the outcome of an op later (events `outcome`), and that must be true as well. (Ownership model, sections
-6 and 7.)
+Nodes may tell the outcome of an op later (events `outcome`), and that must be true as well.
 """
 
 from __future__ import annotations

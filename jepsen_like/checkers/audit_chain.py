@@ -2,7 +2,7 @@
 
 For each node, the numbers of the events must run without a gap, and log indices must not go back. Every chain head in
 the trail must follow from the events before it, and so must the head in the node's last state. Between nodes, an event
-with the same number must be the same event. (Ownership model, section 9.)
+with the same number must be the same event.
 """
 
 from __future__ import annotations

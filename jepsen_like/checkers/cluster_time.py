@@ -7,8 +7,6 @@ by no more than `clock_resume_max_ms`.
 A session ends exactly with its TTL. From then on no op of a caller may change it, and no sweep may end it earlier. The
 checker computes the end itself, from the `ttl_ms` that callers asked for when they created or renewed the session, and
 from the stamps of the entries that did so. For that it needs a trail without gaps.
-
-(Ownership model, sections 4 and 9.)
 """
 
 from __future__ import annotations

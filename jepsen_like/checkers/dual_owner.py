@@ -13,8 +13,6 @@ lies before the span of the second. These are errors:
     two nodes acted at overlapping times
     two nodes acted under the same epoch, at any time, because then the fencing token does not tell them apart
     a node acted under an epoch after a higher epoch had begun, so an owner went on after its successor had taken over
-
-(Ownership model, sections 1, 5 and 8.)
 """
 
 from __future__ import annotations

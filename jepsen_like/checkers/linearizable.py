@@ -9,7 +9,7 @@ each of them is searched alone.
 An op of unknown outcome has no end, so it may take effect at any later time, or never. When a read fits, the search
 takes it at once and tries nothing else there, because a read changes nothing. Steps that the model takes by itself are
 tried only while the first unexplained answer shows a later version. When the search runs out of its budget, the verdict
-is "unknown". (Ownership model, sections 4 and 6.)
+is "unknown".
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ A model turns each op of the history into steps. A step is a function from a sta
 the step could not have happened in that state. A step with an end must have taken effect before that end. A step
 without one may take effect at any later time, or never.
 
-The model of a session follows the specification (sections 1, 3, 4 and 6), and not the code under test:
+The model of a session follows these rules, and shares nothing with the code under test:
 
     op          from                      to                        who
     create      nothing                   ATTACHED or RECOVERING    becomes owner; version and epoch above the floor

@@ -10,7 +10,7 @@ refuse every op. It is an error if the node takes an op and leaves the caller in
 
 The runner knows the network. Its `quorum` events say when a node loses or regains the way to a majority. An answer may
 be on its way for `answer_delay_max_ms`. An answer to a question from before the loss may have been held up for longer,
-so it is not judged. (Ownership model, sections 5 and 7: fail closed.)
+so it is not judged.
 """
 
 from __future__ import annotations

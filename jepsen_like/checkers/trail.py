@@ -1,7 +1,7 @@
 """Reads the audit trail of a node as an auditor does: JSON objects, and the hash chain over them.
 
 The format is written down here a second time on purpose. If the product changed a number by mistake, its own table
-would change with it, and this one would not. (Ownership model, sections 7 and 9.)
+would change with it, and this one would not.
 
     event line    all of FIELDS; the last one of a log entry may carry "head", the chain head after it. From protocol
                   level 2 on it also has LATER_FIELDS.

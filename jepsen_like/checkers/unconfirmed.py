@@ -13,7 +13,6 @@ What the next process of a node was told, a former one that lives on does not kn
 The checker can judge only callers inside the node's process, because a remote caller may be told "unknown" although
 the node had said "yes". So a run asks for this check with test["callers_in_process"]. A binding of unknown outcome
 counts as a reason until `give_up_delay_ms` after its caller was told so.
-(Ownership model, final principle: if ownership cannot be proven, continuation must be denied.)
 """
 
 from __future__ import annotations

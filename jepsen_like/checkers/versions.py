@@ -6,7 +6,6 @@ forgotten the id, both numbers begin above everything that was ever forgotten. S
 Three witnesses tell of versions, and they share nothing: the answers that callers got, the audit events, and the state
 in which the nodes ended. The checker tests each witness by itself. It also compares them, because all of them must tell
 the same state for the same version of a session. So it finds changes that were acknowledged and then lost.
-(Ownership model, sections 6 and 8.)
 """
 
 from __future__ import annotations

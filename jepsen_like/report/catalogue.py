@@ -84,7 +84,7 @@ def _bench(run: Path, store: Path) -> Listed:
     """Return the row of a benchmark, which has figures but no verdict."""
     targets = _object(run / BENCH_FILE).get("targets")
     rows = [row for row in targets if isinstance(row, dict)] if isinstance(targets, list) else []
-    missed = dict.fromkeys(f"target {row.get('target')}" for row in rows if row.get("met") is False)
+    missed = dict.fromkeys(str(row.get("subject") or row.get("what")) for row in rows if row.get("met") is False)
     return _row(run, store, word="bench", look="none", events=None, seed=None, failed=tuple(missed))
 
 

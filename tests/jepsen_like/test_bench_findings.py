@@ -60,7 +60,7 @@ def test_what_could_not_be_measured_has_a_row_that_says_why() -> None:
 
 
 def test_ratios_of_the_comparison_stand_beside_the_targets() -> None:
-    """For targets 1 to 3, the table shows the measured ratio beside the bound."""
+    """For throughput, latency and reads, the table shows the measured ratio beside the bound."""
     summary = [
         entry("transition/256/all", "raftstore", per_second=50_000.0),
         entry("transition/256/all", "etcd-aetcd", ours_to_its_rate=11.0),

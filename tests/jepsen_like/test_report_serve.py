@@ -110,13 +110,18 @@ def test_runs_of_the_benchmark_are_listed_beside_those_of_tests(store: Path) -> 
     """They have no verdict. The list names the targets that they missed, and links to their table and picture."""
     run = store / "bench" / "20260104T030405.000"
     run.mkdir(parents=True)
-    targets = [{"target": "4", "met": False}, {"target": "4", "met": False}, {"target": "5", "met": True}]
-    (run / "bench.json").write_text(json.dumps({"targets": [*targets, {"target": "7", "met": None}]}))
+    targets = [
+        {"subject": "outages", "met": False},
+        {"subject": "outages", "met": False},
+        {"subject": "refusals", "met": True},
+        {"what": "owns(), p50", "met": False},  # as earlier releases wrote it
+    ]
+    (run / "bench.json").write_text(json.dumps({"targets": [*targets, {"subject": "scale", "met": None}]}))
     (run / "bench.txt").write_text("figures")
     (run / "bench.png").write_bytes(b"\x89PNG")
     row = catalogue.listed(catalogue.directories(store)[0], store)
-    assert (row.name, row.word, row.failed) == ("bench", "bench", ("target 4",))
-    assert "target 4" in catalogue.render(store)
+    assert (row.name, row.word, row.failed) == ("bench", "bench", ("outages", "owns(), p50"))
+    assert "outages" in catalogue.render(store)
     text = catalogue.render_directory(run, row.path)
     assert '<img src="bench.png"' in text and 'href="bench.txt"' in text
     assert find(store, f"{row.path}/bench.txt") is not None

@@ -1,7 +1,7 @@
 """Drives the ownership machine in tests, and checks its state.
 
-`check_state` and `check_change` say what must hold in every state and across every change (section 8 of the ownership
-model). They return sentences instead of raising, so that a test reports everything that is wrong at once.
+`check_state` and `check_change` say what must hold in every state and across every change. They return sentences
+instead of raising, so that a test reports everything that is wrong at once.
 """
 
 from __future__ import annotations

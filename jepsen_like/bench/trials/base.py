@@ -17,7 +17,7 @@ from jepsen_like.bench.run import Say
 class Finding:
     """One row of the table of targets. If `measured` is None, `note` says why nothing was measured."""
 
-    target: str  # the number of the target
+    target: str  # its key in `SUBJECTS` of bench/findings.py
     what: str
     measured: float | None
     unit: str

@@ -1,4 +1,4 @@
-"""Compares the results of the trial `scale` with the bounds of target 6."""
+"""Compares the results of the trial `scale` with their bounds."""
 
 from __future__ import annotations
 

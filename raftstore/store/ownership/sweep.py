@@ -66,13 +66,13 @@ def overdue(record: SessionRecord, nodes: dict[str, NodeRecord], now_ms: int) ->
 
     1. Its TTL has ended: TERMINATED.
     2. Its client did not reattach in time: TERMINATED.
-    3. Its owner is lost, and its policy is "terminate" (option B in section 5 of the specification): TERMINATED.
+    3. Its owner is lost, and its policy is "terminate": TERMINATED.
     4. It is being moved, and the transfer or the resume did not come in time: RECOVERING at its present owner.
     5. A new process runs as its owner, and the older one that bound it can no longer act: RECOVERING, because the
        binding has gone with the older process.
 
-    If the owner is lost and the policy is "deny" (option A), the session waits until another node takes it over, or one
-    of the other rules applies.
+    If the owner is lost and the policy is "deny", the session waits until another node takes it over, or one of the
+    other rules applies.
     """
     state = record.state
     owner = nodes.get(record.owner)

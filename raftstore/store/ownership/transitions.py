@@ -3,9 +3,6 @@
 `TABLE`, near the end, has one row for each operation that changes an existing session. Above it stand the conditions of
 each operation and the record that it leads to.
 
-The rules come from a specification, the "Consensus & Ownership Model". It is not in this repository. A list below says
-what its sections ask for, and comments elsewhere refer to these sections.
-
 **Why a session never has two owners.** A session names one owner. Only `transfer`, `failover` and `revive` replace that
 owner, and the old one has stopped acting by then. Before a transfer, the owner stopped before it asked for the freeze.
 Before a failover, the owner's lease has ended, or its process has left. The same must be true before a session that has
@@ -51,18 +48,10 @@ SESSION_TERMINATED, SESSION_EXPIRED or SESSION_EXISTS. `revive` wants the opposi
                   faster. After that, a wrong version gets VERSION_MISMATCH. If the owner has no gate, the answer is
                   OWNERSHIP_CONFLICT until an operator has ordered the takeover.
 
-**Where the specification is met.**
+A move consists of `freeze`, `transfer` and `resume`, and each of them adds to the version. `Step.commit` is the only
+way to change a session, so no change lacks its audit event.
 
-    section                                              here
-    1  exactly one owner                                 `owner` in a session's record, and check 11
-    3  transfer in four steps                            `freeze`, `transfer` and `resume`. Each adds to the version
-    4  only one of two reattaches succeeds               check 11
-    5  no continuation on both sides of a partition      `_successor`. Options A and B are in `sweep.py`
-    6  versions only grow, and stale updates fail        check 11. Every new record has the next version
-    8  deterministic rejection                           the order of the checks
-    9  strict expiration, and every change is logged     check 10, and `Step.commit`, the only way to change a session
-
-Operations of nodes are in `nodes.py`. What happens when time runs out is in `sweep.py`.
+Operations of nodes are in `nodes.py`. What happens when time runs out, or an owner is lost, is in `sweep.py`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Compares the machine's answers with a table of the specification that this file states independently."""
+"""Compares the machine's answers with a table of the rules that this file states independently."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_every_row_is_tried_here() -> None:
 
 
 def expected(op: str, state: str, version: str, actor: str, owner_lives: bool) -> str:
-    """The answer that the specification demands, worked out without the machine."""
+    """The answer that the rules demand, worked out without the machine."""
     if state == "absent":
         return "OK" if op == "create" else "SESSION_NOT_FOUND"
     if state == "terminated":

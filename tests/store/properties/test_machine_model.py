@@ -1,4 +1,4 @@
-"""Compares the ownership machine with a simple model of it, which was written from the specification.
+"""Compares the ownership machine with a simple model of it that states the rules of ownership again.
 
 The model shares no code with the machine. After every entry both must agree on every answer and every session.
 """
