@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from raftstore import deploy, local_cluster
-from raftstore.manage.health import ORDINARY
+from raftstore.manage.remarks import ORDINARY
 from raftstore.store.admin.metrics import ApiMetrics
 
 ROOT = Path(__file__).parents[1]

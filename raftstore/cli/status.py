@@ -16,7 +16,8 @@ from rich.text import Text
 from raftstore.cli.output import console, show, table_of
 from raftstore.cli.target import Target, api_command
 from raftstore.compat.options import interval_option, rounds_option
-from raftstore.manage.health import Condition, Health, check_health
+from raftstore.manage.causes import Condition
+from raftstore.manage.health import Health, check_health
 from raftstore.manage.views import NO_MEMBER, NOT_IN_FILE, SERVES, Row, Unanswered, View
 from raftstore.system.durations import format_duration
 
@@ -53,7 +54,9 @@ def status(target: Target, watch: bool, wide: bool, interval_s: float | None, ro
         return
     health = asyncio.run(check_health(target))
     nodes = [{**_as_json(view), "node": name} for name, view in health.views.items()]
-    show(target.output, {"nodes": nodes, "notes": [*health.remarks, str(health.verdict)]}, _render(health, wide))
+    notes = [*health.remarks, str(health.verdict)]
+    causes = [cause.value for cause in health.causes]
+    show(target.output, {"nodes": nodes, "notes": notes, "causes": causes}, _render(health, wide))
     if health.verdict.condition is not Condition.OK:
         raise click.exceptions.Exit(health.verdict.condition.value)
 

@@ -47,12 +47,9 @@ async def _add_cluster_id(cluster: Cluster, node_id: str, status: Status) -> Non
         status["cluster_id"] = "" if cluster_map is None else cluster_map.cluster_id
 
 
-def about_split_brain(views: Views) -> str:
-    """Say that there are two clusters or two holders, and what to do. Without them the text is empty."""
-    return _about_clusters(answers(views)) or _about_holders(_holders(views))
-
-
-def _about_clusters(statuses: Mapping[str, Status]) -> str:
+def about_two_clusters(views: Views) -> str:
+    """Say that there are two clusters, and what to do. Without them the text is empty."""
+    statuses = answers(views)
     clusters: dict[str, list[str]] = {}
     for name, status in statuses.items():
         if status.get("cluster_id") and not is_sticky(status):
@@ -75,7 +72,9 @@ def _about_clusters(statuses: Mapping[str, Status]) -> str:
     return f"{found}. Stop {to_stop}, unless that is the cluster to keep. Then start each with an empty data directory"
 
 
-def _about_holders(holders: Mapping[str, int]) -> str:
+def about_two_holders(views: Views) -> str:
+    """Say that two gateways hold the virtual IP, and what to do. Without them the text is empty."""
+    holders = _holders(views)
     if len(holders) < 2:
         return ""
     to_stop = " and ".join(_all_but_newest(holders))

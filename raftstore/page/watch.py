@@ -15,8 +15,9 @@ from raftstore.client import Client
 from raftstore.config import NodeConfig
 from raftstore.errors import InvalidArgument, RaftstoreError
 from raftstore.manage.cluster import Cluster
-from raftstore.manage.health import remarks, verdict
+from raftstore.manage.remarks import remarks
 from raftstore.manage.split_brain import ask_and_confirm
+from raftstore.manage.verdict import verdict
 from raftstore.manage.views import GONE, Views, answers, best_of, is_sticky, lease_of, rows
 from raftstore.page import history
 from raftstore.page.clients import Clients

@@ -1,6 +1,7 @@
 """What `raftstore status` says without a majority, after a recovery, and about two clusters or two holders."""
 
 import itertools
+import json
 
 import pytest
 
@@ -22,6 +23,10 @@ def begun(cluster):
 def verdict_of(cluster):
     result = cluster.run("status")
     return result.exit_code, result.stdout.splitlines()[-1]
+
+
+def causes_of(cluster):
+    return json.loads(cluster.run("status", "-o", "json").stdout)["causes"]
 
 
 def leave_alone(cluster, **status):
@@ -111,6 +116,15 @@ def test_an_empty_or_sticky_node_is_no_second_cluster(begun, first):
     for name, node in begun.nodes.items():
         node.extra_status = first if name == "vpn-1" else {"cluster_id": OLD}
     assert "CLUSTERS" not in verdict_of(begun)[1]
+
+
+def test_json_names_all_causes_and_the_worst_one_first(begun):
+    assert causes_of(begun) == []
+    begun.nodes["vpn-1"].extra_status = {"warnings": ["a route is missing"]}
+    begun.nodes["vpn-2"].extra_status = {"ready": False, "not_ready": "its disk is full"}
+    assert causes_of(begun) == ["node_not_ready", "gateway_warns"]
+    leave_alone(begun, certificate_end_ms=1)
+    assert causes_of(begun) == ["certificate_expired", "no_majority"] and verdict_of(begun)[0] == 3
 
 
 def test_two_holders_are_the_worst_verdict(begun):

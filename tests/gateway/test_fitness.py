@@ -7,7 +7,8 @@ import pytest
 from raftstore import Reason, Unavailable, local_cluster
 from raftstore.gateway import health, loops
 from raftstore.gateway.installed import Doubt
-from raftstore.manage.health import Condition, verdict
+from raftstore.manage.causes import Condition
+from raftstore.manage.verdict import verdict
 from raftstore.store import gateway_api
 from raftstore.store.gateway_api import Fitness, GatewayReport
 from raftstore.testing.waiting import until

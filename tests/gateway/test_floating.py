@@ -11,7 +11,9 @@ from raftstore import Unavailable, local_cluster
 from raftstore.gateway.modes import floating
 from raftstore.gateway.modes.floating import Floating
 from raftstore.gateway_names import ADDRESS
-from raftstore.manage.health import Condition, remarks, verdict
+from raftstore.manage.causes import Condition
+from raftstore.manage.remarks import remarks
+from raftstore.manage.verdict import verdict
 from raftstore.testing.waiting import until
 from tests.support.data_path import (
     POLL_S,

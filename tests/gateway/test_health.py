@@ -8,7 +8,7 @@ import pytest
 
 from raftstore import local_cluster
 from raftstore.gateway import engine, health
-from raftstore.manage.health import verdict
+from raftstore.manage.verdict import verdict
 from raftstore.manage.views import rows
 from raftstore.testing.waiting import until
 from tests.support.data_path import TIMING, DataPath, gateways

@@ -7,7 +7,9 @@ from types import SimpleNamespace
 import pytest
 
 from raftstore import Binding, RaftstoreError, SessionState, local_cluster
-from raftstore.manage.health import Condition, remarks, verdict
+from raftstore.manage.causes import Condition
+from raftstore.manage.remarks import remarks
+from raftstore.manage.verdict import verdict
 from raftstore.store.node.comeback import Comeback
 from raftstore.testing.waiting import until
 from tests.support.node_parts import INCARNATION, ME, REQUESTS, ReplicaRig

@@ -1,0 +1,67 @@
+"""Names each reason for which `raftstore status` does not end with 0.
+
+Each cause has an alert in `deploy/alerts.yml`, whose label `cause` names it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from enum import IntEnum, StrEnum, auto
+
+
+class Condition(IntEnum):
+    """How a cluster is. The values are the exit statuses of `raftstore status`, and do not rank the conditions."""
+
+    OK = 0
+    """All nodes serve."""
+    ERROR = 1
+    """No node answers, two nodes have different histories, or there are two clusters or holders of the virtual IP."""
+    NO_QUORUM = 3
+    """No node has a majority, so the cluster refuses all changes."""
+    DEGRADED = 6
+    """The cluster has a majority, but a node does not serve, a gateway is in trouble, or sessions wait."""
+
+
+class Cause(StrEnum):
+    """Why the condition of a cluster is not `OK`. The values are the names in lower case."""
+
+    TWO_CLUSTERS = auto()
+    """The nodes belong to different clusters of one name."""
+    TWO_HOLDERS = auto()
+    """Two gateways hold the virtual IP."""
+    NO_NODE_ANSWERS = auto()
+    """No node answers."""
+    HISTORIES_DIFFER = auto()
+    """Two nodes have different audit chains at one log index."""
+    NOT_BOOTSTRAPPED = auto()
+    """The nodes belong to no cluster yet."""
+    NO_MAJORITY = auto()
+    """No node has a majority."""
+    CERTIFICATE_EXPIRED = auto()
+    """The certificate of a node has expired."""
+    SESSIONS_WAIT = auto()
+    """A node that is gone or was removed still owns sessions."""
+    GATEWAYS_DIFFER = auto()
+    """The gateways differ in a setting in which they must agree."""
+    NODE_AWAY = auto()
+    """A member does not answer, and the others do not hear it either."""
+    NODE_NOT_READY = auto()
+    """A member answers and does not serve, although nobody has drained it."""
+    GATEWAY_WARNS = auto()
+    """A gateway warns that packets may not pass."""
+    SESSIONS_UNSERVED = auto()
+    """A node without a gateway does not act for sessions that are bound there."""
+
+
+_ERRORS = {Cause.TWO_CLUSTERS, Cause.TWO_HOLDERS, Cause.NO_NODE_ANSWERS, Cause.HISTORIES_DIFFER}
+_WITHOUT_QUORUM = {Cause.NOT_BOOTSTRAPPED, Cause.NO_MAJORITY}
+
+
+def condition_of(causes: Iterable[Cause]) -> Condition:
+    """Return the worst condition to which these causes lead. Only a cluster without any is `OK`."""
+    found = set(causes)
+    if found & _ERRORS:
+        return Condition.ERROR
+    if found & _WITHOUT_QUORUM:
+        return Condition.NO_QUORUM
+    return Condition.DEGRADED if found else Condition.OK

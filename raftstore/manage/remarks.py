@@ -1,0 +1,167 @@
+"""The *remarks* of `raftstore status` and the page: what deserves attention besides the verdict."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from datetime import UTC, datetime
+
+from raftstore.manage.verdict import about_former_node, about_unserved, at_removed_nodes, not_rejoined, verdict
+from raftstore.manage.views import (
+    NOT_IN_FILE,
+    Unanswered,
+    View,
+    Views,
+    answers,
+    best_of,
+    is_sticky,
+    member_ids,
+    why_not_serving,
+)
+from raftstore.status import Status
+from raftstore.system.durations import format_duration
+from raftstore.system.wording import counted
+
+ORDINARY = {"SNAPSHOT_INSTALLED", "AUDIT_GAP"}  # Every node that starts with an empty directory reports these events.
+CROWD = 0.7  # `raftstore status` warns when living sessions take more than this part of sessions.sessions_max
+CERTIFICATE_SOON_MS = 30 * 86_400_000  # how long before its end `raftstore status` speaks of a certificate
+UNRELEASED_SHOWN = 3  # sessions that a node could not give up, for each node
+
+
+def remarks(views: Views) -> list[str]:
+    """Return all remarks that the verdict does not make already."""
+    members = member_ids(views)
+    statuses = answers(views).values()
+    worst = verdict(views)
+    notes = []
+    for name, view in views.items():
+        notes.append(_about_service(name, view, is_member=name in members))
+        if not isinstance(view, Unanswered):
+            notes += _remarks_on_node(name, view)
+    if not any(status["quorum"] for status in statuses):  # All nodes would say the same, so one of them says it.
+        notes.append(_first(statuses, lambda status: status.get("not_ready")))
+    notes.append(_first(statuses, _about_capacity))  # All nodes know of the same sessions.
+    notes.append(_first(statuses, _about_former_gateways))
+    notes += [str(removed) for removed in at_removed_nodes(views) if removed.sentence != worst.sentence]
+    notes += [f"{about_former_node(name)}." for name in not_rejoined(views)]
+    notes += _about_revoked(answers(views))
+    notes += _about_holders(answers(views))
+    notes += _about_levels(views, members)
+    return [note for note in notes if note and note.rstrip(".") != worst.sentence]
+
+
+def _first(statuses: Iterable[Status], remark: Callable[[Status], str | None]) -> str:
+    """The first remark that is not empty, or an empty text."""
+    return next(filter(None, map(remark, statuses)), "")
+
+
+def _about_service(name: str, view: View, *, is_member: bool) -> str:
+    """Why a node does not serve, unless the only reason is that it has no majority."""
+    if not is_member:
+        return f"{name} does not belong to the cluster. Delete its [[node]] table, or use `raftstore member add`."
+    if view == Unanswered(NOT_IN_FILE):
+        return f"{name} belongs to the cluster, but {NOT_IN_FILE}. Add one."
+    if isinstance(view, Unanswered) or view["quorum"] or view["stopped"]:
+        return why_not_serving(name, view)
+    return ""
+
+
+def _remarks_on_node(name: str, status: Status) -> Iterator[str]:
+    """What a node says about itself that deserves attention although it serves."""
+    kinds = sorted({str(event.get("kind")) for event in status.get("security_events", [])} - ORDINARY)
+    if kinds:
+        yield f"{name} reports security events: {', '.join(kinds)}. Its log says more."
+    for warning in (*status.get("warnings", []), *status.get("revoked_problems", [])):
+        yield f"{name} warns: {warning}"
+    if unserved := about_unserved(name, status):
+        yield f"{unserved}."
+    for kept in status.get("unreleased", [])[:UNRELEASED_SHOWN]:
+        yield f"{name} keeps session {kept['session_id']}, because its gateway did not release it: {kept['problem']}"
+    refused = [(client, known["problem"]) for client, known in status.get("clients", {}).items() if "problem" in known]
+    for session_id, problem in refused[:UNRELEASED_SHOWN]:
+        yield f"{name} cannot serve session {session_id}: {problem}"
+    end_ms = status.get("certificate_end_ms")
+    if end_ms and end_ms < time.time() * 1_000 + CERTIFICATE_SOON_MS:
+        end = f"{datetime.fromtimestamp(end_ms / 1_000, UTC):%Y-%m-%d}"
+        yield f"The certificate of {name} is valid until {end}. Renew it: raftstore cert renew {name}."
+    drain = status.get("drain")
+    if drain and "empty_in_ms" in drain:  # The sessions of a sticky node cannot move.
+        empty_in = format_duration(drain["empty_in_ms"])
+        yield f"{name} is draining: {counted(drain['remaining'], 'session')} left, empty in {empty_in} at the latest"
+
+
+def _about_former_gateways(status: Status) -> str:
+    """Say for which gateways new clients wait. They have no gate, so only people can know that they have stopped."""
+    if not status.get("waits_for"):
+        return ""
+    name = status["waits_for"][0]
+    advice = f"If {name} serves nobody any more, type `raftstore failover --from {name}`"
+    return f"New clients wait until {name} has released its own, because it has no gate. {advice}."
+
+
+def _about_revoked(statuses: Mapping[str, Status]) -> Iterator[str]:
+    """Say whom the nodes refuse. Each has its own file, so one may lack a name. An older release does not tell."""
+    nodes_by_names: dict[str, list[str]] = {}
+    for name, status in statuses.items():
+        if "revoked" in status:
+            nodes_by_names.setdefault(_refused_by(status), []).append(name)
+    if any(nodes_by_names):
+        for names, nodes in nodes_by_names.items():
+            yield f"Revoked at {', '.join(nodes)}: {names or 'nobody'}."
+
+
+def _refused_by(status: Status) -> str:
+    """The names that a node refuses, with their sources if it tells them."""
+    sources = {"cluster map": status.get("revoked_by_cluster"), "file": status.get("revoked_by_file")}
+    told = [f"{', '.join(names)} ({source})" for source, names in sources.items() if names]
+    return "; ".join(told) or ", ".join(status["revoked"])
+
+
+def _about_holders(statuses: Mapping[str, Status]) -> Iterator[str]:
+    """Say where the virtual IP is in the mode "floating". A gateway that cannot announce it is not ready."""
+    for name, status in statuses.items():
+        state = status["address"]["state"] if "address" in status else None
+        if state == "announced":
+            yield f"{name} holds the virtual IP."
+        elif state == "announcing":
+            yield f"{name} is announcing the virtual IP. It serves clients when that has succeeded."
+
+
+def _about_levels(views: Views, members: list[str]) -> Iterator[str]:
+    """What to type when all nodes run a release that speaks a higher protocol level.
+
+    Each sticky node is a cluster of its own, and has its own level.
+    """
+    statuses = answers(views)
+    best = best_of(views)
+    if best is not None and is_sticky(best):
+        for name, status in statuses.items():
+            level = status.get("level", 0)
+            speaks = status.get("level_max", 0)
+            if 0 < level < speaks:
+                yield (
+                    f"{name} runs a release that speaks protocol level {speaks}, and uses level {level}. When it will "
+                    f"not go back to the release before, type `raftstore config set level {speaks} --node {name}`."
+                )
+        return
+    if not statuses.keys() >= set(members):
+        return  # Nobody knows which release a silent node runs.
+    level = min(statuses[name].get("level", 0) for name in members)
+    speaks = min(statuses[name].get("level_max", 0) for name in members)
+    if 0 < level < speaks:
+        yield (
+            f"All nodes run a release that speaks protocol level {speaks}, and the cluster uses level {level}. When no "
+            f"node will go back to the release before, type `raftstore config set level {speaks}`."
+        )
+
+
+def _about_capacity(status: Status) -> str:
+    """Warn long before there are so many sessions that the cluster refuses new ones."""
+    living = status.get("sessions_total", 0) - status.get("sessions_ended", 0)
+    most = status.get("sessions_max", 0)
+    if living <= CROWD * most:
+        return ""
+    return (
+        f"There are {living} living sessions, and sessions.sessions_max is {most}. The cluster refuses new sessions "
+        "when it is reached. Raise it in time: raftstore config set sessions.sessions_max NUMBER."
+    )

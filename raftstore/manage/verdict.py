@@ -1,0 +1,245 @@
+"""Finds what is wrong with a whole cluster. The *verdict* is the worst of it, with the command that helps.
+
+A verdict is made only of problems, and each problem has a `Cause`. So no exit status but 0 is without a name.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+from raftstore.config import ClusterConfig
+from raftstore.manage.causes import Cause, Condition, condition_of
+from raftstore.manage.split_brain import about_two_clusters, about_two_holders
+from raftstore.manage.views import (
+    DRAINING,
+    GONE,
+    NO_ANSWER,
+    NO_MEMBER,
+    NOT_STARTED,
+    SERVES,
+    Row,
+    Unanswered,
+    View,
+    Views,
+    answers,
+    best_of,
+    is_sticky,
+    member_ids,
+    rows,
+    why_not_serving,
+)
+from raftstore.status import Status
+from raftstore.system.wording import counted, sessions_wait
+
+
+class Verdict(NamedTuple):
+    """The most important thing to know about a cluster. `str` makes one line of it."""
+
+    condition: Condition
+    """For programs."""
+    sentence: str
+    """For people."""
+    command: str = ""
+    """The command that helps, if there is one."""
+
+    def __str__(self) -> str:
+        return _line(self.sentence, self.command)
+
+
+class Problem(NamedTuple):
+    """One thing that is wrong with a cluster. `str` makes one line of it."""
+
+    cause: Cause
+    sentence: str
+    command: str = ""  # the command that helps, if there is one
+
+    def __str__(self) -> str:
+        return _line(self.sentence, self.command)
+
+
+def _line(sentence: str, command: str) -> str:
+    return f"{sentence}: {command}" if command else f"{sentence}."
+
+
+def verdict(views: Views, config: ClusterConfig | None = None) -> Verdict:
+    """Say what is wrong and what to type. If several things are wrong, this is about the worst.
+
+    `views` are those of `ask_and_confirm`. `config` tells that there are gateways even if none of them answers.
+    """
+    found = list(problems(views, config))
+    if not found:
+        return Verdict(Condition.OK, "The cluster serves")
+    return Verdict(condition_of(problem.cause for problem in found), found[0].sentence, found[0].command)
+
+
+def problems(views: Views, config: ClusterConfig | None = None) -> Iterator[Problem]:
+    """Yield all that is wrong, in the order in which to mend it. What follows from a lost majority is left out."""
+    answered = answers(views)
+    if two_clusters := about_two_clusters(views):
+        yield Problem(Cause.TWO_CLUSTERS, two_clusters)
+    if two_holders := about_two_holders(views):
+        yield Problem(Cause.TWO_HOLDERS, two_holders)
+    yield from _expired_certificates(views)
+    yield from _divergence(views)
+    if not any(status["quorum"] for status in answered.values()):
+        yield _without_majority(views, config)
+        return
+    yield from at_removed_nodes(views)
+    yield from _different_modes(answered)
+    yield from _troubled_nodes(views)
+    for name, status in answered.items():
+        if status.get("warnings"):
+            yield Problem(Cause.GATEWAY_WARNS, f"The nodes serve, but packets may not pass. Mend what {name} warns of")
+    for name, status in answered.items():
+        has_gateway = "clients" in status  # It binds its clients again by itself, or has thrown them out on purpose.
+        if not has_gateway and (unserved := about_unserved(name, status)):
+            yield Problem(Cause.SESSIONS_UNSERVED, unserved)
+
+
+def _expired_certificates(views: Views) -> Iterator[Problem]:
+    if expired := [name for name, view in views.items() if _certificate_has_expired(view)]:
+        sentence = "Certificates have expired. Type this where ca.key is, and copy the new files to their nodes"
+        yield Problem(Cause.CERTIFICATE_EXPIRED, sentence, f"raftstore cert renew {' '.join(expired)}")
+
+
+def _certificate_has_expired(view: View) -> bool:
+    if isinstance(view, Unanswered):
+        return view.certificate_expired
+    end_ms = view.get("certificate_end_ms")
+    return end_ms is not None and 0 < end_ms < time.time() * 1_000
+
+
+def _divergence(views: Views) -> Iterator[Problem]:
+    """Find two nodes whose audit chains differ at the same log index.
+
+    Each sticky node has a log of its own, so their chains are not compared.
+    """
+    seen: dict[int, tuple[str, str]] = {}
+    for name, status in answers(views).items():
+        index = status.get("chain_index")
+        head = status.get("chain_head")
+        if index is None or head is None or is_sticky(status):
+            continue
+        first, first_head = seen.setdefault(index, (name, head))
+        if head != first_head:
+            remedy = 'See STATE_DIVERGENCE on the page "Troubleshooting" of the manual'
+            sentence = f"{first} and {name} DIFFER at log index {index}. {remedy}"
+            yield Problem(Cause.HISTORIES_DIFFER, sentence)
+
+
+def _without_majority(views: Views, config: ClusterConfig | None) -> Problem:
+    answered = answers(views)
+    if not answered:
+        sentence = "No node answers. Start them. Embedded nodes answer if they were made with api=True"
+        return Problem(Cause.NO_NODE_ANSWERS, sentence)
+    if all(status["role"] == "new" for status in answered.values()):
+        sentence = "The nodes belong to no cluster yet. When all of them run, type this once"
+        return Problem(Cause.NOT_BOOTSTRAPPED, sentence, "raftstore bootstrap")
+    has_gateways = bool(config and config.wireguard) or any("clients" in status for status in answered.values())
+    effect = "the VPN is down and the cluster" if has_gateways else "the cluster"
+    sentence = f"No node has a majority, so {effect} refuses all changes. {_way_to_majority(views)}"
+    return Problem(Cause.NO_MAJORITY, sentence)
+
+
+def _way_to_majority(views: Views) -> str:
+    """Say how many more nodes are enough, and which. Neither a learner helps, nor a node that has lost its disk."""
+    statuses = answers(views)
+    best = best_of(views)
+    assert best is not None
+    voters = best.get("voters") or member_ids(views)
+    linked = {peer["node"] for status in statuses.values() for peer in status.get("peers", []) if peer["connected"]}
+    absent = [
+        name for name in dict.fromkeys((*member_ids(views), *voters)) if name not in statuses and name not in linked
+    ]
+    absent += [name for name, status in statuses.items() if status.get("stopped")]
+    able = [name for name in voters if name in absent]
+    emptied = [name for name, status in statuses.items() if status["role"] in ("new", "learner")]
+    lacking = len(voters) // 2 + 1 - len(set(voters) - {*absent, *emptied})
+    if lacking > len(able):
+        return 'Too few nodes still have their data. See "The majority is lost" in the manual'
+    if lacking == 1:
+        return f"One more node is enough: start {' or '.join(able)} again"
+    if lacking > 1:
+        return f"{lacking} more nodes are enough: start {lacking} of {', '.join(able)} again"
+    if former := not_rejoined(views):  # A restored cluster waits for all of its nodes.
+        return f"Start {' and '.join(former)}, each with an empty data directory"
+    return f"Start {' and '.join(absent)} again" if absent else "Look at the network between the nodes"
+
+
+def not_rejoined(views: Views) -> list[str]:
+    """The members that do not answer, and have not been in the cluster since it was restored."""
+    best = best_of(views)
+    return [] if best is None else [name for name in best.get("not_rejoined", []) if name not in answers(views)]
+
+
+def about_former_node(name: str) -> str:
+    return f"{name} has been away since the cluster was restored. Start it with an empty data directory"
+
+
+def about_unserved(name: str, status: Status) -> str:
+    """Say that sessions are bound at this node while nobody acts for them, or return an empty text."""
+    count = status.get("sessions_unserved", 0)
+    if not count:
+        return ""
+    what = f"{name} does not act for {counted(count, 'session')} that {'is' if count == 1 else 'are'} bound there"
+    return f"{what}. Its program or the clients have to attach again, as after an outage"
+
+
+def at_removed_nodes(views: Views) -> list[Problem]:
+    """A problem for each node that has left the cluster map and still owns sessions."""
+    best = best_of(views)
+    if best is None or not best["quorum"] or not best.get("members") or is_sticky(best):
+        return []
+    removed = [lease for lease in best["nodes"] if lease["node"] not in best["members"]]
+    return [_needs_failover(lease["node"], "was removed", lease["sessions"]) for lease in removed if lease["sessions"]]
+
+
+def _different_modes(statuses: Mapping[str, Status]) -> Iterator[Problem]:
+    """Find gateways that do not agree on how clients reach them. Each one reads its own cluster.conf."""
+    modes = {name: status["mode"] for name, status in statuses.items() if "mode" in status}
+    if len(set(modes.values())) < 2:
+        return
+    listed = ", ".join(f'{name} has "{mode}"' for name, mode in modes.items())
+    sentence = f"Clients may not be served until all gateways have the same mode, but {listed}"
+    yield Problem(Cause.GATEWAYS_DIFFER, sentence)
+
+
+def _troubled_nodes(views: Views) -> Iterator[Problem]:
+    """A problem for each member that does not serve. Those that are gone come first, and those with most sessions."""
+    troubled = [row for row in rows(views) if row.state not in (SERVES, NO_MEMBER, DRAINING)]
+    for row in sorted(troubled, key=lambda row: (row.state == GONE, row.sessions or 0), reverse=True):
+        if not row.sessions and _may_be_shut_out(row, answers(views)):
+            sentence = f"{row.node} is away, and a certificate of its name is revoked. If it has no newer one, type"
+            yield Problem(Cause.NODE_AWAY, sentence, f"raftstore cert renew {row.node}")
+        elif not row.sessions and row.node in not_rejoined(views):
+            yield Problem(Cause.NODE_AWAY, about_former_node(row.node))
+        else:
+            yield _about_node(row, views[row.node])
+
+
+def _may_be_shut_out(row: Row, statuses: Mapping[str, Status]) -> bool:
+    """Whether a revocation may be why the others do not hear this node. The name stays listed after a renewal."""
+    return row.state in (GONE, NO_ANSWER) and any(row.node in status.get("revoked", []) for status in statuses.values())
+
+
+def _about_node(row: Row, view: View) -> Problem:
+    """Say why this node does not serve, in a cluster that has a majority."""
+    start = f"raftstore run --node {row.node}"
+    if row.state == NOT_STARTED:
+        return Problem(Cause.NODE_AWAY, f"{row.node} was added and never started. Type this on its machine", start)
+    if row.state == NO_ANSWER:
+        sentence = f"{row.node} does not answer. If it does not run, type this on its machine"
+        return Problem(Cause.NODE_AWAY, sentence, start)
+    if row.state != GONE:
+        why = why_not_serving(row.node, view) or f"{row.node} cannot serve now"
+        return Problem(Cause.NODE_NOT_READY, why.rstrip("."))
+    if not row.sessions:
+        return Problem(Cause.NODE_AWAY, f"{row.node} is gone, and no session waits for it. Start it again")
+    return _needs_failover(row.node, "is gone", row.sessions)
+
+
+def _needs_failover(node_id: str, fate: str, sessions: int) -> Problem:
+    sentence = f"{node_id} {fate}; {sessions_wait(sessions)}"
+    return Problem(Cause.SESSIONS_WAIT, sentence, f"raftstore failover --from {node_id}")
