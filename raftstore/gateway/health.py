@@ -8,6 +8,9 @@ no packet.
 report may be older than the trouble. Therefore the report of a trouble is also a question. Each gateway that takes
 itself for fitter runs all its checks anew, and says in its own report which question it has answered. One whose data
 path hangs never answers.
+
+**A probe is no client.** A failed probe makes a gateway a doubtful place for further clients. But it may have failed
+for a reason that no client meets. So it counts against the clients that are here only while none of them is heard.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ from raftstore.routing import Placement
 from raftstore.store.gateway_api import Fitness, GatewayApi
 from raftstore.system.clock import SystemClock
 
+HEARD_NS = 30 * 10**9  # For so long a client counts as heard. An idle one sends a keepalive every 25 s, if any.
 SILENT_CLIENTS = 10  # So many clients that do not answer mean that the gateway is cut off from them ...
 SILENT_NS = 5 * 10**9  # ... after this time.
 UNREACHABLE_HOLD_NS = 600 * 10**9  # for how long it takes itself for cut off then, unless a client answers
@@ -50,6 +54,7 @@ class Trouble(NamedTuple):
     why: str
     serves: Fitness  # how good a place it is for the clients that it has
     can_change: bool = True  # whether it can install and release clients
+    fails_probe: bool = False
 
     @classmethod
     def of(cls, problem: str) -> Trouble:
@@ -59,7 +64,9 @@ class Trouble(NamedTuple):
     @property
     def fitness(self) -> Fitness:
         """How good a place it is for further clients."""
-        return self.serves if self.can_change else Fitness.UNABLE
+        if not self.can_change:
+            return Fitness.UNABLE
+        return min(self.serves, Fitness.DOUBTFUL) if self.fails_probe else self.serves
 
 
 class GatewayHealth(ABC):
@@ -105,6 +112,9 @@ class GatewayHealth(ABC):
         if trouble is None:
             self.fitter = NOBODY
         else:
+            if former is not None and trouble.serves < former.serves and trouble.fitness == former.fitness:
+                self._store.report.ask_anew()  # The others have answered when its clients had less reason to leave.
+                self._loops.hurry(REPORT)
             self.fitter = self._store.fitter_others(trouble.serves, own=self.fitness())
         if trouble is None and former is not None:
             log.info("%s is healthy again", self._node_id)
@@ -174,6 +184,8 @@ class GatewayHealth(ABC):
         trouble = self.trouble
         if trouble is None or self.fitter.weights or self._lifecycle.resignation is not None:
             return []
+        if trouble.serves is Fitness.HEALTHY:
+            return [f"it goes on, because it hears its clients, although {trouble.why}"]
         return [f"it goes on, because no other gateway is known to be fitter, although {trouble.why}"]
 
 
@@ -196,6 +208,8 @@ class DataPathHealth(GatewayHealth):
         self._installed = installed
         self.warnings: list[str] = []
         self.run_checks: Work = partial(loops.once_more, DATA_PATH)  # A data path with slow checks replaces this.
+        self.failed_probe: str | None = None  # A data path sets this to a sentence that names the step.
+        self._heard_until_ns = 0
         self._ready_ns = NEVER_NS  # from when on this gateway could serve every client. Before, it waits for a lease.
         self._stalled_polls = 0  # how many checks have passed since the data path last answered
         self._failed_polls = 0  # in a row
@@ -233,11 +247,16 @@ class DataPathHealth(GatewayHealth):
         found += [Trouble(why, Fitness.DOUBTFUL) for why in (self._mode.problem(), self._why_cut_off()) if why]
         if disk := self._store.disk_problem():
             found.append(Trouble(disk, Fitness.STRAINED))
+        if self.failed_probe is not None:
+            is_heard = SystemClock.now_ns() < self._heard_until_ns
+            found.append(Trouble(self.failed_probe, Fitness.HEALTHY if is_heard else Fitness.DOUBTFUL))
         if failure := self._why_unchangeable():
             may_pass = self._installed.clients and not problem
             found.insert(0, Trouble(failure, Fitness.DOUBTFUL if may_pass else Fitness.UNABLE))
         worst = min(found, key=lambda trouble: trouble.serves, default=None)
-        return None if worst is None else worst._replace(can_change=failure is None)
+        if worst is None:
+            return None
+        return worst._replace(can_change=failure is None, fails_probe=self.failed_probe is not None)
 
     def _why_cut_off(self) -> str | None:
         return "no client answers" if SystemClock.now_ns() < self._unreachable_until_ns else None
@@ -276,6 +295,10 @@ class DataPathHealth(GatewayHealth):
         """Take note that the data path has finished some work, or owes no answer. One that is busy does not hang."""
         if not self._failed_polls:
             self._stalled_polls = 0
+
+    def note_heard(self) -> None:
+        """Take note that authentic packets of a real client have arrived."""
+        self._heard_until_ns = SystemClock.now_ns() + HEARD_NS
 
     def note_failed_poll(self) -> None:
         """Take note that the data path could not be prepared or asked."""

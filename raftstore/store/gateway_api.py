@@ -301,6 +301,7 @@ class Reporter:
         self._clients_sum = ""  # see `GatewayReport.clients`
         self._mark = _Mark()
         self._clean_ms = 0  # No session that has ended before this time is in the data path any more.
+        self._outdated_ms = 0  # the `ill_since_ms` of a report whose answers count no more
         self.addresses = ""  # for the next report. See `GatewayReport.addresses`.
         self.why_unpublished = ""  # why the last report did not reach the others, to be appended to a sentence
 
@@ -339,7 +340,12 @@ class Reporter:
     def tells(self, fitness: Fitness) -> bool:
         """Return whether the report tells of a trouble with this rank, and so asks the others how they are."""
         report = self.published()
-        return report.fitness == self._as_told(fitness) and (report.ill_since_ms > 0 or not self._has_ranks())
+        is_asking = report.ill_since_ms > self._outdated_ms or not self._has_ranks()
+        return is_asking and report.fitness == self._as_told(fitness)
+
+    def ask_anew(self) -> None:
+        """Let the next report ask the others again how they are, although this gateway keeps its rank."""
+        self._outdated_ms = max(self._outdated_ms, self.published().ill_since_ms)
 
     def _has_ranks(self) -> bool:
         return self._node._runtime.machine.level >= FITNESS_LEVEL
@@ -349,7 +355,8 @@ class Reporter:
 
     def _report(self, fitness: Fitness, *, has_gate: bool, is_ill: bool, checked_ms: int) -> GatewayReport:
         since_ms = self.published().since_ms if self.is_known(has_gate=has_gate, fitness=fitness) else 0
-        since_ms = since_ms or self._node._call(_read_leases).cluster_time_ms
+        if since_ms <= self._outdated_ms:
+            since_ms = max(self._node._call(_read_leases).cluster_time_ms, self._outdated_ms + 1)
         report = GatewayReport(self._run, since_ms if fitness is Fitness.HEALTHY else 0, has_gate)
         if not self._has_ranks():
             return report

@@ -29,6 +29,7 @@ from raftstore.store.gateway_api import Node
 from raftstore.system.programs import CommandError, run
 from raftstore.types import Session
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
+from raftstore.wireguard.counters import CounterWatch
 from raftstore.wireguard.dialler import Dialler
 from raftstore.wireguard.entry_guard import FOLLOW_EVERY_S, REVIEW_EVERY_S, EntryGuard
 from raftstore.wireguard.fellows import FellowWatch
@@ -88,6 +89,7 @@ class WireguardGateway(Gateway):
         # Which peers belong to a session, as they were when they came. There are two while a client changes its key.
         self._peers: dict[str, dict[str, Peer]] = {}
         self._dialler = Dialler(settings.address)
+        self._counters = CounterWatch()
         self._fellows = FellowWatch(self._engine.store)
         self._guard = EntryGuard(node, settings, self._path, self._do, self._known_clients)
         self._heard_from: dict[str, str | None] = {}  # by key, as `_watch_endpoints` has seen it last
@@ -201,6 +203,8 @@ class WireguardGateway(Gateway):
         if not peers.keys() <= session_ids.keys():
             session_ids |= self._adopt({key: peer for key, peer in peers.items() if key not in session_ids})
         found = {session_ids[key]: peer for key, peer in peers.items()}
+        if self._counters.look(found):
+            self._engine.health.note_heard()
         if len(found) <= NOTE_CLIENTS_PER_S or time.monotonic() >= self._note_at_s:
             self._note_at_s = time.monotonic() + len(found) / NOTE_CLIENTS_PER_S
             self._note(found)

@@ -1,0 +1,100 @@
+"""What a failed probe does to a gateway's rank and to its clients. The test says which probes fail."""
+
+import asyncio
+
+import pytest
+
+from raftstore.gateway import health
+from raftstore.gateway.installed import Doubt
+from raftstore.manage.health import Condition, verdict
+from raftstore.store import gateway_api
+from raftstore.store.gateway_api import Fitness, GatewayReport
+from raftstore.testing.waiting import until
+from tests.support.data_path import carrier, cut_off, gateways, names_for, serve
+
+FAILED = "its probe fails at the handshake"
+
+
+@pytest.fixture(autouse=True)
+def impatient(monkeypatch):
+    monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 0)
+    monkeypatch.setattr(health, "HEARD_NS", 600 * 10**9)
+    monkeypatch.setattr(health, "COMPARE_S", 0.1)
+
+
+def report_of(path, seen_by=None):
+    return GatewayReport.read((seen_by or path).node.table(), path.node.node_id)
+
+
+async def fail_probe_while_heard(paths):
+    """Return a client of the first gateway, when the others have told that one that they are healthy."""
+    first, *others = paths
+    [name] = names_for(paths, "vpn-1")
+    await serve(paths, name)
+    first.engine.health.note_heard()
+    first.engine.health.failed_probe = FAILED
+    await until(lambda: report_of(first).fitness is Fitness.DOUBTFUL)
+    await until(lambda: all(report_of(other, first).checked_ms >= report_of(first).ill_since_ms for other in others))
+    return name
+
+
+def fall_silent(path, monkeypatch):
+    monkeypatch.setattr(health, "HEARD_NS", 0)
+    path.engine.health.note_heard()
+
+
+def test_a_failed_probe_takes_clients_only_from_a_gateway_that_hears_none(monkeypatch):
+    async def main():
+        async with gateways(3) as paths:
+            first = paths[0]
+            name = await fail_probe_while_heard(paths)
+            first.engine.health.check()
+            assert first.next_step(name, await first.node.get(name)) is None
+            views = {path.node.node_id: path.node.status() for path in paths}
+            assert views["vpn-1"]["ready"]  # A balancer asks this.
+            assert views["vpn-1"]["warnings"] == [f"it goes on, because it hears its clients, although {FAILED}"]
+            assert verdict(views).condition is Condition.DEGRADED
+
+            fall_silent(first, monkeypatch)
+            await until(lambda: carrier(paths, name) in paths[1:])
+            await until(lambda: first.node.status()["not_ready"] == FAILED)
+            first.engine.health.failed_probe = None
+            await until(lambda: first.node.status()["ready"] and report_of(first).fitness is Fitness.HEALTHY)
+
+    asyncio.run(main())
+
+
+def test_answers_from_the_time_when_the_probe_began_to_fail_move_no_client_later():
+    async def main():
+        async with gateways(3) as paths:
+            first, *others = paths
+            name = await fail_probe_while_heard(paths)
+            asked_ms = report_of(first).ill_since_ms
+            for other in others:
+
+                async def finds_the_same(path=other):
+                    path.trouble = Doubt("the router does not answer")
+
+                other.engine.health.run_checks = finds_the_same
+            first.trouble = Doubt("the router does not answer")
+            await until(lambda: all(report_of(other).fitness is Fitness.DOUBTFUL for other in others))
+            assert report_of(first).ill_since_ms > asked_ms
+            assert first.node.owned_epoch(name) == 1
+
+    asyncio.run(main())
+
+
+def test_a_takeover_prefers_the_gateway_whose_probe_passes():
+    async def main():
+        async with gateways(3, takeover="auto") as paths:
+            first, second, third = paths
+            names = names_for(paths, "vpn-1", 8)
+            await serve(paths, *names)
+            second.engine.health.note_heard()
+            second.engine.health.failed_probe = FAILED
+            await until(lambda: all(report_of(second, path).fitness is Fitness.DOUBTFUL for path in paths))
+            cut_off(paths, first)
+            await until(lambda: third.kernel.keys() == set(names))
+            assert not second.calls
+
+    asyncio.run(main())
