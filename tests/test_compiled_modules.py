@@ -1,4 +1,4 @@
-"""Rules for the source of modules that can be compiled (docs/decisions/0014-compiled-modules.md)."""
+"""Rules for the source of modules that can be compiled (docs/speed.md)."""
 
 from __future__ import annotations
 

@@ -127,7 +127,7 @@ PAGES = [
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_every_file_that_is_named_exists(page: Path) -> None:
-    """Only decisions may name files that do not exist any more, because they describe the past."""
+    """Pages say in which file to read on."""
     named = re.findall(r"(?<![\w/])(?:raftstore|jepsen_like|tests|examples)/[\w./*-]+", page.read_text())
     assert [name for name in named if not any(ROOT.glob(name.rstrip("./")))] == []
 

@@ -1,4 +1,4 @@
-"""Defects in how a cluster is restored. Each takes away a rule of docs/decisions/0017-restored-clusters.md."""
+"""Defects in how a cluster is restored. Each takes away a rule that docs/never-two.md gives for that."""
 
 from __future__ import annotations
 

@@ -4,9 +4,8 @@
 Meanwhile a former owner may still act for its sessions, cut off from everybody. Later the nodes that have kept their
 disks meet the new cluster. An operator gives them empty disks, and the old ones may come back once more.
 
-Operators keep the promises that docs/decisions/0017-restored-clusters.md asks of them. So a majority of the former data
-directories never runs again. A node that is behind may still go by an old cluster map, so this holds for every map that
-was ever in a log.
+Operators keep the promises that docs/maintain.md asks of them. So a majority of the former data directories never runs
+again. A node that is behind may still go by an old cluster map, so this holds for every map that was ever in a log.
 """
 
 from __future__ import annotations

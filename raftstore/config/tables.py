@@ -40,7 +40,7 @@ class TimingTable:
     loop_stall_max_ms: int = _num(1_000, 200, 60_000)
 
 
-# What `raftstore init --wireguard` writes into [timing]. docs/decisions/0020-short-leases.md says why.
+# What `raftstore init --wireguard` writes into [timing]. docs/maintain.md says why.
 GATEWAY_LEASE_MS = 900
 GATEWAY_TIMING = {
     "lease_ttl_ms": GATEWAY_LEASE_MS,

@@ -11,7 +11,7 @@ decide by this stamp instead of their own clocks.
 A leader may not know the cluster time, because its process has not applied an entry of its own lifetime yet. That is so
 after a stop of the whole cluster. It then begins with a **resume batch**. When the machine applies it, every lease that
 had not ended starts again in full. So a process that lived through the stop cannot lose its sessions while it still
-acts for them, although nobody has counted the time. See docs/decisions/0004-resume-batch.md.
+acts for them, although nobody has counted the time. See docs/never-two.md.
 
 The leader also proposes what no caller asks for: a sweep of sessions that are due. When the lease of a node ends, it
 proposes a sweep even if no session is due. That entry brings its time to all nodes, and by it they notice the loss.

@@ -321,8 +321,7 @@ class StateMachine:
         Nobody has counted the time in between, and a holder of a lease may still run. `jump_ms` says how long the
         leader thinks that the stop lasted. Cluster time moves by that, but by no more than the parameter allows. If the
         wall time of the last entry is known, it also moves by no more than the wall time since then. So two leaders
-        that resume one after the other do not count the same stop twice. Decision 0004 in `docs/decisions/` has the
-        reasons.
+        that resume one after the other do not count the same stop twice.
         """
         bound_ms = int(self.params["clock_resume_max_ms"])
         if self.last_wall_ms > 0:

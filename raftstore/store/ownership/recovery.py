@@ -9,7 +9,7 @@ of the restore, or which numbers receivers have seen. `begin_again` changes the 
 - Every node of the former cluster counts as able to act for one more lease. Until all these leases have ended, `join`
   lets nobody in. So nobody can bind, take over or create a session while a former owner may still act.
 
-docs/decisions/0017-restored-clusters.md has the whole argument.
+docs/never-two.md has the whole argument.
 """
 
 from __future__ import annotations
