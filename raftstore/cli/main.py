@@ -88,7 +88,8 @@ def main() -> None:
     Three or five nodes form a cluster, and the cluster gives each session exactly one owner. Most commands ask a
     running node through its API. These need no running node, because they work with files on this machine: init,
     doctor, config check, cert, route, wal, audit, snapshot inspect, snapshot restore, recover and upgrade. Of these
-    groups, cert rotate-ca and audit tail ask nodes, and so do audit owner, verify and head if no audit files are here.
+    groups, cert revoke, cert forget, cert rotate-ca and audit tail ask nodes, and so do audit owner, verify and head if
+    no audit files are here.
 
     \b
     See it work, in less than a minute:
@@ -123,5 +124,6 @@ def main() -> None:
       5  The outcome is unknown. `raftstore outcome` tells it later.
       6  From `raftstore status`: the cluster serves, but a node or some sessions need you.
          From `raftstore audit`: the answer holds, but not all nodes could confirm it.
+         From `raftstore wireguard import`: some peers were left out.
       75 Only from `raftstore run`: the gateway has given up for a reason that may pass. Start it again.
     """
