@@ -2,9 +2,9 @@
 
 The statuses are 0 for success, 1 for an error, 2 for wrong usage or configuration, 3 for a missing majority, 4 for a
 rejected operation and 5 for an unknown outcome. `raftstore status` uses 6 for a cluster that serves although something
-in it does not, `raftstore audit` if not all nodes could confirm its answer, and `raftstore wireguard import` if it has
-left peers out. With `-o json` the outcome is also printed as an object on stdout, so that a script does not have to
-read sentences.
+in it does not, `raftstore audit` if not all nodes could confirm its answer, `raftstore wireguard import` if it has left
+peers out, and `raftstore wireguard probe` if a ping fails after the handshake. With `-o json` the outcome is also
+printed as an object on stdout, so that a script does not have to read sentences.
 """
 
 from __future__ import annotations

@@ -124,6 +124,7 @@ def main() -> None:
       5  The outcome is unknown. `raftstore outcome` tells it later.
       6  From `raftstore status`: the cluster serves, but a node or some sessions need you.
          From `raftstore audit`: the answer holds, but not all nodes could confirm it.
+         From `raftstore wireguard probe`: the handshake has passed, but a ping was not answered.
          From `raftstore wireguard import`: some peers were left out.
       75 Only from `raftstore run`: the gateway has given up for a reason that may pass. Start it again.
     """

@@ -11,6 +11,7 @@ import click
 from raftstore.cli.output import console, print_progress, show
 from raftstore.cli.target import Target, api_command, file_or_stdin
 from raftstore.cli.wireguard_files import export, import_
+from raftstore.cli.wireguard_probe import probe
 from raftstore.cli.wireguard_table import client_table
 from raftstore.manage.wireguard.clients import (
     add_wireguard_client,
@@ -226,3 +227,4 @@ def remove(target: Target, name: str) -> None:
 
 wireguard.add_command(import_)
 wireguard.add_command(export)
+wireguard.add_command(probe)

@@ -15,6 +15,7 @@ from raftstore.wireguard.clients.entry import ClientEntry, Host, Network
 from raftstore.wireguard.clients.keys import check_key
 
 KEEPALIVE_S = 25  # Most NATs forget a client that is silent for longer than 30 seconds.
+OWN_KEY_PLACEHOLDER = "YOUR-PRIVATE-KEY"  # in the file of a client that keeps its private key for itself
 
 
 def client_file(
@@ -107,7 +108,7 @@ def configuration(
     client reaches through them. A client that the gateways dial needs a `listen_port`.
     """
     interface = {
-        "PrivateKey": "YOUR-PRIVATE-KEY" if private_key is None else check_key(private_key),
+        "PrivateKey": OWN_KEY_PLACEHOLDER if private_key is None else check_key(private_key),
         "Address": ", ".join(addresses),
         "ListenPort": listen_port,
         "DNS": ", ".join(dns),

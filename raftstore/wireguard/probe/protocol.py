@@ -153,11 +153,17 @@ class Initiator:
         self._cookie: _Cookie | None = None
         self._handshake: _Handshake | None = None
         self._session: _Session | None = None
+        self._has_other_preshared_key = False
 
     @property
     def is_established(self) -> bool:
         """Whether the gateway has answered the last initiation."""
         return self._session is not None
+
+    @property
+    def has_other_preshared_key(self) -> bool:
+        """Whether the last response was right up to the step that needs the preshared key. This is only a hint."""
+        return self._has_other_preshared_key
 
     def initiation(self, now_ns: int) -> bytes:
         """Begin a new handshake and return its first message. Answers to all earlier messages are ignored from now."""
@@ -185,7 +191,7 @@ class Initiator:
         """Say what a datagram means. It never raises.
 
         The result is None for a keepalive, and for all that is no authentic answer to this initiator. A datagram for
-        another initiator costs no cryptography, and a forged one changes nothing.
+        another initiator costs no cryptography, and a forged one disturbs no handshake and no session.
         """
         kind = datagram[:4]
         try:
@@ -240,7 +246,12 @@ class Initiator:
         for material in (ephemeral_public, *secrets):
             (chaining_key,) = kdf(1, chaining_key, material)
         chaining_key, tau, key = kdf(3, chaining_key, self._preshared_key)
-        aead_open(key, 0, empty, hash_of(hash_of(handshake.transcript, ephemeral_public), tau))
+        try:
+            aead_open(key, 0, empty, hash_of(hash_of(handshake.transcript, ephemeral_public), tau))
+        except InvalidTag:
+            self._has_other_preshared_key = True
+            return None
+        self._has_other_preshared_key = False
 
         sending_key, receiving_key = kdf(2, chaining_key, b"")
         self._session = _Session(handshake.index, sender, sending_key, receiving_key)

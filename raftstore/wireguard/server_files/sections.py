@@ -99,7 +99,7 @@ class _Splitter:
             self._begin(Section(number, title, is_disabled=mark is not None), sign + comment)
         elif mark is None:
             if self._enabled is None:
-                advice = "Remove it, or name the file of a WireGuard server."
+                advice = "Remove it, or name a WireGuard configuration file."
                 raise LineError(
                     number, f'only comments may stand before [Interface], and nothing before "{{". {advice}'
                 )

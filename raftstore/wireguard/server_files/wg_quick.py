@@ -53,15 +53,32 @@ _REPLACEMENTS = {
 
 
 def read_wg_quick(text: str) -> Server:
-    """Return what the file says. Raises LineError where `wg-quick up` would fail."""
+    """Return what a server's file says. Raises LineError where `wg-quick up` would fail, and for a client's file."""
+    reader = _read(text)
+    server = reader.finish()
+    if reader.is_of_a_client():
+        raise LineError(
+            server.peers[0].line,
+            "this looks like the file of a client, because its only peer is a server that it dials. Name the "
+            "server's file, such as /etc/wireguard/wg0.conf there.",
+        )
+    return server
+
+
+def read_any_wg_quick(text: str) -> Server:
+    """Do what `read_wg_quick` does, but take the file of a client too."""
+    return _read(text).finish()
+
+
+def _read(text: str) -> _WgQuickReader:
     reader = _WgQuickReader()
     reader.read_comments(text)
     sections = split_sections(numbered(text))
     if not sections:
-        raise LineError(None, "the file has neither [Interface] nor [Peer]. Name the file of a WireGuard server.")
+        raise LineError(None, "the file has neither [Interface] nor [Peer]. Name a WireGuard configuration file.")
     for section in sections:
         reader.read_section(section)
-    return reader.finish()
+    return reader
 
 
 class _WgQuickReader:
@@ -93,12 +110,6 @@ class _WgQuickReader:
     def finish(self) -> Server:
         server = self._server
         server.peers = resolve(server, self._drafts)
-        if self._is_of_a_client():
-            raise LineError(
-                server.peers[0].line,
-                "this looks like the file of a client, because its only peer is a server that it dials. Name the "
-                "server's file, such as /etc/wireguard/wg0.conf there.",
-            )
         for peer in server.peers:
             if line := self._loaded_keys.get(peer.public_key):
                 peer.problem = f"line {line} loads its preshared key; write it as PresharedKey, and remove that command"
@@ -107,7 +118,7 @@ class _WgQuickReader:
             server.note(self._given["SaveConfig"], f"{text} Remove those that the gateways should not dial.")
         return server
 
-    def _is_of_a_client(self) -> bool:
+    def is_of_a_client(self) -> bool:
         """Some generators give clients a ListenPort too. Those have a full tunnel and a DNS server."""
         server = self._server
         if len(server.peers) != 1 or not server.peers[0].endpoint or not self._given:
