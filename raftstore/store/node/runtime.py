@@ -366,8 +366,10 @@ class Runtime(Admission):
     def _tell_fenced(self, lost: Sequence[tuple[str, int]], reason: str) -> None:
         """Do the same from any thread."""
         if lost:
-            self.counters["fenced_sessions"] += len(lost)
-            level = logging.WARNING if reason in _UNWANTED_LOSSES else logging.INFO
+            is_unwanted = reason in _UNWANTED_LOSSES
+            if is_unwanted:
+                self.counters["fenced_sessions"] += len(lost)
+            level = logging.WARNING if is_unwanted else logging.INFO
             log.log(level, "%s may not act for %s any more: %s", self.node_id, counted(len(lost), "session"), reason)
             self.dispatcher.fenced(lost, reason)
 

@@ -186,3 +186,23 @@ def test_a_session_comes_back_only_to_the_process_that_has_bound_it():
 def test_nothing_comes_back_when_the_lease_is_lost_again_before_the_sessions_are_named():
     """The program would set its data path up for a client whom another node may take over at any moment."""
     assert not comes_back(keeps_lease=False)
+
+
+def test_only_unwanted_losses_count_as_fenced():
+    """The counter wakes somebody up."""
+
+    async def main():
+        async with local_cluster(3, timing=SHORT_LEASE) as nodes:
+            node = a_follower(nodes)
+            other = next(other for other in nodes.values() if other is not node)
+            reasons = []
+            node.on_fenced(lambda session_id, epoch, reason: reasons.append(reason))
+            for name in ("removed", "lost"):
+                await node.create(name, binding=HOME)
+            await other.terminate("removed", expected_version=1, reason="REMOVED", operator=True)
+            await until(lambda: reasons == ["REMOVED"])
+            assert "fenced_sessions" not in node.status()["counters"]
+            async with outage(node, nodes):
+                await until(lambda: node.status()["counters"].get("fenced_sessions") == 1)
+
+    asyncio.run(main())
