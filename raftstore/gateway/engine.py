@@ -132,6 +132,7 @@ class Engine:
             "clients": clients,
             "waits_for": self.table.waits_for,
             "warnings": self.health.own_warnings() + self.health.warnings,
+            **self.health.status(),
             **self.mode.status(),
             **self.data_path_status,
         }

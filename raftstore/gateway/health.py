@@ -27,6 +27,7 @@ from raftstore.gateway.lifecycle import Lifecycle
 from raftstore.gateway.loops import COMPARE_S, Loops, Work
 from raftstore.gateway.modes.mode import Mode
 from raftstore.routing import Placement
+from raftstore.status import GatewayStatus
 from raftstore.store.gateway_api import Fitness, GatewayApi
 from raftstore.system.clock import SystemClock
 
@@ -129,9 +130,14 @@ class GatewayHealth(ABC):
 
     def fitness(self) -> Fitness:
         """Return how good a place for further clients this gateway is."""
-        if self.why_waiting() is not None or self._lifecycle.resignation is not None:
-            return Fitness.UNABLE
-        return Fitness.HEALTHY if self.trouble is None else self.trouble.fitness
+        return self._rank()[0]
+
+    def _rank(self) -> tuple[Fitness, str | None]:
+        """Return the fitness, and why it is not the highest."""
+        trouble = self.trouble
+        if why := self._lifecycle.why_resigned() or self.why_waiting():
+            return Fitness.UNABLE, why
+        return (Fitness.HEALTHY, None) if trouble is None else (trouble.fitness, trouble.why)
 
     def takes_clients(self) -> bool:
         """Return whether this gateway is healthy, or none is known to be fitter."""
@@ -178,6 +184,11 @@ class GatewayHealth(ABC):
         if trouble is None and not is_report_right:
             return f"the others do not know yet that it is healthy{self._store.report.why_unpublished}"
         return None
+
+    def status(self) -> GatewayStatus:
+        """Return what the node's status tells of the fitness. Any thread may ask."""
+        fitness, why = self._rank()
+        return {"fitness": fitness.name.lower(), "trouble": why}
 
     def own_warnings(self) -> list[str]:
         """Tell of a trouble in spite of which this gateway goes on. Any thread may ask."""
@@ -227,9 +238,10 @@ class DataPathHealth(GatewayHealth):
         """Ask the mode."""
         return self._mode.why_not_serving()
 
-    def fitness(self) -> Fitness:
+    def _rank(self) -> tuple[Fitness, str | None]:
         """Let no client come to a gateway whose mode is forbidden."""
-        return Fitness.UNABLE if self._mode.why_forbidden() else super().fitness()
+        why = self._mode.why_forbidden()
+        return (Fitness.UNABLE, why) if why else super()._rank()
 
     async def examine(self) -> bool:
         """Ask the data path anew."""

@@ -151,7 +151,7 @@ class Hook:
         status = GatewayStatus(clients={session_id: {"problem": why} for session_id, why in refused.items()})
         if warnings := self._health.own_warnings():
             status["warnings"] = warnings
-        return status
+        return status | self._health.status()
 
     async def start(self) -> None:
         """Remove the clients of an earlier process, and begin. The node must run."""

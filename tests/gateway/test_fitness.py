@@ -92,6 +92,8 @@ def test_a_healthy_report_from_before_a_trouble_moves_no_client():
             await until(lambda: all(path.node.status()["ready"] for path in paths))
             views = {path.node.node_id: path.node.status() for path in paths}
             assert all("the router does not answer" in view["warnings"][0] for view in views.values())
+            told = {(view["fitness"], view["trouble"]) for view in views.values()}
+            assert told == {("doubtful", "the router does not answer")}
             assert verdict(views).condition is Condition.DEGRADED
 
     asyncio.run(main())
@@ -108,6 +110,7 @@ def test_a_gateway_that_cannot_serve_hands_over_to_one_whose_check_fails():
             await until(lambda: carrier(paths, name) is paths[2])
             await until(lambda: paths[0].node.status()["not_ready"] == "the cable is cut")
             assert paths[2].node.status()["ready"]
+            assert [path.node.status()["fitness"] for path in paths] == ["unable", "unable", "doubtful"]
 
     asyncio.run(main())
 

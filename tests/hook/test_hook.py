@@ -161,6 +161,7 @@ def test_a_session_that_cannot_be_served_goes_to_each_other_gateway_once(
             assert [vpn.calls("begin").count("acquire alice") for vpn in vpns] == [1, 1, 1]
             (last,) = (vpn.node for vpn in vpns if vpn.node.status()["clients"])
             assert "failed with exit status 3" in last.status()["clients"]["alice"]["problem"]
+            assert (last.status()["fitness"], last.status()["trouble"]) == ("healthy", None)
             session = await last.get("alice")
             assert (session.owner, session.state) == (last.node_id, SessionState.RECOVERING)
             await last.attach("alice", binding=PHONE)
