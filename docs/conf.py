@@ -8,7 +8,7 @@ from pygments.lexers.special import TextLexer
 
 import raftstore
 
-sys.path.insert(0, str(Path(__file__).parent))  # for the extension in reference.py
+sys.path.insert(0, str(Path(__file__).parent))  # for reference.py and lists.py
 
 project = "raftstore"
 author = "raftstore developers"

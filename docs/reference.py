@@ -1,18 +1,22 @@
-"""A Sphinx extension that generates the references of commands, metrics, status keys and the HTTP API from the code."""
+"""A Sphinx extension that generates from the code: commands, metrics, status keys, the HTTP API and some lists."""
 
 import ast
 import inspect
 import json
+import re
 from collections.abc import Iterable, Iterator
 from typing import Any
 
 import click
+import lists
 from docutils import nodes
 from docutils.statemachine import StringList
 from sphinx.application import Sphinx
 from sphinx.pycode import ModuleAnalyzer
 from sphinx.util.docutils import SphinxDirective
 
+from jepsen_like.sim.mutants import SUBJECTS, mode_of
+from jepsen_like.sim.schedules import SCHEDULES
 from raftstore import status
 from raftstore.cli.main import LazyCommand, main
 from raftstore.store.admin.metrics import describe_metrics
@@ -84,6 +88,50 @@ class StatusReference(Generated):
             keys = {ast.unparse(key.target): key.annotation for key in one.body if isinstance(key, ast.AnnAssign)}
             rows = [(f"`{key}`", ast.unparse(kind), " ".join(comments[one.name, key])) for key, kind in keys.items()]
             yield from table(("key", "type", "meaning"), rows)
+
+
+def plain(text: str) -> str:
+    """Return a text of the code so that only its backticks are markup."""
+    parts = re.split(r"(`[^`]*`)", text)
+    return "".join(part if part.startswith("`") else re.sub(r"([*|_\\])", r"\\\1", part) for part in parts)
+
+
+class DefectReference(Generated):
+    """A table of the planted defects for each subject."""
+
+    def lines(self) -> Iterator[str]:
+        for subject, defects in SUBJECTS.items():
+            yield from heading(subject, "-")
+            rows = []
+            for name, defect in defects.items():
+                checks = " or ".join(f"`{check}`" for check in defect.noticed_by.split(" or "))
+                if name in SCHEDULES:
+                    checks += ", in a schedule"
+                elif mode := mode_of(name):
+                    checks += f", in the mode `{mode}`"
+                rows.append((f"`{name}`", plain(defect.what_is_wrong), checks))
+            yield from table(("defect", "what is wrong", "the check that notices it"), rows)
+
+
+class ConstantReference(Generated):
+    """A table of the limits and times of each package, with their comments."""
+
+    def lines(self) -> Iterator[str]:
+        packages: dict[str, list[tuple[str, str, str]]] = {}
+        for one in lists.constants():
+            package = "/".join(one.file.parent.parts[: 3 if one.file.parts[1] == "store" else 2])
+            packages.setdefault(package, []).append((f"`{one.name}`", one.value, plain(one.comment)))
+        for package, rows in sorted(packages.items()):
+            yield from heading(f"`{package}/`", "~")
+            yield from table(("constant", "value", "meaning"), rows)
+
+
+class DeprecatedReference(Generated):
+    """One row for each deprecated name."""
+
+    def lines(self) -> Iterator[str]:
+        rows = [(plain(name), plain(advice)) for name, advice in lists.deprecated_names().items()]
+        return table(("deprecated", "what to do"), rows)
 
 
 Json = dict[str, Any]
@@ -228,6 +276,9 @@ def write_openapi(app: Sphinx, failure: Exception | None) -> None:
 def setup(app: Sphinx) -> None:
     app.add_directive("command-reference", CommandReference)
     app.connect("build-finished", write_openapi)
+    app.add_directive("constant-reference", ConstantReference)
+    app.add_directive("defect-reference", DefectReference)
+    app.add_directive("deprecated-reference", DeprecatedReference)
     app.add_directive("http-reference", HttpReference)
     app.add_directive("metrics-reference", MetricsReference)
     app.add_directive("status-reference", StatusReference)

@@ -57,7 +57,8 @@ __all__ = [
 ]
 
 OPEN_MAX_NS = 600 * 10**9  # No lease is longer. A later deadline is a mistake, such as the time of another clock.
-HOSTS_MAX = 65_536  # how many addresses of each IP version `attach_hosts` takes
+# So many addresses of each IP version `attach_hosts` takes in the life of a process. It refuses further ones.
+HOSTS_MAX = 65_536
 
 FOR_GOOD = (1 << 64) - 1  # the deadline of a gate on which nobody counts any more, because its node runs without one
 

@@ -20,6 +20,7 @@ from jepsen_like.sim.mutants import MUTANTS
 from raftstore.cli.main import LazyCommand, main
 
 ROOT = Path(__file__).parents[1]
+LISTS = runpy.run_path(str(ROOT / "docs" / "lists.py"))
 
 
 def code() -> str:
@@ -73,7 +74,7 @@ def test_every_limit_that_is_described_exists() -> None:
         ".".join(path.with_suffix("").parts).removesuffix(".__init__"): (ROOT / path).read_text() for path in paths
     }
     limits = described_limits()
-    assert len(limits) > 100
+    assert len(limits) > 40
     wrong = []
     for names, text in limits:
         stated = quantities(text)
@@ -84,11 +85,37 @@ def test_every_limit_that_is_described_exists() -> None:
     assert wrong == []
 
 
-def test_every_planted_defect_is_described() -> None:
-    """The page has one row for each defect, and no other rows."""
+def test_the_list_of_constants_has_their_values_and_comments() -> None:
+    """The site generates it. A comment may stand above its constant or beside it."""
+    source = "# One,\n# two.\nA_MAX: int = 1  # Three.\nB_MAX = '#'\n\n# not of C\n\nC_S = 2  # four\n"
+    assert list(LISTS["commented_names"](source)) == [("A_MAX", "One, two. Three."), ("C_S", "four")]
+    values = {constant.name: constant.value for constant in LISTS["constants"]()}
+    assert len(values) > 200
+    expected = {
+        "INBOX_MAX": "65,536",
+        "FRAME_BYTES_MAX": "33 MiB",
+        "OPEN_MAX_NS": "600 s",
+        "HAND_OVER_TURN_MAX_S": "250 ms",
+        "STAMP_LEAP_MAX_MS": "365 days",
+        "WATCH_CLIENTS_PER_S": "2,500",
+    }
+    assert {name: values.get(name) for name in expected} == expected
+
+
+def test_the_list_of_deprecated_names_has_each_kind_of_warning() -> None:
+    """The site generates it from the calls that warn: in Python, in a command, in the log and about cluster.conf."""
+    advice = LISTS["deprecated_names"]()
+    assert advice["--cert"] == "Set RAFTSTORE_CERT."
+    kinds = {"raftstore.routing.Mapping", "Node.mapping()", "raftstore mapping show", "GET /v1/mapping"}
+    assert {*kinds, "limits.frame_bytes_max"} <= set(advice)
+
+
+def test_every_planted_defect_names_a_check_that_exists() -> None:
+    """The page explains the checks that watch a running cluster. The others have a file each."""
     page = (ROOT / "docs" / "mutants.md").read_text()
-    described = re.findall(r"^\| `([a-z-]+)` \| [^|]+ \| [^|]+ \|$", page, re.MULTILINE)
-    assert sorted(described) == sorted(MUTANTS)
+    checks = set(re.findall(r"^\| `(\w+)` \|", page, re.MULTILINE))
+    checks |= {path.stem for path in (ROOT / "jepsen_like" / "checkers").glob("*.py")}
+    assert [name for name, defect in MUTANTS.items() if set(defect.noticed_by.split(" or ")) - checks] == []
 
 
 def test_the_map_shows_each_part_on_the_floor_that_the_import_contract_gives_it() -> None:

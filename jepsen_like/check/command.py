@@ -30,7 +30,7 @@ from jepsen_like.commands import CRASH, FAIL, PASS, UNKNOWN, cancel_when_interru
 from jepsen_like.scratch import scratch_directory
 from raftstore.system.time_options import Duration
 
-TIME_LIMIT_MAX_S = 3_600
+TIME_LIMIT_MAX_S = 3_600  # A longer `--time-limit` is refused.
 INTERRUPTED = "the check was interrupted"
 STATUSES: dict[Valid, int] = {True: PASS, False: FAIL, "unknown": UNKNOWN}
 

@@ -15,7 +15,7 @@ from jepsen_like.check.subject import Probe
 from jepsen_like.check.user_code import explain
 
 ROUND_PAUSE_S = 0.02
-PROBE_END_WAIT_S = 2.0
+PROBE_END_WAIT_S = 2.0  # Then the check ends without the probe.
 
 
 class Answer(NamedTuple):

@@ -27,8 +27,8 @@ from raftstore import InvalidArgument, RaftstoreError
 JUDGE_S = 0.25  # or ten times as long as the last judging took
 AFTERMATH_S = 5.0  # A client that lingers may be about to be served twice, which is the clearer finding.
 MOVE_AGAIN_S = 0.5
-OWN_ENDS_MAX = 5
-FIRST_ERRORS_MAX = 6
+OWN_ENDS_MAX = 5  # So many processes that end by themselves are started again. Then there is no verdict.
+FIRST_ERRORS_MAX = 6  # After so many exceptions before any `carry` has succeeded, there is no verdict.
 
 T = TypeVar("T")
 

@@ -12,17 +12,13 @@ from typing import Any, NamedTuple
 import click
 
 from jepsen_like.report import write_report
-from jepsen_like.sim.defects_gateway import GATEWAY_MUTANTS
-from jepsen_like.sim.defects_health import MODE_OF_HEALTH
-from jepsen_like.sim.defects_modes import MODE_OF
-from jepsen_like.sim.defects_service import SERVICE_MUTANTS
-from jepsen_like.sim.mutants import MUTANTS
+from jepsen_like.sim.mutants import MUTANTS, mode_of
 from jepsen_like.sim.plan import describe, shrink
 from jepsen_like.sim.run import Options, Result, plan_of, run_plan, run_seed, run_seeds
 from jepsen_like.sim.schedules import SCHEDULES, run_schedule
 from jepsen_like.told import with_seconds
 from raftstore import __version__
-from raftstore.config.tables import MODES, SHARED
+from raftstore.config.tables import MODES
 from raftstore.system.time_options import Duration
 
 PASSED, FAILED, UNKNOWN, BAD_ARGUMENTS = 0, 1, 2, 254
@@ -253,7 +249,7 @@ def _hunt(name: str, commit: str, seeds: range, jobs: int, time_limit: int) -> H
         broken = run_schedule(name, mutant=name)
         is_found = broken.valid is False and _passes(run_schedule(name))
         return Hunt(name, commit, 0, None, broken.found[0][0] if is_found else "", round(time.monotonic() - began, 1))
-    mode = SHARED if name in GATEWAY_MUTANTS or name in SERVICE_MUTANTS else (MODE_OF | MODE_OF_HEALTH).get(name)
+    mode = mode_of(name)
     options = Options(time_limit, workload="mix" if mode is None else "gateway", mutant=name, mode=mode)
     with click.progressbar(length=len(seeds), label=name, show_pos=True, file=sys.stderr) as bar:
         for tried, result in enumerate(run_seeds(seeds, options, jobs), start=1):

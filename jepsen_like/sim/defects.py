@@ -5,9 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from inspect import Parameter, isfunction, signature
-from typing import Any
+from typing import Any, NamedTuple
 
 Mutant = Callable[[], AbstractContextManager[None]]
+
+
+class Defect(NamedTuple):
+    """A mutant with its row in the manual's page "Planted defects". A call plants it."""
+
+    what_is_wrong: str
+    noticed_by: str  # the name of a check, or several with " or " between them
+    plant: Mutant
+
+    def __call__(self) -> AbstractContextManager[None]:
+        return self.plant()
 
 
 @contextmanager

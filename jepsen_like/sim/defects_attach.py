@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from jepsen_like.sim.defects import Mutant, attribute
+from jepsen_like.sim.defects import Defect, Mutant, attribute
 from raftstore.errors import OutcomeUnknown
 from raftstore.store.node import attach, node
 from raftstore.store.node.attach import Attachment
@@ -67,20 +67,70 @@ def _skips_replays(original: Any) -> Any:
     return lambda self, reason: None if reason is Reason.REPLAY_DETECTED else original(self, reason)
 
 
-ATTACH_MUTANTS: dict[str, Mutant] = {
-    "attach-always-creates": _ignored("create"),
-    "attach-undoes-the-end": attribute(Attachment, "_check_life", _forgets_the_life),
-    "attach-outruns-the-policy": attribute(Attachment, "_take", _any_policy),
-    "expected-epoch-ignored": _ignored("expected_epoch"),
-    "attach-creates-with-defaults": _ignored("ttl_ms", "policy"),
-    "newest-request-gives-up": attribute(attach, "PASSING", lambda passing: passing - OF_A_RACE),
-    "loser-called-a-replay": attribute(Attachment, "_check_nonce", _never_fresh),
-    "loser-left-in-doubt": attribute(Attachment, "_may_refuse", _loser_in_doubt),
-    "repetition-called-a-replay": attribute(Attachment, "_is_repeated", lambda _: lambda self, record: False),
-    "older-request-goes-first": attribute(
-        SessionTurns, "is_overtaken", lambda _: lambda self, session_id, nonce: False
+ATTACH_MUTANTS: dict[str, Defect] = {
+    "attach-always-creates": Defect(
+        "`create=False` creates and revives sessions.",
+        "attach_rules",
+        _ignored("create"),
     ),
-    "used-nonce-goes-on": attribute(Attachment, "_check", lambda _: lambda self, record: self._check_life(record)),
-    "deadline-always-blamed": attribute(Attachment, "run", _always_the_deadline),
-    "replay-leaves-no-trace": attribute(Runtime, "count_refusal", _skips_replays),
+    "attach-undoes-the-end": Defect(
+        "A call revives a session that has ended while the call waited.",
+        "attach_rules",
+        attribute(Attachment, "_check_life", _forgets_the_life),
+    ),
+    "attach-outruns-the-policy": Defect(
+        "A call takes over a session with the policy `terminate` before the sweep has ended it.",
+        "attach_rules",
+        attribute(Attachment, "_take", _any_policy),
+    ),
+    "expected-epoch-ignored": Defect(
+        "`expected_epoch` is not compared.",
+        "attach_rules",
+        _ignored("expected_epoch"),
+    ),
+    "attach-creates-with-defaults": Defect(
+        "A new session does not get the call's `ttl_ms` and `policy`.",
+        "attach_rules",
+        _ignored("ttl_ms", "policy"),
+    ),
+    "newest-request-gives-up": Defect(
+        "A call gives up when another one was faster, although it has the highest nonce.",
+        "attach_rules",
+        attribute(attach, "PASSING", lambda passing: passing - OF_A_RACE),
+    ),
+    "loser-called-a-replay": Defect(
+        "A call whose nonce was fresh at its first look gets `REPLAY_DETECTED`.",
+        "attach_rules",
+        attribute(Attachment, "_check_nonce", _never_fresh),
+    ),
+    "loser-left-in-doubt": Defect(
+        "The loser of a race gets `OutcomeUnknown`, although it has done nothing.",
+        "attach_rules",
+        attribute(Attachment, "_may_refuse", _loser_in_doubt),
+    ),
+    "repetition-called-a-replay": Defect(
+        "The owner refuses the last nonce, although the binding is the same.",
+        "attach_rules",
+        attribute(Attachment, "_is_repeated", lambda _: lambda self, record: False),
+    ),
+    "older-request-goes-first": Defect(
+        "A waiting call does not yield to one with a higher nonce.",
+        "attach_rules",
+        attribute(SessionTurns, "is_overtaken", lambda _: lambda self, session_id, nonce: False),
+    ),
+    "used-nonce-goes-on": Defect(
+        "A call goes on when its nonce has been used up.",
+        "attach_rules",
+        attribute(Attachment, "_check", lambda _: lambda self, record: self._check_life(record)),
+    ),
+    "deadline-always-blamed": Defect(
+        "A call says `DEADLINE_PASSED` while it has time.",
+        "attach_rules",
+        attribute(Attachment, "run", _always_the_deadline),
+    ),
+    "replay-leaves-no-trace": Defect(
+        "A replay is neither audited nor counted.",
+        "attach_rules",
+        attribute(Runtime, "count_refusal", _skips_replays),
+    ),
 }

@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 from unittest.mock import ANY
 
-from jepsen_like.sim.defects import Mutant, attribute
+from jepsen_like.sim.defects import Defect, attribute
 from raftstore.gate import Gate
 from raftstore.gateway.client_table import ClientTable
 from raftstore.gateway.engine import Engine
@@ -55,14 +55,50 @@ async def _keeps(self: Any, session: Any) -> bool:
     return False
 
 
-GATEWAY_MUTANTS: dict[str, Mutant] = {
-    "clients-of-a-former-table-stay": attribute(Gate, "version", lambda _: ANY),
-    "former-gateway-forgotten": attribute(ClientTable, "_end_of_all", _forgets_its_former_process),
-    "gate-opened-without-proof": attribute(Engine, "look", _opens_always),
-    "goodbye-with-an-open-gate": attribute(Lifecycle, "_shut_down", lambda _: _leaves_the_gate_open),
-    "living-gateway-trusted": attribute(ClientTable, "all_have_released", lambda _: _trusts_the_living),
-    "nobody-takes-over": attribute(Takeovers, "tick", lambda _: lambda self: None),
-    "refused-client-stays": attribute(GatewaySessions, "pass_on", lambda _: _keeps),
-    "served-under-two-names": attribute(ClientTable, "is_settled", lambda _: lambda self, session_id: True),
-    "start-overlaps-release": attribute(GatewaySessions, "lock", lambda _: lambda self, session_id: asyncio.Lock()),
+GATEWAY_MUTANTS: dict[str, Defect] = {
+    "clients-of-a-former-table-stay": Defect(
+        "A restarted gateway keeps the clients that it finds, although the table has changed since.",
+        "two_gateways",
+        attribute(Gate, "version", lambda _: ANY),
+    ),
+    "former-gateway-forgotten": Defect(
+        "A gateway does not wait for the lease of its own former process, which may run on another machine.",
+        "two_gateways",
+        attribute(ClientTable, "_end_of_all", _forgets_its_former_process),
+    ),
+    "gate-opened-without-proof": Defect(
+        "The gate opens although clients of other gateways are still in the data path.",
+        "two_gateways",
+        attribute(Engine, "look", _opens_always),
+    ),
+    "goodbye-with-an-open-gate": Defect(
+        "A gateway shuts down gracefully, and its gate stays open.",
+        "two_gateways",
+        attribute(Lifecycle, "_shut_down", lambda _: _leaves_the_gate_open),
+    ),
+    "living-gateway-trusted": Defect(
+        "Nobody waits until a living gateway without a gate has released a removed client.",
+        "two_gateways",
+        attribute(ClientTable, "all_have_released", lambda _: _trusts_the_living),
+    ),
+    "nobody-takes-over": Defect(
+        "The sessions of a lost node wait, although the others should take them over by themselves.",
+        "liveness",
+        attribute(Takeovers, "tick", lambda _: lambda self: None),
+    ),
+    "refused-client-stays": Defect(
+        "A gateway keeps a client that it can never serve.",
+        "liveness",
+        attribute(GatewaySessions, "pass_on", lambda _: _keeps),
+    ),
+    "served-under-two-names": Defect(
+        "A client with a new name is served before the gateway that knew the old one has stopped.",
+        "two_gateways",
+        attribute(ClientTable, "is_settled", lambda _: lambda self, session_id: True),
+    ),
+    "start-overlaps-release": Defect(
+        "A client is put into the data path while it is being removed there.",
+        "two_gateways",
+        attribute(GatewaySessions, "lock", lambda _: lambda self, session_id: asyncio.Lock()),
+    ),
 }

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from jepsen_like.sim.defects import Mutant, attribute
+from jepsen_like.sim.defects import Defect, attribute
 from raftstore.config.tables import BALANCED, FLOATING, SHARED
 from raftstore.gateway.health import DATA_PATH, DataPathHealth, GatewayHealth, Trouble
 from raftstore.gateway.lifecycle import Lifecycle
@@ -47,23 +47,63 @@ def _counts_half_as_foreign(original: Any) -> Any:
     return install
 
 
-_OF_SHARED: dict[str, Mutant] = {
-    "old-report-believed": attribute(DataPathHealth, "examine", lambda _: _answers_unchecked),
-    "all-troubles-rank-alike": attribute(Trouble, "of", lambda _: lambda problem: Trouble(problem, Fitness.UNABLE)),
-    "sessions-wait-for-the-data-path": attribute(Reconciler, "reconcile_all", _waits_for_the_data_path),
-    "half-a-client-shuts-the-gate": attribute(Reconciler, "_install", _counts_half_as_foreign),
-    "giving-up-costs-the-vote": attribute(Lifecycle, "may_resign", lambda _: False),
-    "resigned-for-good": attribute(Lifecycle, "resume", lambda _: lambda self: None),
-    "busy-counts-as-hung": attribute(DataPathHealth, "note_progress", lambda _: lambda self: None),
-}
-_OF_BALANCED: dict[str, Mutant] = {
-    "last-gateway-takes-nobody": attribute(
-        GatewayHealth, "takes_clients", lambda original: lambda self: original(self) and self.trouble is None
+_OF_SHARED: dict[str, Defect] = {
+    "old-report-believed": Defect(
+        "A gateway says that it is fitter, and has not checked itself anew.",
+        "needless_move",
+        attribute(DataPathHealth, "examine", lambda _: _answers_unchecked),
     ),
-    "last-gateway-fails-the-check": attribute(GatewayHealth, "why_not_serving", _fails_the_check),
+    "all-troubles-rank-alike": Defect(
+        "A gateway whose check fails is no better than one without a link.",
+        "unserved",
+        attribute(Trouble, "of", lambda _: lambda problem: Trouble(problem, Fitness.UNABLE)),
+    ),
+    "sessions-wait-for-the-data-path": Defect(
+        "Sessions are not renewed while the data path fails.",
+        "needless_end",
+        attribute(Reconciler, "reconcile_all", _waits_for_the_data_path),
+    ),
+    "half-a-client-shuts-the-gate": Defect(
+        "A client whose installation has failed holds the gate back for all.",
+        "unserved",
+        attribute(Reconciler, "_install", _counts_half_as_foreign),
+    ),
+    "giving-up-costs-the-vote": Defect(
+        "A gateway that gives up stops its node.",
+        "node_failed",
+        attribute(Lifecycle, "may_resign", lambda _: False),
+    ),
+    "resigned-for-good": Defect(
+        "A gateway that has given up never asks for a lease again.",
+        "liveness",
+        attribute(Lifecycle, "resume", lambda _: lambda self: None),
+    ),
+    "busy-counts-as-hung": Defect(
+        "Finished changes do not count as answers of the data path.",
+        "unhealthy",
+        attribute(DataPathHealth, "note_progress", lambda _: lambda self: None),
+    ),
 }
-_OF_FLOATING: dict[str, Mutant] = {
-    "outage-forgets-the-announcement": attribute(Announcement, "continue_from", lambda _: lambda self, former: None),
+_OF_BALANCED: dict[str, Defect] = {
+    "last-gateway-takes-nobody": Defect(
+        "An unhealthy gateway fetches nobody, although none is fitter.",
+        "unserved",
+        attribute(
+            GatewayHealth, "takes_clients", lambda original: lambda self: original(self) and self.trouble is None
+        ),
+    ),
+    "last-gateway-fails-the-check": Defect(
+        "An unhealthy gateway answers the balancer with 503, although none is fitter.",
+        "unserved",
+        attribute(GatewayHealth, "why_not_serving", _fails_the_check),
+    ),
+}
+_OF_FLOATING: dict[str, Defect] = {
+    "outage-forgets-the-announcement": Defect(
+        "After an outage the holder needs the cloud again before it takes a client.",
+        "unserved",
+        attribute(Announcement, "continue_from", lambda _: lambda self, former: None),
+    ),
 }
 HEALTH_MUTANTS = _OF_SHARED | _OF_BALANCED | _OF_FLOATING
 MODE_OF_HEALTH = (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from jepsen_like.sim.defects import Mutant, attribute, several
+from jepsen_like.sim.defects import Defect, attribute, several
 from raftstore.members import ClusterMap, LeaderView, MapEntry, pack_map_entry
 from raftstore.store.core import membership, replica
 from raftstore.store.core.core import Core
@@ -166,31 +166,88 @@ def _keeps_nobody(original: Any) -> Any:
     return lambda wanted, former: original(wanted, former.with_revoked({}) if former.revoked else former)
 
 
-MEMBER_MUTANTS: dict[str, Mutant] = {
-    "map-changed-before-own-term": attribute(Membership, "_change", lambda _: _before_own_term),
-    "seats-given-before-the-last": attribute(Membership, "_change", lambda _: _before_the_last),
-    "two-seats-at-once": several(
-        attribute(membership, "next_seat_change", _all_seats), attribute(membership, "why_not_change", _any_seats)
+MEMBER_MUTANTS: dict[str, Defect] = {
+    "map-changed-before-own-term": Defect(
+        "A leader changes the map before an entry of its own term is committed.",
+        "dual_owner",
+        attribute(Membership, "_change", lambda _: _before_own_term),
     ),
-    "level-raised-too-early": attribute(membership, "why_not_change", _any_release),
-    "level-of-a-former-release": attribute(Core, "peer_connected", _highest_release),
-    "forgotten-process-stays": attribute(Core, "forgotten", lambda _: lambda self: None),
-    "read-lease-counts-older-maps": attribute(
-        reads.Reads, "_renew_read_lease", lambda _: _renew_since(lambda raft: raft._noop_index)
+    "seats-given-before-the-last": Defect(
+        "A leader changes the map before the last change is committed.",
+        "pace",
+        attribute(Membership, "_change", lambda _: _before_the_last),
     ),
-    "read-lease-counts-older-terms": attribute(
-        reads.Reads, "_renew_read_lease", lambda _: _renew_since(lambda raft: raft.journal.map_index)
+    "two-seats-at-once": Defect(
+        "One change gives seats to two members.",
+        "pace",
+        several(
+            attribute(membership, "next_seat_change", _all_seats), attribute(membership, "why_not_change", _any_seats)
+        ),
     ),
-    "read-lease-outlives-its-map": attribute(reads.Reads, "_use_map", _keeps_read_lease),
-    "promise-by-a-former-map": attribute(election.Elections, "_promise_to_leader", _promises_as_at_start),
-    "removal-ends-the-lease": attribute(StateMachine, "_apply_map", _ends_leases),
-    "lease-by-other-terms": several(
-        attribute(Core, "_use_settings", _notes_newest), attribute(replica.Replica, "holder_lease_ns", _by_newest_map)
+    "level-raised-too-early": Defect(
+        "A leader raises the protocol level before all members have the new release.",
+        "level",
+        attribute(membership, "why_not_change", _any_release),
     ),
-    "revocations-not-kept": attribute(cluster_changes, "keeping_unsaid", _keeps_nobody),
-    "majority-revoked": attribute(Membership, "_why_not_shut_out", lambda _: lambda self, now, wanted: None),
-    "wiped-member-votes": several(
-        attribute(seams.Seams, "_is_seated", _any_directory),
-        attribute(seams.Seams, "has_seat", lambda _: property(lambda self: self.self_id in self.seats)),
+    "level-of-a-former-release": Defect(
+        "A member counts as upgraded, although it has gone back to the old release.",
+        "level",
+        attribute(Core, "peer_connected", _highest_release),
+    ),
+    "forgotten-process-stays": Defect(
+        "A node that was removed and added again while it was cut off goes on without a lease.",
+        "liveness",
+        attribute(Core, "forgotten", lambda _: lambda self: None),
+    ),
+    "read-lease-counts-older-maps": Defect(
+        "A leader trusts followers that do not know the newest map yet.",
+        "linearizable",
+        attribute(reads.Reads, "_renew_read_lease", lambda _: _renew_since(lambda raft: raft._noop_index)),
+    ),
+    "read-lease-counts-older-terms": Defect(
+        "A leader trusts followers that may hold a map of a former leader.",
+        "linearizable",
+        attribute(reads.Reads, "_renew_read_lease", lambda _: _renew_since(lambda raft: raft.journal.map_index)),
+    ),
+    "read-lease-outlives-its-map": Defect(
+        "A leader goes on reading alone after the map has changed.",
+        "old_read",
+        attribute(reads.Reads, "_use_map", _keeps_read_lease),
+    ),
+    "promise-by-a-former-map": Defect(
+        "A voter goes by the election timeout that counted when it started.",
+        "linearizable",
+        attribute(election.Elections, "_promise_to_leader", _promises_as_at_start),
+    ),
+    "removal-ends-the-lease": Defect(
+        "The lease of a node ends when the node is removed.",
+        "dual_owner",
+        attribute(StateMachine, "_apply_map", _ends_leases),
+    ),
+    "lease-by-other-terms": Defect(
+        "A lease counts as long as the newest map in the log says, whatever was granted.",
+        "dual_owner",
+        several(
+            attribute(Core, "_use_settings", _notes_newest),
+            attribute(replica.Replica, "holder_lease_ns", _by_newest_map),
+        ),
+    ),
+    "revocations-not-kept": Defect(
+        "A map that says nothing about revocations takes them all back.",
+        "revocation",
+        attribute(cluster_changes, "keeping_unsaid", _keeps_nobody),
+    ),
+    "majority-revoked": Defect(
+        "A leader revokes the certificates of so many nodes that no majority is left.",
+        "revocation",
+        attribute(Membership, "_why_not_shut_out", lambda _: lambda self, now, wanted: None),
+    ),
+    "wiped-member-votes": Defect(
+        "The vote of a member counts, whatever data directory it has.",
+        "liveness",
+        several(
+            attribute(seams.Seams, "_is_seated", _any_directory),
+            attribute(seams.Seams, "has_seat", lambda _: property(lambda self: self.self_id in self.seats)),
+        ),
     ),
 }

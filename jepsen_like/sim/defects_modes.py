@@ -6,7 +6,7 @@ import asyncio
 from functools import partial
 from typing import Any
 
-from jepsen_like.sim.defects import Mutant, attribute, several
+from jepsen_like.sim.defects import Defect, attribute, several
 from raftstore.config.tables import BALANCED, FLOATING
 from raftstore.gateway.engine import Engine
 from raftstore.gateway.health import GatewayHealth
@@ -115,42 +115,132 @@ async def _follows_no_hint(self: Any, senders: Any) -> None:
     """The client has to begin a handshake itself, which one that only listens never does."""
 
 
-_OF_FLOATING: dict[str, Mutant] = {
-    "owner-insists-on-a-client": attribute(gateway_api, "Attachment", _is_never_certain),
-    "fetched-client-installed-twice": attribute(InstalledClients, "note_takeover", _comes_anew),
-    "silence-is-unhealthy": attribute(FetchingMode, "reaches_all", lambda _: True),
-    "drain-releases-at-once": attribute(Engine, "start", _lets_go_when_leaving),
-    "clients-leave-with-the-address": attribute(Drain, "_let_follow_anchor", _pushes_all),
-    "address-not-taken-over": attribute(Takeovers, "_take_one", _leaves_the_address),
-    "former-holder-announces": several(
-        attribute(floating, "Announcement", _never_asks_whether_held),
-        attribute(Announcement, "cancel", lambda _: lambda self: None),
+_OF_FLOATING: dict[str, Defect] = {
+    "owner-insists-on-a-client": Defect(
+        "An owner keeps a client for its first five seconds, although the packets arrive elsewhere.",
+        "not_fetched",
+        attribute(gateway_api, "Attachment", _is_never_certain),
     ),
-    "fetched-before-the-announcement": attribute(
-        Floating, "_is_announced", lambda _: lambda self: self.held_epoch() is not None
+    "fetched-client-installed-twice": Defect(
+        "A fetched client is installed, released and installed again.",
+        "needless_end",
+        attribute(InstalledClients, "note_takeover", _comes_anew),
     ),
-    "anybody-serves-clients": attribute(Floating, "may_install", lambda _: lambda self, session_id: True),
-    "holder-fetches-nobody": attribute(Floating, "fetch_with", lambda _: lambda self, session: None),
-    "takeover-spreads-clients": attribute(
-        takeover, "successor_rule", lambda _: lambda node, placement: placement.preferred_node
+    "silence-is-unhealthy": Defect(
+        "A gateway whose clients do not answer takes itself for cut off.",
+        "unhealthy or needless_move",
+        attribute(FetchingMode, "reaches_all", lambda _: True),
     ),
-    "announced-only-once": attribute(floating, "AGAIN_PAUSES_S", lambda _: (10**6,)),
-    "unannounced-address-stays": attribute(floating, "ANNOUNCE_TRIES", lambda _: FOR_EVER),
-    "failed-repetition-moves": attribute(Floating, "_look_after_address", _passes_on_after_any_failure),
+    "drain-releases-at-once": Defect(
+        "A drained gateway stops serving its clients before they are fetched.",
+        "needless_end",
+        attribute(Engine, "start", _lets_go_when_leaving),
+    ),
+    "clients-leave-with-the-address": Defect(
+        "A drain pushes the clients away together with the address.",
+        "drain",
+        attribute(Drain, "_let_follow_anchor", _pushes_all),
+    ),
+    "address-not-taken-over": Defect(
+        "Rule 1: A takeover leaves the address with the lost gateway.",
+        "detour or liveness",
+        attribute(Takeovers, "_take_one", _leaves_the_address),
+    ),
+    "former-holder-announces": Defect(
+        "Rule 1: A gateway goes on to announce an address that has left it.",
+        "without_address",
+        several(
+            attribute(floating, "Announcement", _never_asks_whether_held),
+            attribute(Announcement, "cancel", lambda _: lambda self: None),
+        ),
+    ),
+    "fetched-before-the-announcement": Defect(
+        "Rule 2: The holder fetches the clients before the cloud has moved the address.",
+        "without_address",
+        attribute(Floating, "_is_announced", lambda _: lambda self: self.held_epoch() is not None),
+    ),
+    "anybody-serves-clients": Defect(
+        "Rule 2: A gateway installs the clients that it owns, wherever the address is.",
+        "without_address",
+        attribute(Floating, "may_install", lambda _: lambda self, session_id: True),
+    ),
+    "holder-fetches-nobody": Defect(
+        "Rule 2: The clients stay with the former holder.",
+        "not_fetched or liveness",
+        attribute(Floating, "fetch_with", lambda _: lambda self, session: None),
+    ),
+    "takeover-spreads-clients": Defect(
+        "Rule 3: A takeover spreads the clients over all gateways, and the holder has to fetch them.",
+        "detour",
+        attribute(takeover, "successor_rule", lambda _: lambda node, placement: placement.preferred_node),
+    ),
+    "announced-only-once": Defect(
+        "Rule 4: An address that a late request has taken away does not come back.",
+        "unserved or liveness",
+        attribute(floating, "AGAIN_PAUSES_S", lambda _: (10**6,)),
+    ),
+    "unannounced-address-stays": Defect(
+        "Rule 5: A holder keeps an address that it cannot announce.",
+        "unserved",
+        attribute(floating, "ANNOUNCE_TRIES", lambda _: FOR_EVER),
+    ),
+    "failed-repetition-moves": Defect(
+        "Rule 5: A holder passes the address on because a repetition has failed.",
+        "needless_move",
+        attribute(Floating, "_look_after_address", _passes_on_after_any_failure),
+    ),
 }
-_OF_BALANCED: dict[str, Mutant] = {
-    "drain-pushes-at-once": attribute(Drain, "_await_fetches", lambda _: _waits_for_nobody),
-    "drained-gateway-stays-ready": attribute(GatewayHealth, "why_not_serving", _overlooks_the_drain),
-    "handshake-lets-packets-pass": attribute(Reconciler, "_fetch", _carries_at_once),
-    "hint-is-a-proof": attribute(Balanced, "_call", lambda _: _takes_hint_for_proof),
-    "proof-used-again": attribute(Balanced, "install_with", lambda _: lambda self, session_id: None),
-    "proof-never-expires": attribute(balanced, "PROOF_NS", lambda _: FOR_EVER),
-    "hints-ignored": attribute(Balanced, "_follow_hints", lambda _: _follows_no_hint),
-    "calls-without-a-pause": attribute(balanced, "CALL_PAUSE_NS", lambda _: 0),
-    "unhealthy-gateway-fetches": attribute(
-        Balanced, "_takes_clients", lambda _: lambda self: not self._context.is_leaving()
+_OF_BALANCED: dict[str, Defect] = {
+    "drain-pushes-at-once": Defect(
+        "A drain does not wait for the balancer.",
+        "drain",
+        attribute(Drain, "_await_fetches", lambda _: _waits_for_nobody),
     ),
-    "takeover-left-to-fetches": attribute(Takeovers, "tick", lambda _: lambda self: None),
+    "drained-gateway-stays-ready": Defect(
+        "A drained gateway passes the health check.",
+        "drain",
+        attribute(GatewayHealth, "why_not_serving", _overlooks_the_drain),
+    ),
+    "handshake-lets-packets-pass": Defect(
+        "Rule 1: A client is served as soon as it has shaken hands, whoever owns it.",
+        "two_gateways or without_proof",
+        attribute(Reconciler, "_fetch", _carries_at_once),
+    ),
+    "hint-is-a-proof": Defect(
+        "Rule 2: A packet from a client's endpoint moves the client.",
+        "without_proof",
+        attribute(Balanced, "_call", lambda _: _takes_hint_for_proof),
+    ),
+    "proof-used-again": Defect(
+        "Rule 2: A former owner fetches a client back with its old proof.",
+        "without_proof or back_and_forth",
+        attribute(Balanced, "install_with", lambda _: lambda self, session_id: None),
+    ),
+    "proof-never-expires": Defect(
+        "Rule 2: A gateway that is healthy again uses the proofs from long ago.",
+        "without_proof",
+        attribute(balanced, "PROOF_NS", lambda _: FOR_EVER),
+    ),
+    "hints-ignored": Defect(
+        "Rule 3: No gateway sends handshake initiations to a client, so one that only listens is never found.",
+        "unserved",
+        attribute(Balanced, "_follow_hints", lambda _: _follows_no_hint),
+    ),
+    "calls-without-a-pause": Defect(
+        "Rule 3: Each forged packet starts a round of handshake initiations.",
+        "calls",
+        attribute(balanced, "CALL_PAUSE_NS", lambda _: 0),
+    ),
+    "unhealthy-gateway-fetches": Defect(
+        "Rule 4: A gateway calls and fetches clients, although another one is fitter.",
+        "unfit_fetch",
+        attribute(Balanced, "_takes_clients", lambda _: lambda self: not self._context.is_leaving()),
+    ),
+    "takeover-left-to-fetches": Defect(
+        "Rule 5: The clients of a lost gateway wait until they are fetched, which those that only listen never are.",
+        "unserved or liveness",
+        attribute(Takeovers, "tick", lambda _: lambda self: None),
+    ),
 }
 MODE_MUTANTS = _OF_FLOATING | _OF_BALANCED
 MODE_OF = dict.fromkeys(_OF_FLOATING, FLOATING) | dict.fromkeys(_OF_BALANCED, BALANCED)  # in which mode each one shows

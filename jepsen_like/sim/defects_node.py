@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any
 
-from jepsen_like.sim.defects import Mutant, attribute, patched, several
+from jepsen_like.sim.defects import Defect, attribute, patched, several
 from raftstore.errors import StorageError
 from raftstore.store.core import lease, peer_exchange, replica
 from raftstore.store.core.agreement import Agreement
@@ -288,46 +288,169 @@ async def _all_come_back(self: Any) -> None:
         owned.grant(session_id, epoch, 1 << 62)
 
 
-NODE_MUTANTS: dict[str, Mutant] = {
-    "released-after-the-freeze": attribute(Releases, "give_up", lambda _: _releases_last),
-    "loss-told-only-to-releasers": attribute(Releases, "_release", _noted_as_released),
-    "attached-without-the-owner": attribute(Attachment, "_take", lambda _: _skips_the_owner),
-    "promise-not-awaited": attribute(Promises, "_earliest_ns", lambda _: lambda self, request: 0),
-    "promise-outlasts-the-lease": attribute(lease.Owned, "ends_ns", lambda _: lambda self, session_id: 1 << 62),
-    "not-named-after-an-outage": attribute(Comeback, "tick", lambda _: lambda self: None),
-    "regained-although-taken": several(
-        attribute(lease.Owned, "fence", _remembers_the_lost), attribute(Comeback, "_name_all", lambda _: _all_come_back)
+NODE_MUTANTS: dict[str, Defect] = {
+    "released-after-the-freeze": Defect(
+        "A gateway stops a session's traffic only after the cluster has frozen the session.",
+        "fenced",
+        attribute(Releases, "give_up", lambda _: _releases_last),
     ),
-    "lease-from-the-answer": attribute(lease.LeaseKeeper, "_answered", _from_the_answer),
-    "lease-ignored": attribute(lease.Owned, "keep_until", _without_lease),
-    "drift-ignored": attribute(replica.Replica, "holder_lease_ns", _without_drift),
-    "cluster-clock-ahead": attribute(ClusterClock, "anchor", _ahead),
-    "late-commit-owned": attribute(replica.Replica, "_take_effect", _owned_late),
-    "given-up-still-owned": attribute(lease.Owned, "begin_giving_up", lambda _: lambda self, session_id: None),
-    "fenced-callback-missing": attribute(dispatch.Dispatcher, "fenced", _never_told),
-    "owned-across-snapshot": attribute(replica.Replica, "_strike_what_is_lost", _keeps_after_snapshot),
-    "snapshot-forgets-callers": attribute(replica.Replica, "_settle_from", _tells_nobody),
-    "vote-not-persisted": several(
-        attribute(Elections, "_on_request_vote", _writes_no_vote),
-        attribute(HardenedJournal, "add", _writes_what_it_owes),
+    "loss-told-only-to-releasers": Defect(
+        "A program without `on_release` does not hear that others have taken a session away.",
+        "fenced",
+        attribute(Releases, "_release", _noted_as_released),
     ),
-    "read-from-the-replica": attribute(runtime.Runtime, "read", lambda _: _local_is_good_enough),
-    "flush-forgotten": attribute(Core, "on_durable", lambda _: _without_flush),
-    "forward-lost": several(
-        attribute(peer_exchange.PeerExchange, "follow_leader", _never_again),
-        attribute(Core, "_lose_patience", _waits_for_ever),
+    "attached-without-the-owner": Defect(
+        "A gateway serves a client that has arrived, and does not ask the session's owner.",
+        "two_gateways",
+        attribute(Attachment, "_take", lambda _: _skips_the_owner),
     ),
-    "answers-of-former-processes": attribute(replica.Replica, "apply", answers_of_former_processes),
-    "struck-off-after-answers": attribute(replica.Replica, "apply", _strikes_off_last),
-    "lease-read-after-list": attribute(lease.Owned, "owns", lambda _: _reads_lease_last),
-    "unknown-told-as-no": attribute(Core, "_lose_patience", lambda original: _lose_patience),
-    "restarted-voter-promised-nothing": attribute(
-        Elections, "_may_have_heard_leader", lambda _: lambda self, now: None
+    "promise-not-awaited": Defect(
+        "A node gives a session away while its `promise` to another process runs.",
+        "promise",
+        attribute(Promises, "_earliest_ns", lambda _: lambda self, request: 0),
     ),
-    "entry-bound-where-stored": attribute(Persistence, "append", _refuses_large_entries),
-    "hanging-disk-unnoticed": attribute(DiskWatch, "state", lambda _: property(lambda self: DiskState.FINE)),
-    "short-disks-lead-in-turn": attribute(HardenedSyncObj, "_is_eligible", _any_voter),
-    "states-not-compared": attribute(Agreement, "note", _trusts_itself),
-    "forked-child-owns": attribute(Runtime, "forget_after_fork", lambda _: lambda self: None),
-    "former-lease-forgotten": lambda: patched(nodes, "join", _join_at_once(nodes.join)),
+    "promise-outlasts-the-lease": Defect(
+        "A `promise` reaches beyond the end of the node's lease.",
+        "promise",
+        attribute(lease.Owned, "ends_ns", lambda _: lambda self, session_id: 1 << 62),
+    ),
+    "not-named-after-an-outage": Defect(
+        "When its lease is back, a node does not name the sessions that are still bound there.",
+        "liveness",
+        attribute(Comeback, "tick", lambda _: lambda self: None),
+    ),
+    "regained-although-taken": Defect(
+        "When its lease is back, a node acts again for sessions that others have taken over.",
+        "dual_owner",
+        several(
+            attribute(lease.Owned, "fence", _remembers_the_lost),
+            attribute(Comeback, "_name_all", lambda _: _all_come_back),
+        ),
+    ),
+    "lease-from-the-answer": Defect(
+        "A node counts its lease from the answer, not from before it sent the renewal.",
+        "dual_owner",
+        attribute(lease.LeaseKeeper, "_answered", _from_the_answer),
+    ),
+    "lease-ignored": Defect(
+        "`owns()` does not look at the lease.",
+        "dual_owner",
+        attribute(lease.Owned, "keep_until", _without_lease),
+    ),
+    "drift-ignored": Defect(
+        "A node counts the whole lease, as if clocks were perfect.",
+        "dual_owner",
+        attribute(replica.Replica, "holder_lease_ns", _without_drift),
+    ),
+    "cluster-clock-ahead": Defect(
+        "A node believes that cluster time is ahead of the truth.",
+        "pace",
+        attribute(ClusterClock, "anchor", _ahead),
+    ),
+    "late-commit-owned": Defect(
+        "A node acts for a session whose binding committed after its caller gave up.",
+        "unconfirmed",
+        attribute(replica.Replica, "_take_effect", _owned_late),
+    ),
+    "given-up-still-owned": Defect(
+        "A node still acts for a session that it is giving up.",
+        "gives_up",
+        attribute(lease.Owned, "begin_giving_up", lambda _: lambda self, session_id: None),
+    ),
+    "fenced-callback-missing": Defect(
+        "The gateway is not told that it must stop acting.",
+        "fenced",
+        attribute(dispatch.Dispatcher, "fenced", _never_told),
+    ),
+    "owned-across-snapshot": Defect(
+        "A node goes on acting, although a snapshot shows another owner.",
+        "held",
+        attribute(replica.Replica, "_strike_what_is_lost", _keeps_after_snapshot),
+    ),
+    "snapshot-forgets-callers": Defect(
+        "Callers whose entry was replaced by a snapshot get no answer.",
+        "acknowledged",
+        attribute(replica.Replica, "_settle_from", _tells_nobody),
+    ),
+    "vote-not-persisted": Defect(
+        "A vote is not written to disk.",
+        "leaders",
+        several(
+            attribute(Elections, "_on_request_vote", _writes_no_vote),
+            attribute(HardenedJournal, "add", _writes_what_it_owes),
+        ),
+    ),
+    "read-from-the-replica": Defect(
+        "A linearizable read is answered from the node's own copy.",
+        "versions",
+        attribute(runtime.Runtime, "read", lambda _: _local_is_good_enough),
+    ),
+    "flush-forgotten": Defect(
+        "A node leaves messages in its links until its next step.",
+        "exception",
+        attribute(Core, "on_durable", lambda _: _without_flush),
+    ),
+    "forward-lost": Defect(
+        "Operations that were sent to a lost leader are not sent again.",
+        "liveness",
+        several(
+            attribute(peer_exchange.PeerExchange, "follow_leader", _never_again),
+            attribute(Core, "_lose_patience", _waits_for_ever),
+        ),
+    ),
+    "answers-of-former-processes": Defect(
+        "A node takes answers that were meant for its former process.",
+        "node_failed",
+        attribute(replica.Replica, "apply", answers_of_former_processes),
+    ),
+    "struck-off-after-answers": Defect(
+        "A node stops acting for a lost session only after it has given all answers of the same entry.",
+        "dual_owner",
+        attribute(replica.Replica, "apply", _strikes_off_last),
+    ),
+    "lease-read-after-list": Defect(
+        "`owns()` reads the lease after the list, so a renewal in between counts.",
+        "torn_answer",
+        attribute(lease.Owned, "owns", lambda _: _reads_lease_last),
+    ),
+    "unknown-told-as-no": Defect(
+        "A caller is told that nothing happened, although nobody knows.",
+        "acknowledged",
+        attribute(Core, "_lose_patience", lambda original: _lose_patience),
+    ),
+    "restarted-voter-promised-nothing": Defect(
+        "A restarted voter helps a candidate at once.",
+        "linearizable",
+        attribute(Elections, "_may_have_heard_leader", lambda _: lambda self, now: None),
+    ),
+    "entry-bound-where-stored": Defect(
+        "A lowered size limit also refuses entries that are in the log already.",
+        "node_failed",
+        attribute(Persistence, "append", _refuses_large_entries),
+    ),
+    "hanging-disk-unnoticed": Defect(
+        "Nobody notices that a disk hangs.",
+        "node_failed",
+        attribute(DiskWatch, "state", lambda _: property(lambda self: DiskState.FINE)),
+    ),
+    "short-disks-lead-in-turn": Defect(
+        "A leader whose disk is nearly full hands over to a node whose disk is no better.",
+        "restless",
+        attribute(HardenedSyncObj, "_is_eligible", _any_voter),
+    ),
+    "states-not-compared": Defect(
+        "A node takes its own state for right, whatever the others say.",
+        "liveness",
+        attribute(Agreement, "note", _trusts_itself),
+    ),
+    "forked-child-owns": Defect(
+        "A forked child still owns sessions.",
+        "fork",
+        attribute(Runtime, "forget_after_fork", lambda _: lambda self: None),
+    ),
+    "former-lease-forgotten": Defect(
+        "A new process need not wait for the lease of the former one.",
+        "two_gateways",
+        lambda: patched(nodes, "join", _join_at_once(nodes.join)),
+    ),
 }

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from jepsen_like.sim.defects import Mutant, attribute, patched, replaced, several
+from jepsen_like.sim.defects import Defect, Mutant, attribute, patched, replaced, several
 from jepsen_like.sim.defects_node import answers_of_former_processes
 from raftstore import ops
 from raftstore.store.core import leader
@@ -177,43 +177,133 @@ def _standing_for_ever(record: Any, _now_ms: int) -> Any:
 _reattach_row = transitions.TABLE[ops.reattach.number]
 _admits_frozen = tuple(None if state == FROZEN else code for state, code in enumerate(_reattach_row.admits))
 
-OWNERSHIP_MUTANTS: dict[str, Mutant] = {
-    "failover-before-lapse": _row(ops.failover.number, authority=_failover_early),
-    "takeover-before-lapse": several(
-        _row(ops.failover.number, authority=_takeover_early),
-        lambda: patched(replicas, "is_lost", lambda node, now_ms: is_lost(node, now_ms + LATER_MS)),
+OWNERSHIP_MUTANTS: dict[str, Defect] = {
+    "failover-before-lapse": Defect(
+        "A session can be taken over before its owner's lease has expired.",
+        "dual_owner",
+        _row(ops.failover.number, authority=_failover_early),
     ),
-    "failover-without-version": _row(
-        ops.failover.number, authority=_any_version(transitions.TABLE[ops.failover.number].authority)
+    "takeover-before-lapse": Defect(
+        "Nodes take over by themselves before the owner's lease has expired.",
+        "dual_owner",
+        several(
+            _row(ops.failover.number, authority=_takeover_early),
+            lambda: patched(replicas, "is_lost", lambda node, now_ms: is_lost(node, now_ms + LATER_MS)),
+        ),
     ),
-    "reattach-without-version": _row(ops.reattach.number, authority=_any_version(_reattach_row.authority)),
-    "deadline-not-checked": attribute(StateMachine, "_apply_op", _no_deadline),
-    "op-id-not-remembered": attribute(StateMachine, "_apply_op", _forgets_results),
-    "old-incarnation-accepted": several(
-        attribute(StateMachine, "_newcomer", _former_is_current),
-        attribute(leader, "is_well_formed_group", _any_sender),
-        attribute(Replica, "apply", answers_of_former_processes),
+    "failover-without-version": Defect(
+        "A takeover does not check the expected version.",
+        "versions",
+        _row(ops.failover.number, authority=_any_version(transitions.TABLE[ops.failover.number].authority)),
     ),
-    "transfer-keeps-epoch": _row(ops.transfer.number, effect=_transfer_same_epoch),
-    "failover-keeps-epoch": _row(ops.failover.number, effect=_failover_same_epoch),
-    "frozen-may-bind": _row(ops.reattach.number, admits=_admits_frozen),
-    "sweep-without-looking": lambda: replaced(machines.HANDLERS, ops.sweep.number, _sweep_blindly),
-    "audit-event-dropped": attribute(machines.Step, "commit", _no_event("Detached")),
-    "version-not-raised": _row(ops.renew.number, effect=_version_stays(transitions.TABLE[ops.renew.number].effect)),
-    "begins-while-owned": several(
-        lambda: patched(transitions, "has_stopped", lambda *_: True),
-        lambda: patched(sweeps, "has_stopped", lambda *_: True),
+    "reattach-without-version": Defect(
+        "A reattach does not check the expected version.",
+        "linearizable",
+        _row(ops.reattach.number, authority=_any_version(_reattach_row.authority)),
     ),
-    "resume-ends-the-wait": attribute(StateMachine, "_resume_clock", _resume_as_if_counted),
-    "floor-not-raised": attribute(machines.Step, "forget", _floor_stays),
-    "table-without-version": lambda: replaced(machines.HANDLERS, ops.change_table.number, _any_table_version),
-    "bulk-change-cut-short": lambda: replaced(machines.HANDLERS, ops.change_table_in_bulk.number, _bulk_cut_short),
-    "value-lost-in-a-move": _row(ops.transfer.number, effect=_transfer_drops_value),
-    "value-not-replaced": _row(ops.set_value.number, effect=_value_stays),
-    "value-survives-the-end": several(
-        attribute(transitions, "terminated", _tombstone_keeps_value),
-        attribute(sweeps, "terminated", _tombstone_keeps_value),
+    "deadline-not-checked": Defect(
+        "An operation takes effect after its deadline.",
+        "acknowledged",
+        attribute(StateMachine, "_apply_op", _no_deadline),
     ),
-    "lease-not-rearmed": lambda: patched(nodes, "rearm", lambda *_: None),
-    "ttl-not-checked": lambda: patched(transitions, "standing", _standing_for_ever),
+    "op-id-not-remembered": Defect(
+        "An operation that arrives twice is carried out twice.",
+        "acknowledged",
+        attribute(StateMachine, "_apply_op", _forgets_results),
+    ),
+    "old-incarnation-accepted": Defect(
+        "Operations of a former process are accepted.",
+        "node_failed",
+        several(
+            attribute(StateMachine, "_newcomer", _former_is_current),
+            attribute(leader, "is_well_formed_group", _any_sender),
+            attribute(Replica, "apply", answers_of_former_processes),
+        ),
+    ),
+    "transfer-keeps-epoch": Defect(
+        "The epoch does not grow when a session is moved.",
+        "dual_owner",
+        _row(ops.transfer.number, effect=_transfer_same_epoch),
+    ),
+    "failover-keeps-epoch": Defect(
+        "The epoch does not grow when a session is taken over.",
+        "dual_owner",
+        _row(ops.failover.number, effect=_failover_same_epoch),
+    ),
+    "frozen-may-bind": Defect(
+        "A session that is being moved can be bound.",
+        "linearizable",
+        _row(ops.reattach.number, admits=_admits_frozen),
+    ),
+    "sweep-without-looking": Defect(
+        "The sweep ends sessions that have changed since it was proposed.",
+        "linearizable",
+        lambda: replaced(machines.HANDLERS, ops.sweep.number, _sweep_blindly),
+    ),
+    "audit-event-dropped": Defect(
+        "A detach has no audit event.",
+        "versions",
+        attribute(machines.Step, "commit", _no_event("Detached")),
+    ),
+    "version-not-raised": Defect(
+        "A renewal does not raise the version.",
+        "versions",
+        _row(ops.renew.number, effect=_version_stays(transitions.TABLE[ops.renew.number].effect)),
+    ),
+    "begins-while-owned": Defect(
+        "An ended session begins again while its cut-off owner still acts for it.",
+        "dual_owner",
+        several(
+            lambda: patched(transitions, "has_stopped", lambda *_: True),
+            lambda: patched(sweeps, "has_stopped", lambda *_: True),
+        ),
+    ),
+    "resume-ends-the-wait": Defect(
+        "The time that a new leader hears from a voter shortens the wait for a cut-off owner.",
+        "pace",
+        attribute(StateMachine, "_resume_clock", _resume_as_if_counted),
+    ),
+    "floor-not-raised": Defect(
+        "A forgotten id begins anew with the version and the epoch that it had before.",
+        "versions",
+        attribute(machines.Step, "forget", _floor_stays),
+    ),
+    "table-without-version": Defect(
+        "A change of the shared table does not check the expected version.",
+        "shared_table",
+        lambda: replaced(machines.HANDLERS, ops.change_table.number, _any_table_version),
+    ),
+    "bulk-change-cut-short": Defect(
+        "A bulk change of the shared table applies only its first 32 entries.",
+        "shared_table",
+        lambda: replaced(machines.HANDLERS, ops.change_table_in_bulk.number, _bulk_cut_short),
+    ),
+    "value-lost-in-a-move": Defect(
+        "A session loses its value when it is transferred.",
+        "linearizable",
+        _row(ops.transfer.number, effect=_transfer_drops_value),
+    ),
+    "value-not-replaced": Defect(
+        "`set_value` succeeds, and the session keeps its old value.",
+        "linearizable",
+        _row(ops.set_value.number, effect=_value_stays),
+    ),
+    "value-survives-the-end": Defect(
+        "An ended session keeps its value.",
+        "linearizable",
+        several(
+            attribute(transitions, "terminated", _tombstone_keeps_value),
+            attribute(sweeps, "terminated", _tombstone_keeps_value),
+        ),
+    ),
+    "lease-not-rearmed": Defect(
+        "Leases do not start again after a stop of all nodes.",
+        "dual_owner",
+        lambda: patched(nodes, "rearm", lambda *_: None),
+    ),
+    "ttl-not-checked": Defect(
+        "Sessions live on after their time.",
+        "cluster_time",
+        lambda: patched(transitions, "standing", _standing_for_ever),
+    ),
 }

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from jepsen_like.sim.defects import Mutant, attribute, several
+from jepsen_like.sim.defects import Defect, attribute, several
 from raftstore.store.raft import election, messages, reads, replication, seams, snapshots
 from raftstore.store.raft.hardened import HardenedSyncObj
 
@@ -172,31 +172,91 @@ def _trusts_too_long(original: Any) -> Any:
     return renew_read_lease
 
 
-RAFT_MUTANTS: dict[str, Mutant] = {
-    "acknowledge-before-sync": attribute(messages.Outbox, "release", lambda _: _at_once),
-    "leader-counts-itself-before-sync": attribute(
-        replication.Replication, "_held_by_majority", lambda _: _counts_itself
+RAFT_MUTANTS: dict[str, Defect] = {
+    "acknowledge-before-sync": Defect(
+        "Acknowledgements leave before the disk has the entry.",
+        "audit",
+        attribute(messages.Outbox, "release", lambda _: _at_once),
     ),
-    "commit-by-a-minority": attribute(replication.Replication, "_held_by_majority", lambda _: _minority),
-    "served-later-counts-at-once": attribute(
-        replication.Replication, "_held_by_majority", lambda _: _counts_who_is_served_later
+    "leader-counts-itself-before-sync": Defect(
+        "The leader counts its own copy before its disk has it.",
+        "pace",
+        attribute(replication.Replication, "_held_by_majority", lambda _: _counts_itself),
     ),
-    "former-terms-committed-by-count": attribute(replication.Replication, "_advance_commit", lambda _: _any_term),
-    "vote-given-twice": attribute(election.Elections, "_on_request_vote", lambda _: _votes_twice),
-    "vote-of-any-term-counts": attribute(election.Elections, "_on_response_vote", lambda _: _votes_of_former_campaigns),
-    "read-without-quorum": attribute(reads.Reads, "read_index", lambda _: _read_at_once),
-    "read-lease-over-transfer": attribute(HardenedSyncObj, "_tick_transfer", _transfers_in_silence),
-    "read-lease-too-long": attribute(reads.Reads, "_renew_read_lease", _trusts_too_long),
-    "commit-without-matching": several(
-        attribute(replication.Replication, "_on_heartbeat", lambda _: _heartbeat_commits),
-        attribute(replication.Replication, "_send_heartbeat", lambda _: _tells_everything),
+    "commit-by-a-minority": Defect(
+        "One member less than a majority is enough to commit.",
+        "node_failed",
+        attribute(replication.Replication, "_held_by_majority", lambda _: _minority),
     ),
-    "append-cuts-what-matches": attribute(replication.Replication, "_conflict_hint", _cuts_always),
-    "acknowledgement-of-any-term": attribute(replication.Replication, "_hear", _hears_all_terms),
-    "snapshot-rolls-back": several(
-        attribute(snapshots.Snapshots, "_on_install_snapshot", _rolls_back),
-        attribute(snapshots.Snapshots, "_restart_probes", _again_from_the_past),
+    "served-later-counts-at-once": Defect(
+        "A follower counts before the entry was sent to it.",
+        "node_failed",
+        attribute(replication.Replication, "_held_by_majority", lambda _: _counts_who_is_served_later),
     ),
-    "commit-index-kept-over-restart": attribute(HardenedSyncObj, "__init__", _commits_at_start),
-    "leader-without-quorum-stays": attribute(replication.Replication, "_quorum_confirmed_ns", _no_quorum_check),
+    "former-terms-committed-by-count": Defect(
+        "A leader commits entries of former terms by counting copies.",
+        "node_failed",
+        attribute(replication.Replication, "_advance_commit", lambda _: _any_term),
+    ),
+    "vote-given-twice": Defect(
+        "A voter gives its vote to everybody who asks.",
+        "leaders",
+        attribute(election.Elections, "_on_request_vote", lambda _: _votes_twice),
+    ),
+    "vote-of-any-term-counts": Defect(
+        "A vote counts in another term than its own.",
+        "leaders",
+        attribute(election.Elections, "_on_response_vote", lambda _: _votes_of_former_campaigns),
+    ),
+    "read-without-quorum": Defect(
+        "A leader answers reads without asking whether it still leads.",
+        "versions",
+        attribute(reads.Reads, "read_index", lambda _: _read_at_once),
+    ),
+    "read-lease-over-transfer": Defect(
+        "A leader that hands leadership over goes on answering reads from memory.",
+        "versions",
+        attribute(HardenedSyncObj, "_tick_transfer", _transfers_in_silence),
+    ),
+    "read-lease-too-long": Defect(
+        "A leader trusts for too long that nobody has replaced it.",
+        "versions",
+        attribute(reads.Reads, "_renew_read_lease", _trusts_too_long),
+    ),
+    "commit-without-matching": Defect(
+        "A heartbeat commits entries that were never compared.",
+        "node_failed",
+        several(
+            attribute(replication.Replication, "_on_heartbeat", lambda _: _heartbeat_commits),
+            attribute(replication.Replication, "_send_heartbeat", lambda _: _tells_everything),
+        ),
+    ),
+    "append-cuts-what-matches": Defect(
+        "A late message cuts entries off that match.",
+        "counted",
+        attribute(replication.Replication, "_conflict_hint", _cuts_always),
+    ),
+    "acknowledgement-of-any-term": Defect(
+        "An acknowledgement of a former term counts.",
+        "counted",
+        attribute(replication.Replication, "_hear", _hears_all_terms),
+    ),
+    "snapshot-rolls-back": Defect(
+        "An older snapshot replaces a newer state.",
+        "applied",
+        several(
+            attribute(snapshots.Snapshots, "_on_install_snapshot", _rolls_back),
+            attribute(snapshots.Snapshots, "_restart_probes", _again_from_the_past),
+        ),
+    ),
+    "commit-index-kept-over-restart": Defect(
+        "After a start everything in the log counts as committed.",
+        "node_failed",
+        attribute(HardenedSyncObj, "__init__", _commits_at_start),
+    ),
+    "leader-without-quorum-stays": Defect(
+        "A leader without a majority goes on.",
+        "quorumless",
+        attribute(replication.Replication, "_quorum_confirmed_ns", _no_quorum_check),
+    ),
 }

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from jepsen_like.sim import faults_restore
-from jepsen_like.sim.defects import Mutant, attribute, several
+from jepsen_like.sim.defects import Defect, attribute, several
 from raftstore.manage.backup import recovery
 from raftstore.store.core.core import Core
 from raftstore.store.ownership import nodes
@@ -56,17 +56,49 @@ def _all_of_one_cluster(original: Any) -> Any:
     return peer_connected
 
 
-RESTORE_MUTANTS: dict[str, Mutant] = {
+RESTORE_MUTANTS: dict[str, Defect] = {
     # Without this rule, only the sessions that were saved are safe from a second owner.
-    "joins-beside-former-owners": attribute(nodes, "FORMER_CLUSTER", lambda _: -1),
-    "audit-trail-overlaps": attribute(recovery, "read_events", lambda _: lambda directory, after, up_to, disk: ()),
-    "former-owners-forgotten": attribute(recovery, "begin_again", _no_former_leases),
-    "restored-numbers-go-on": attribute(recovery, "begin_again", _goes_on_counting),
-    "restored-node-leads-alone": attribute(faults_restore, "make_directory", _leads_at_once),
-    "replaced-cluster-goes-on": attribute(Core, "replaced_by", lambda _: lambda self, peer_id: None),
-    "replacement-forgotten": attribute(Store, "mark_replaced", lambda _: lambda self, text: None),
-    "former-cluster-let-in": several(
-        attribute(hello, "_other_founding", lambda _: lambda hello, local, known: None),
-        attribute(HardenedSyncObj, "peer_connected", _all_of_one_cluster),
+    "joins-beside-former-owners": Defect(
+        "A session that was not saved can be created again while its former owner still acts.",
+        "dual_owner",
+        attribute(nodes, "FORMER_CLUSTER", lambda _: -1),
+    ),
+    "audit-trail-overlaps": Defect(
+        "Audit events of a restored cluster get numbers that the survivor's files hold already.",
+        "audit",
+        attribute(recovery, "read_events", lambda _: lambda directory, after, up_to, disk: ()),
+    ),
+    "former-owners-forgotten": Defect(
+        "A restored cluster does not wait for the leases of the former one.",
+        "dual_owner",
+        attribute(recovery, "begin_again", _no_former_leases),
+    ),
+    "restored-numbers-go-on": Defect(
+        "Epochs and versions go on from what was saved, although the former cluster went further.",
+        "eras",
+        attribute(recovery, "begin_again", _goes_on_counting),
+    ),
+    "restored-node-leads-alone": Defect(
+        "A node with a restored backup leads before all others have joined it.",
+        "leaders",
+        attribute(faults_restore, "make_directory", _leads_at_once),
+    ),
+    "replaced-cluster-goes-on": Defect(
+        "A node that has met the successor of its cluster goes on, and forms a majority with another former node.",
+        "lost",
+        attribute(Core, "replaced_by", lambda _: lambda self, peer_id: None),
+    ),
+    "replacement-forgotten": Defect(
+        "A node that has met the successor of its cluster stops, but a restart makes it forget why.",
+        "lost",
+        attribute(Store, "mark_replaced", lambda _: lambda self, text: None),
+    ),
+    "former-cluster-let-in": Defect(
+        "Nodes of the former cluster count as nodes of the restored one.",
+        "node_failed",
+        several(
+            attribute(hello, "_other_founding", lambda _: lambda hello, local, known: None),
+            attribute(HardenedSyncObj, "peer_connected", _all_of_one_cluster),
+        ),
     ),
 }

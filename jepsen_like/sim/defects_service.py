@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from jepsen_like.sim.defects import Mutant, attribute, patched, several
+from jepsen_like.sim.defects import Defect, attribute, patched, several
 from raftstore.gateway.deadline import GateDeadline
 from raftstore.hook import Hook
 from raftstore.store.core import membership
@@ -74,35 +74,103 @@ def _all_are_reports(_original: Any) -> Any:
     return lambda node_id, entry, node_ids: True
 
 
-SERVICE_MUTANTS: dict[str, Mutant] = {
-    "removals-shut-the-gate": attribute(GateDeadline, "cleared", _waits_for_every_client),
-    "releases-shut-the-gate": attribute(GateDeadline, "cleared", _waits_for_every_client),
-    "short-disk-keeps-clients": several(
-        attribute(GatewayApi, "upkeep", lambda _: property(lambda self: self.node)),
-        attribute(GatewayApi, "disk_problem", lambda _: lambda self: None),
+SERVICE_MUTANTS: dict[str, Defect] = {
+    "removals-shut-the-gate": Defect(
+        "The gate's deadline moves only when no client at all is leaving the kernel.",
+        "gate_shut",
+        attribute(GateDeadline, "cleared", _waits_for_every_client),
     ),
-    "taken-without-an-order": attribute(ungated, "is_held", lambda _: lambda machine, record: False),
-    "revived-without-a-release": attribute(ungated, "is_held", _forgets_ended),
-    "silence-is-a-refusal": several(
-        attribute(Attachment, "_may_refuse", lambda _: _silence_is_a_refusal),
-        attribute(fetch, "HAND_OVER_DEADLINE_LEVEL", lambda level: level + 100),
+    "releases-shut-the-gate": Defect(
+        "The deadline of a hook's gate moves only when no client at all is being released.",
+        "gate_shut",
+        attribute(GateDeadline, "cleared", _waits_for_every_client),
     ),
-    "outage-releases-all": attribute(Hook, "_may_keep", lambda _: lambda self, reason: False),
-    "releases-time-out-in-the-queue": attribute(Releases, "limit", lambda _: lambda self, at_once: None),
-    "any-timeout-accepted": several(
-        attribute(membership, "why_too_short", lambda _: lambda now, wanted, answer_ns: None),
-        attribute(Elections, "_note_failure", lambda _: lambda self, now: None),
+    "short-disk-keeps-clients": Defect(
+        "A gateway that is short of disk space counts as healthy, and refuses its own renewals and moves.",
+        "needless_end or unserved",
+        several(
+            attribute(GatewayApi, "upkeep", lambda _: property(lambda self: self.node)),
+            attribute(GatewayApi, "disk_problem", lambda _: lambda self: None),
+        ),
     ),
-    "first-back-takes-all": attribute(Outages, "wait_ms", lambda _: lambda self, now_ms: 0),
-    "drain-skips-frozen": attribute(Drain, "_move_away", _skips_frozen),
-    "drain-into-an-unfit-gateway": attribute(Drain, "_is_too_unfit", lambda _: lambda self, fitness: False),
-    "undone-drain-goes-on": attribute(Drain, "_why_broken_off", lambda _: lambda self: None),
-    "hook-renews-seldom": attribute(Hook, "_renew", _renews_seldom),
-    "stray-entry-is-a-report": several(
-        attribute(node, "check_names", lambda _: lambda machine, changes: None),
-        attribute(gateway_reports, "is_report", _all_are_reports),
-        attribute(ungated, "is_report", _all_are_reports),
+    "taken-without-an-order": Defect(
+        "The sessions of a lost gateway without a gate can be failed over without an operator's order.",
+        "without_order",
+        attribute(ungated, "is_held", lambda _: lambda machine, record: False),
     ),
-    "thawed-at-a-lost-owner": attribute(sweep.DueIndex, "_offer", _thaws_at_lost_owners),
-    "hook-keeps-lost-clients": attribute(Hook, "_lose", lambda _: lambda self, session_id: None),
+    "revived-without-a-release": Defect(
+        "An ended session begins elsewhere, although its gateway has no gate and has not released it.",
+        "without_order",
+        attribute(ungated, "is_held", _forgets_ended),
+    ),
+    "silence-is-a-refusal": Defect(
+        "`attach` refuses its caller while the owner may still hand the session over.",
+        "refused_attach",
+        several(
+            attribute(Attachment, "_may_refuse", lambda _: _silence_is_a_refusal),
+            attribute(fetch, "HAND_OVER_DEADLINE_LEVEL", lambda level: level + 100),
+        ),
+    ),
+    "outage-releases-all": Defect(
+        "A hook disconnects all its clients when its lease expires, although nobody has taken them.",
+        "needless_end",
+        attribute(Hook, "_may_keep", lambda _: lambda self, reason: False),
+    ),
+    "releases-time-out-in-the-queue": Defect(
+        "The time for a release runs while it waits for its turn.",
+        "drain",
+        attribute(Releases, "limit", lambda _: lambda self, at_once: None),
+    ),
+    "any-timeout-accepted": Defect(
+        "Election timeouts shorter than a round trip are accepted, and nodes do not back off.",
+        "unserved",
+        several(
+            attribute(membership, "why_too_short", lambda _: lambda now, wanted, answer_ns: None),
+            attribute(Elections, "_note_failure", lambda _: lambda self, now: None),
+        ),
+    ),
+    "first-back-takes-all": Defect(
+        "After an outage, the first node with a lease takes over from the healthy others.",
+        "needless_move",
+        attribute(Outages, "wait_ms", lambda _: lambda self, now_ms: 0),
+    ),
+    "drain-skips-frozen": Defect(
+        "A drain neither moves nor counts the sessions that are just arriving.",
+        "drain",
+        attribute(Drain, "_move_away", _skips_frozen),
+    ),
+    "drain-into-an-unfit-gateway": Defect(
+        "The only working gateway is drained without force, although no other one can serve.",
+        "drain",
+        attribute(Drain, "_is_too_unfit", lambda _: lambda self, fitness: False),
+    ),
+    "undone-drain-goes-on": Defect(
+        "A drain that was taken back still moves the sessions that wait for their release.",
+        "drain",
+        attribute(Drain, "_why_broken_off", lambda _: lambda self: None),
+    ),
+    "hook-renews-seldom": Defect(
+        "A hook looks for sessions to renew only four times in a time to live.",
+        "needless_end",
+        attribute(Hook, "_renew", _renews_seldom),
+    ),
+    "stray-entry-is-a-report": Defect(
+        "Any entry under `gateway/` counts as the report of a lost gateway without a gate.",
+        "unserved",
+        several(
+            attribute(node, "check_names", lambda _: lambda machine, changes: None),
+            attribute(gateway_reports, "is_report", _all_are_reports),
+            attribute(ungated, "is_report", _all_are_reports),
+        ),
+    ),
+    "thawed-at-a-lost-owner": Defect(
+        "A session that was moved to a lost node is thawed there, so that its reattach window runs out.",
+        "needless_end",
+        attribute(sweep.DueIndex, "_offer", _thaws_at_lost_owners),
+    ),
+    "hook-keeps-lost-clients": Defect(
+        "A hook does not release the sessions that its node has lost.",
+        "without_order or two_gateways",
+        attribute(Hook, "_lose", lambda _: lambda self, session_id: None),
+    ),
 }

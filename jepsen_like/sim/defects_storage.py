@@ -6,7 +6,7 @@ import os
 from contextlib import suppress
 from typing import Any
 
-from jepsen_like.sim.defects import Mutant, attribute, patched, several
+from jepsen_like.sim.defects import Defect, attribute, patched, several
 from raftstore.errors import CorruptionError
 from raftstore.store.audit import ending
 from raftstore.store.audit.files import AuditFiles
@@ -128,16 +128,48 @@ def _torn_end_kept(original: Any) -> Any:
     return last_batch
 
 
-STORAGE_MUTANTS: dict[str, Mutant] = {
-    "audit-never-synced": attribute(AuditFiles, "_append", _never_synced),
-    "audit-goes-on-behind-torn-line": attribute(ending, "_last_batch", _torn_end_kept),
-    "log-never-synced": attribute(wal.Wal, "sync", lambda _: _no_sync),
-    "failed-sync-ignored": attribute(wal.Wal, "sync", lambda _: _deaf_sync),
-    "torn-tail-accepted": lambda: patched(wal_reading, "decode_records", _torn_records),
-    "snapshot-clears-the-log": attribute(Store, "_reconcile", _starts_anew),
-    "snapshot-never-synced": attribute(SnapshotWriter, "_sync", lambda _: _unsynced),
-    "damaged-snapshot-is-empty": several(
-        attribute(SnapshotDirectory, "check", _name_is_enough),
-        attribute(Persistence, "_restore", _empty_where_damaged),
+STORAGE_MUTANTS: dict[str, Defect] = {
+    "audit-never-synced": Defect(
+        "Audit events count as durable before their file is on disk.",
+        "audit",
+        attribute(AuditFiles, "_append", _never_synced),
+    ),
+    "audit-goes-on-behind-torn-line": Defect(
+        "An audit file that ends with half a line goes on behind it.",
+        "audit",
+        attribute(ending, "_last_batch", _torn_end_kept),
+    ),
+    "log-never-synced": Defect(
+        "The log is written and never flushed with fsync.",
+        "audit",
+        attribute(wal.Wal, "sync", lambda _: _no_sync),
+    ),
+    "failed-sync-ignored": Defect(
+        "A failed fsync is ignored.",
+        "liveness",
+        attribute(wal.Wal, "sync", lambda _: _deaf_sync),
+    ),
+    "torn-tail-accepted": Defect(
+        "Half-written records are read without looking at their checksums.",
+        "exception",
+        lambda: patched(wal_reading, "decode_records", _torn_records),
+    ),
+    "snapshot-clears-the-log": Defect(
+        "A start with a snapshot clears the log behind it.",
+        "audit",
+        attribute(Store, "_reconcile", _starts_anew),
+    ),
+    "snapshot-never-synced": Defect(
+        "A snapshot gets its name before it is on disk.",
+        "cannot_start",
+        attribute(SnapshotWriter, "_sync", lambda _: _unsynced),
+    ),
+    "damaged-snapshot-is-empty": Defect(
+        "A damaged snapshot counts as an empty one.",
+        "liveness",
+        several(
+            attribute(SnapshotDirectory, "check", _name_is_enough),
+            attribute(Persistence, "_restore", _empty_where_damaged),
+        ),
     ),
 }

@@ -6,29 +6,36 @@ nothing of it. The mutants are defined by subject in `defects_*`. This file join
 
 from __future__ import annotations
 
-from jepsen_like.sim.defects import Mutant
+from jepsen_like.sim.defects import Defect
 from jepsen_like.sim.defects_attach import ATTACH_MUTANTS
 from jepsen_like.sim.defects_gateway import GATEWAY_MUTANTS
-from jepsen_like.sim.defects_health import HEALTH_MUTANTS
+from jepsen_like.sim.defects_health import HEALTH_MUTANTS, MODE_OF_HEALTH
 from jepsen_like.sim.defects_members import MEMBER_MUTANTS
-from jepsen_like.sim.defects_modes import MODE_MUTANTS
+from jepsen_like.sim.defects_modes import MODE_MUTANTS, MODE_OF
 from jepsen_like.sim.defects_node import NODE_MUTANTS
 from jepsen_like.sim.defects_ownership import OWNERSHIP_MUTANTS
 from jepsen_like.sim.defects_raft import RAFT_MUTANTS
 from jepsen_like.sim.defects_restore import RESTORE_MUTANTS
 from jepsen_like.sim.defects_service import SERVICE_MUTANTS
 from jepsen_like.sim.defects_storage import STORAGE_MUTANTS
+from raftstore.config.tables import SHARED
 
-MUTANTS: dict[str, Mutant] = {
-    **ATTACH_MUTANTS,
-    **GATEWAY_MUTANTS,
-    **HEALTH_MUTANTS,
-    **MEMBER_MUTANTS,
-    **MODE_MUTANTS,
-    **NODE_MUTANTS,
-    **OWNERSHIP_MUTANTS,
-    **RAFT_MUTANTS,
-    **RESTORE_MUTANTS,
-    **SERVICE_MUTANTS,
-    **STORAGE_MUTANTS,
+SUBJECTS: dict[str, dict[str, Defect]] = {
+    "Leases, answers and `owns()`": NODE_MUTANTS,
+    "The ownership machine": OWNERSHIP_MUTANTS,
+    "The rules of `attach`": ATTACH_MUTANTS,
+    "Gateways": GATEWAY_MUTANTS,
+    "Service and hooks": SERVICE_MUTANTS,
+    "The modes `floating` and `balanced`": MODE_MUTANTS,
+    "Health": HEALTH_MUTANTS,
+    "Changes of the cluster map": MEMBER_MUTANTS,
+    "Restored clusters": RESTORE_MUTANTS,
+    "Elections, replication and reads": RAFT_MUTANTS,
+    "Disks": STORAGE_MUTANTS,
 }
+MUTANTS = {name: defect for table in SUBJECTS.values() for name, defect in table.items()}
+
+
+def mode_of(name: str) -> str | None:
+    """Return the mode of the gateways in which this mutant shows, or None if it needs no gateways."""
+    return SHARED if name in GATEWAY_MUTANTS or name in SERVICE_MUTANTS else (MODE_OF | MODE_OF_HEALTH).get(name)

@@ -59,7 +59,9 @@ CONNECT_TIMEOUT_S = 3.0
 CALLS_AT_ONCE_MAX = 256  # each has a connection of its own; further calls wait for their turn
 ANSWER_BYTES_MAX = 4 << 20  # the rest is not read; the longest page of sessions is about 2 MiB
 AFTER_MOST_NAMES = "~"  # A page of the table that begins here is short.
-TABLE_PAGES_MAX = 1_000  # of which 64 are enough if nobody changes the table in the meantime
+# Answers for one `read_table`, which then raises RequestFailed. 64 are enough if nobody changes the table in the
+# meantime.
+TABLE_PAGES_MAX = 1_000
 LINE_BYTES_MAX = 1 << 20  # the longest audit event
 ANSWER_MARGIN_S = 1.0  # at its deadline the node answers "unknown" with an op id, so wait a little longer for that
 

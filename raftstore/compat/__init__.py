@@ -1,7 +1,8 @@
 """What programs of release 07bbe2d use and later releases have replaced: names, flags, routes, keys and metrics.
 
 Each is built on its successor, and says once what that is (`notices.py`). The rest of raftstore has one small hook for
-each. The old names appear in no help page. `docs/upgrading.md` lists them.
+each. The old names appear in no help page. `docs/upgrading.md` lists them with the advice of their
+warnings, so give both to `notices.py` as literal texts.
 
 This file imports nothing, because each module stands on the floor that it serves. No module here imports at run time
 the one that has its hook.

@@ -10,6 +10,7 @@ import click
 from raftstore.cli.exits import ERROR, NO_QUORUM, USAGE, Failure
 from raftstore.cli.output import show, table_of
 from raftstore.cli.target import Target, api_command
+from raftstore.compat.config import Deprecated
 from raftstore.compat.mapping import EPOCH, refusal
 from raftstore.compat.notices import print_once
 from raftstore.manage.views import Unanswered
@@ -17,6 +18,8 @@ from raftstore.status import Status
 
 View = dict[str, Any]  # the mapping of one node, or {"unanswered": why}
 
+SHOW = Deprecated("raftstore mapping show", "Use `raftstore status`, and see the weights in cluster.conf.")
+WAIT = Deprecated("raftstore mapping wait", "Use `raftstore status`, and see the weights in cluster.conf.")
 _EXIT_CODES = {"settled": 0, "unsettled": NO_QUORUM, "silent": ERROR}
 
 dry_run_option = click.option("--dry-run", is_flag=True, hidden=True)
@@ -38,7 +41,7 @@ def show_mapping(target: Target, everyone: bool) -> None:
     """
     if everyone and target.node_id is not None:
         raise click.UsageError("Give either --node or --all.")
-    views = _ask(target, "raftstore mapping show")
+    views = _ask(target, SHOW)
     first = next((name for name, view in views.items() if "unanswered" not in view), None)
     _report(target, views if everyone or first is None else {first: views[first]})
 
@@ -47,7 +50,7 @@ def show_mapping(target: Target, everyone: bool) -> None:
 @api_command
 def wait_for_mapping(target: Target) -> None:
     """Do what `show --all` does. No session is ever on its way, so there is nothing to wait for."""
-    _report(target, _ask(target, "raftstore mapping wait"))
+    _report(target, _ask(target, WAIT))
 
 
 @mapping.command("set")
@@ -73,11 +76,11 @@ def rollback(target: Target, **_change: Any) -> None:
     raise refusal()
 
 
-def _ask(target: Target, command: str) -> dict[str, View]:
+def _ask(target: Target, notice: Deprecated) -> dict[str, View]:
     if not target.config.is_sticky:
         problem = 'only the strategy "sticky" has a mapping. `raftstore member list` shows the weights.'
         raise Failure(f"{target.config.source}: {problem}", USAGE)
-    print_once(command, "Use `raftstore status`, and see the weights in cluster.conf.")
+    print_once(*notice)
 
     async def ask_all() -> list[Status | Unanswered]:
         return await asyncio.gather(*map(target.status_of, target.nodes))

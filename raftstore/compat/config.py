@@ -40,7 +40,7 @@ _MACHINE_PARAMS = (
 
 
 class Deprecated(NamedTuple):
-    """Something in cluster.conf that still loads, and what to write instead."""
+    """Something that still works, such as a key of cluster.conf, and what to use instead."""
 
     name: str
     advice: str

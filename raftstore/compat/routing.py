@@ -23,7 +23,7 @@ KEY_BYTES_MIN = 16  # A shorter key can be guessed.
 NODES_MAX = 64
 EPOCH_MAX = 2**63 - 1
 
-_SUCCESSORS = {
+SUCCESSORS = {
     "KEY_BYTES_MIN": "Use mint() without a key, and ask a node whether a session exists.",
     "NODES_MAX": "Use Placement, which takes any number of nodes.",
     "Mapping": "Use Placement and its method preferred_node().",
@@ -37,9 +37,9 @@ _SUCCESSORS = {
 
 def old_name(name: str) -> object:
     """Return what `raftstore.routing` had under this name, with a warning. Raises AttributeError for other names."""
-    if name not in _SUCCESSORS:
+    if name not in SUCCESSORS:
         raise AttributeError(f"module 'raftstore.routing' has no attribute {name!r}")
-    warn(f"raftstore.routing.{name}", _SUCCESSORS[name])
+    warn(f"raftstore.routing.{name}", SUCCESSORS[name])
     return globals()[name]
 
 

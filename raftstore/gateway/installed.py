@@ -22,7 +22,9 @@ from raftstore.system.clock import SystemClock
 from raftstore.types import Binding, Session
 
 CARRY_MAX_S = 30.0  # how long it may take to set up one client. After two such attempts another gateway gets it.
-LEFT_S = 600.0  # for how long a gateway knows where a client was that it has released
+# For so long a gateway knows where a client was that it has released. If its session begins anew later, the client must
+# reconnect by itself.
+LEFT_S = 600.0
 
 
 class DataPath(Protocol):

@@ -14,7 +14,7 @@ from raftstore.service.options import RunOptions
 from raftstore.system.text_files import read_file
 
 RECORD_FORMAT = 1
-RECORD_BYTES_MAX = 1024 * 1024
+RECORD_BYTES_MAX = 1024 * 1024  # With a larger `installed.json`, the commands change nothing.
 
 
 @dataclass(frozen=True)

@@ -18,8 +18,10 @@ from raftstore.install.record import checksum
 from raftstore.service.options import RunOptions
 from raftstore.system.programs import CommandError
 
-SERVICE_START_S = 90.0  # until the API answers. That needs no other node.
-SERVICE_STOP_S = 120.0  # The unit kills a node that has not stopped after 90 s.
+# Until the API answers, which needs no other node. Then `install` fails, and the service goes on trying.
+SERVICE_START_S = 90.0
+# Then `uninstall` fails, and leaves the kernel as it is. The unit kills a node that has not stopped after 90 s.
+SERVICE_STOP_S = 120.0
 _POLL_S = 0.25
 _PROPERTIES = "ActiveState,SubState,UnitFileState,Job,NRestarts,InvocationID,NeedDaemonReload"
 

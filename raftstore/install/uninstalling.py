@@ -21,7 +21,9 @@ from raftstore.members import VOTER, WITNESS
 from raftstore.system.steps import PlannedStep, take_steps
 from raftstore.wireguard.kernel.removal import removal_steps
 
-PORT_CLOSES_S = 3.0  # `wireguard-go` closes its port a moment after its device has gone.
+# `wireguard-go` closes its port a moment after its device has gone. If it stays open, `uninstall` fails, and the gate
+# stays shut.
+PORT_CLOSES_S = 3.0
 _POLL_S = 0.1
 
 

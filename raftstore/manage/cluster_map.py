@@ -20,7 +20,8 @@ SEAT_RETRIES_MAX = 16  # how often a change is tried again because the leader ha
 
 Edit = Callable[[ClusterMap], ClusterMap | None]  # returns the map that is wanted, or None if nothing is left to do
 
-EVENTS_SEARCHED_MAX = 16_384  # the newest audit events in which a command looks for a node that is no member
+# In so many of the newest audit events a command looks for a node that is no member. Then it refuses the id as unknown.
+EVENTS_SEARCHED_MAX = 16_384
 
 
 async def read_cluster_map(cluster: Cluster, *, progress: Progress = silent) -> ClusterMap:

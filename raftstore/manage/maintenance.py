@@ -19,7 +19,8 @@ from raftstore.system.wording import counted, sessions_wait
 from raftstore.types import Reason
 
 POLL_S = 0.2
-OTHER_DRAIN_MAX_S = 600.0  # how long a drain waits for one of the same node that is under way already
+# So long a drain waits for one of the same node that is under way already. Then it is refused with NODE_DRAINING.
+OTHER_DRAIN_MAX_S = 600.0
 
 
 async def drain_node(

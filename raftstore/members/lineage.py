@@ -11,7 +11,8 @@ Two clusters get the same ten digits with a chance of one in 2^40.
 from __future__ import annotations
 
 OWN_DIGITS = 10  # of a cluster id. They stand for the cluster in the ids of its successors.
-PREDECESSORS_MAX = 2  # how many clusters an id names besides its own
+# So many clusters an id names besides its own. Nodes of an earlier one are refused, but do not stop.
+PREDECESSORS_MAX = 2
 
 
 def successor_id(former_id: str, random_id: str) -> str:

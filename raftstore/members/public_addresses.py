@@ -14,7 +14,8 @@ from types import MappingProxyType
 from typing import Final
 
 PUBLIC_ADDRESSES_LEVEL: Final = 3
-PUBLIC_ADDRESS_CHARS_MAX: Final = 128  # So the addresses of all members leave most of the settings free.
+# A longer address is refused, so that those of all members leave most of the settings free.
+PUBLIC_ADDRESS_CHARS_MAX: Final = 128
 PIECE: Final = "public_addresses."  # The name of a piece is this and its number.
 PIECE_CHARS: Final = 512  # the longest setting that every release reads
 

@@ -15,7 +15,8 @@ from types import MappingProxyType
 from typing import Final
 
 REVOKED_NAMES_MAX: Final = 512  # With the longest names, the map still fits into a request of the usual size.
-REVOKED_AHEAD_MAX_S: Final = 300  # how far the time of a new entry may be ahead of the leader's clock
+# So far the time of a new entry may be ahead of the leader's clock. Otherwise `cert revoke` writes only the file.
+REVOKED_AHEAD_MAX_S: Final = 300
 NOBODY: Final[Mapping[str, int]] = MappingProxyType({})
 
 _ENTRY = re.compile(r"([A-Za-z0-9._@-]{1,64})=([1-9][0-9]{0,9})")

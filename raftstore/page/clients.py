@@ -18,9 +18,9 @@ from raftstore.manage.wireguard.listing import WireguardClient, list_wireguard_c
 from raftstore.page.lanes import Standing, TrailCache
 from raftstore.wireguard.clients.entry import printable
 
-CLIENTS_SHOWN_MAX = 100
-CLIENTS_FRESH_S = 5.0  # For so long one list serves all browsers,
-FRESH_PER_CLIENT_S = 0.003  # or for so long for each client, if that is longer.
+CLIENTS_SHOWN_MAX = 100  # The search finds the other clients.
+CLIENTS_FRESH_S = 5.0  # For so long one list of clients serves all browsers.
+FRESH_PER_CLIENT_S = 0.003  # It serves for so long for each client, if that is longer.
 FIRST_LIST_WAIT_S = 1.0  # After that the page appears without the clients, and gets them later.
 URGENT_STATES = ("waiting", "refused")  # in the order in which they are shown, before all others
 

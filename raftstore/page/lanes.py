@@ -15,7 +15,8 @@ from raftstore.page.leases import LeaseHistory, LeaseState
 from raftstore.types import Session
 
 EVENTS_MAX = 10_000  # the newest audit events that are kept
-OWNERS_KEPT_MAX = 30_000  # sessions whose last owner is kept
+# Sessions whose last owner is kept. For older ones, the owner before a takeover is drawn as not known.
+OWNERS_KEPT_MAX = 30_000
 STATES = ("RECOVERING", "ATTACHED", "FROZEN", "TERMINATED")
 ENDED = "TERMINATED"
 BEGINNINGS = ("SessionCreated", "Revived")

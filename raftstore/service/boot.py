@@ -25,7 +25,7 @@ log = logging.getLogger("raftstore.cli.boot")  # Operators filter their logs by 
 POLL_S = 0.5
 # If nothing shows when a problem has passed, the node starts again to find out. The pause doubles between these values.
 PAUSE_MIN_S = 1.0
-PAUSE_MAX_S = 30.0
+PAUSE_MAX_S = 30.0  # the longest pause between two starts of a gateway whose machine is not ready
 
 
 class Boot:

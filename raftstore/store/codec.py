@@ -44,7 +44,8 @@ import msgpack
 
 # The longest payload. It is the same on every node, whatever cluster.conf says. The log may hold entries from a time
 # when limits.entry_bytes_max was greater, and such an entry must still reach a follower that lacks it. An entry has at
-# most twice limits.entry_bytes_max, which can be 16 MiB at most. The 33rd MiB is for what the message adds.
+# most twice limits.entry_bytes_max, which can be 16 MiB at most. The 33rd MiB is for what the message adds. A longer
+# message is not sent (UNSENDABLE), and a peer that announces one is cut off.
 FRAME_BYTES_MAX = 33 << 20
 HELLO_BYTES_MAX = 4096  # the longest payload in the hello phase
 HEADER_BYTES = 5

@@ -67,7 +67,9 @@ __all__ = [
 
 WELL_FOR_MS = 10_000  # A gateway gets the clients of another one only after it has kept its fitness for so long.
 REPORT_TRIES = 5  # how often a gateway tries to report about itself before it does something else
-RESUME_PAUSES_S = (0.01, 0.01, 0.02, 0.04, 0.08, 0.16, 0.32, 0.64)  # Together they outlast an election.
+# Between the attempts to resume a session that was moved here. Together they outlast an election. Then a `Gateway` goes
+# on once a second, and elsewhere the session comes free at `freeze_by_ms`.
+RESUME_PAUSES_S = (0.01, 0.01, 0.02, 0.04, 0.08, 0.16, 0.32, 0.64)
 
 
 class Lease(NamedTuple):

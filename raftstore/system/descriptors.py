@@ -28,7 +28,9 @@ from collections.abc import Callable, Iterator
 from typing import Protocol, TypeVar
 from weakref import WeakSet
 
-SPARES_MAX = 8  # The log, the snapshots and the audit files never need more at the same time.
+# File descriptors in reserve. The log, the snapshots and the audit files never need more at the same time. Without one,
+# writes wait.
+SPARES_MAX = 8
 RETRY_S = 0.1  # how long a waiting thread sleeps before it tries again
 SHORTAGE = (errno.EMFILE, errno.ENFILE)  # this process has no descriptor left, or the whole machine has none
 ADVICE = (

@@ -11,7 +11,7 @@ from fractions import Fraction
 
 from raftstore.system.text_files import with_plain_spaces
 
-TIME_CHARS_MAX = 100  # of a duration or a time
+TIME_CHARS_MAX = 100  # of a duration or a time. A longer one is refused.
 
 UNITS_MS = {"w": 604_800_000, "d": 86_400_000, "h": 3_600_000, "min": 60_000, "s": 1_000, "ms": 1}
 _SPELLINGS = {

@@ -18,7 +18,7 @@ from typing import IO
 from raftstore.errors import RaftstoreError
 from raftstore.system import error_texts
 
-COMMAND_TIMEOUT_S = 30.0
+COMMAND_TIMEOUT_S = 30.0  # A call of `ip`, `tc` or `wg` that takes longer is killed, and raises CommandError.
 KILLED_WAIT_S = 0.5  # A process that hangs in the kernel does not end when it is killed.
 FLAGS = 0x8913  # SIOCGIFFLAGS
 HARDWARE_ADDRESS = 0x8927  # SIOCGIFHWADDR

@@ -8,7 +8,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 UNIX_PATH_BYTES_MAX = 100  # Linux accepts 107 bytes for the path of a socket, and some systems only 103
-SOCKET_NAME_BYTES_MAX = 80  # what is left of the 107 behind /proc/self/fd/N/
+# The longest file name of a socket whose path is too long to bind. It is what is left of the 107 bytes behind
+# /proc/self/fd/N/. With a longer one the node does not start.
+SOCKET_NAME_BYTES_MAX = 80
 
 
 def is_long(path: str | Path) -> bool:

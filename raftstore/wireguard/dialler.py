@@ -17,7 +17,7 @@ from raftstore.wireguard.kernel.device import Peer
 from raftstore.wireguard.resolver import BackgroundResolver
 
 FIRST_ANSWER_S = 5.0  # how long a client that has arrived may take to answer at the first place
-DIAL_EVERY_S = 15.0
+DIAL_EVERY_S = 15.0  # between two attempts to dial the endpoint of a client's entry
 NAMES_TOLD_MAX = 10  # about so many names that cannot be looked up the gateway warns
 
 

@@ -37,7 +37,7 @@ from raftstore.wireguard.kernel.state import Address
 from raftstore.wireguard.kernel.surroundings import Surroundings, Topology
 
 FOLLOW_EVERY_S = 0.25  # A new client is served a lease after its entry has come. All gateways must know it by then.
-REVIEW_EVERY_S = 5.0
+REVIEW_EVERY_S = 5.0  # between two checks whether a client covers a node or a router
 CLIENTS_TOLD_MAX = 3  # in the warnings of each kind
 
 log = logging.getLogger("raftstore.gateway")

@@ -13,6 +13,8 @@ from raftstore.store.gateway_api import GatewayApi
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.resolver import BackgroundResolver
 
+# So many of its addresses a gateway tells the others, in `floating` with NAT. Clients reach it at no further one while
+# it stands by.
 REPORTED_ADDRESSES_MAX = 8
 
 

@@ -39,11 +39,12 @@ from raftstore.wireguard.kernel.findings import Finding, Severity
 from raftstore.wireguard.kernel.state import has_link
 from raftstore.wireguard.modes.sides import side_of
 
-RESTORE_EVERY_S = 5
-INSPECT_EVERY_S = 5
+RESTORE_EVERY_S = 5  # between two comparisons of the kernel's network set-up
+INSPECT_EVERY_S = 5  # between two inspections of the firewall
 CONFIRM_AFTER_S = 1.0  # A firewall that is being loaded may drop everything for a moment.
 WATCH_EVERY_S = 0.2  # how often the device is asked whether a client has connected or roamed
-WATCH_CLIENTS_PER_S = 2_500  # With many clients it is asked less often, so that it costs the same.
+# With many clients the device is asked for their endpoints less often, so that it costs the same.
+WATCH_CLIENTS_PER_S = 2_500
 NOTE_CLIENTS_PER_S = 1_000  # With more clients, their times and bytes in the status are older than a second.
 PING_EVERY_S = 1.0
 PINGS_LOST = 3  # So many lost pings in a row, one a second, mean that the inner network cannot be reached.

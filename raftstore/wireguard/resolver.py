@@ -17,7 +17,7 @@ from ipaddress import ip_address
 from raftstore.config import Address
 from raftstore.wireguard.kernel import state as kernel
 
-LOOKUPS_AT_ONCE = 64
+LOOKUPS_AT_ONCE = 64  # Further names wait for their turn, and their last addresses stay in use.
 LOOKUP_EVERY_S = 10.0  # A name is not looked up again so soon after its last lookup has ended.
 LOOKUP_WAIT_S = 2.0  # how long all callers together wait for the first lookup of a name, if they wait at all
 _WAIT_STEP_S = 0.01

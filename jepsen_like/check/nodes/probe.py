@@ -14,8 +14,8 @@ from jepsen_like.check.user_code import CouldNotCheck
 from raftstore.testing.child import dies_with_parent, python_environment
 from raftstore.testing.processes import LOG_SHOWN_CHARS
 
-PROBE_ANSWER_WAIT_S = 30.0
-ANSWER_BYTES_MAX = 1_024
+PROBE_ANSWER_WAIT_S = 30.0  # If a probe takes longer to answer, there is no verdict.
+ANSWER_BYTES_MAX = 1_024  # Neither is there one after a longer answer.
 YES = "yes"
 NO = "no"
 

@@ -30,9 +30,12 @@ from raftstore.system.clock import SystemClock
 from raftstore.types import Binding, Session
 
 LISTEN_S = 0.05
-# The client may be elsewhere by then. A proof lasts at least two leases, to outlast a dead owner.
+# So long a completed handshake lets a gateway fetch a client, which may be elsewhere by then. A proof lasts at least
+# two leases, to outlast a dead owner.
 PROOF_NS = 10 * 10**9
-CALL_PAUSE_NS = 15 * 10**9  # A client that gets no answer begins a handshake itself after this time.
+# Between two rounds of handshake initiations that hints cause. A client that gets no answer begins a handshake itself
+# after this time.
+CALL_PAUSE_NS = 15 * 10**9
 LISTENING = "listening for clients"  # what it is called in the log
 CALLS = "handshake initiations"
 

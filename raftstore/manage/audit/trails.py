@@ -29,7 +29,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-SPARE_BYTES_MIN = 32 << 20  # The copies leave so much of the temporary directory free.
+# The copies leave so much of the temporary directory free, or the command asks for another TMPDIR.
+SPARE_BYTES_MIN = 32 << 20
 
 TOO_OLD = "its release does not serve audit files; upgrade it, or type this on its machine"
 

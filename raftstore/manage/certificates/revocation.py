@@ -28,8 +28,10 @@ from raftstore.store.transport.revocations import read_revocations
 from raftstore.store.transport.tls import own_certificates, uris_in
 from raftstore.types import Reason
 
-REVOKE_RETRY_MAX_S = 5.0  # how long a revocation is tried again while there is no leader, or the map changes
-REVOKE_SPREAD_MAX_S = 3.0  # how long the nodes that answer have to apply it after the commit
+# So long a revocation is tried again while there is no leader, or the map changes. Then only the file has it.
+REVOKE_RETRY_MAX_S = 5.0
+# So long the nodes that answer have to apply a committed revocation. The command names those that have not.
+REVOKE_SPREAD_MAX_S = 3.0
 _LOOK_AGAIN_S = 0.1
 
 Answers = dict[str, ClusterMap | RaftstoreError]  # by node, the cluster map that it has applied, or why it is unknown

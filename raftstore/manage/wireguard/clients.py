@@ -24,7 +24,9 @@ from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry, al
 from raftstore.wireguard.clients.roster import ClashError, Roster, check_level
 from raftstore.wireguard.resolver import addresses_of
 
-CHANGE_ATTEMPTS_MAX = 100  # Each failed attempt means that somebody else has changed the table.
+# Each failed attempt means that somebody else has changed the table, or that there was an election. After so many the
+# command ends with the last refusal.
+CHANGE_ATTEMPTS_MAX = 100
 POLL_S = 0.1
 SESSION_CHANGED = {Reason.VERSION_MISMATCH, Reason.SESSION_TERMINATED, Reason.SESSION_EXPIRED, Reason.SESSION_NOT_FOUND}
 

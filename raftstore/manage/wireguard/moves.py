@@ -15,7 +15,9 @@ from raftstore.manage.wireguard.clients import POLL_S, gateways_of, living_sessi
 from raftstore.types import Session
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
 
-ADDRESS_WAIT_S = 40.0  # longer than a gateway lets one announcement take
+# So long `wireguard move --address` waits, which is longer than a gateway lets one announcement take. Then it tells the
+# problem, and the gateway goes on trying.
+ADDRESS_WAIT_S = 40.0
 
 _WHY_CLIENTS_STAY = {
     FLOATING: "the gateway with the virtual IP serves all clients. Move them together with "

@@ -47,9 +47,10 @@ if TYPE_CHECKING:
 FILES_LISTED_MAX = 20_000  # of a directory. Older ones are left out.
 FILE_JOBS_MAX = 16  # requests that wait for the disk. A further one is refused with OVERLOADED.
 FILE_JOBS_OF_ONE_MAX = 4  # the same for one certificate or local user
-FILE_JOB_TIMEOUT_S = 10.0
+FILE_JOB_TIMEOUT_S = 10.0  # A request that waits longer for the disk is refused with OVERLOADED.
 JOB_PAUSE_S = 0.001  # after each job, so that callers cannot keep the event loop busy with pieces
-ENDS_TRIED_MAX = 16  # so many lines at the end of a file are parsed to find a chain head
+# So many lines at the end of a file are parsed to find a chain head. Then the file before it is tried.
+ENDS_TRIED_MAX = 16
 
 
 class AuditFileHandlers(Handlers):

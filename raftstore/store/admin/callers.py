@@ -27,7 +27,7 @@ from raftstore.store.transport.tls import ApiUser
 HEAD_TIMEOUT_S = 5.0  # after TLS, the head of the first request must arrive within this time
 HEAD_BYTES_MAX = 16_384
 ANSWER_TIMEOUT_S = 3.0  # a caller without a slot gets so much time for its answer
-CHECKS_MAX = 64  # so many health checks are answered at once when no slot is free
+CHECKS_MAX = 64  # So many health checks are answered at once when no slot is free. Then the oldest is closed.
 
 _HEALTH_CHECK = re.compile(rb"(GET|HEAD) /(livez|readyz|metrics|v1/status)[ ?]")
 

@@ -28,7 +28,8 @@ if TYPE_CHECKING:
     from raftstore.store.node.node import Node
 
 TABLE_PAGE = 256  # entries in one answer. With the longest values they take about 360 KB.
-SNAPSHOT_MAX_S = 600.0  # how long a caller may take to read a snapshot
+# So long the one reader of a snapshot may take. Then the answer ends early, and the file is not whole.
+SNAPSHOT_MAX_S = 600.0
 
 _MAP_IN_FORCE = ApiAnswer(200, "The cluster map that is in force.", bodies.MapAnswer)
 _MAP_EXAMPLE: bodies.ClusterMapJson = {

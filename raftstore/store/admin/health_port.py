@@ -23,9 +23,9 @@ from raftstore.store.transport.counters import Notices
 from raftstore.store.transport.interfaces import Accepted, AcceptLimits, Endpoint
 from raftstore.store.transport.listener import Listener
 
-PROBES_AT_ONCE_MAX = 64
-PROBE_BYTES_MAX = 4_096
-PROBE_TIMEOUT_S = 3.0
+PROBES_AT_ONCE_MAX = 64  # Connections to `health_port`. With more, the oldest from the address with the most is closed.
+PROBE_BYTES_MAX = 4_096  # A longer request gets the status 431.
+PROBE_TIMEOUT_S = 3.0  # A connection to `health_port` is closed after this time.
 BODIES = {HTTPStatus.OK: "ok\n", HTTPStatus.SERVICE_UNAVAILABLE: "not ok\n"}
 
 _READYZ = re.compile(rb"GET /readyz(\?\S*)? HTTP/1\.[01]\r?\n")

@@ -22,10 +22,10 @@ from raftstore.store.transport.signatures import is_signed, sign
 from raftstore.store.transport.tls import own_certificates, uris_in
 from raftstore.system.text_files import expanded, read_lines, with_plain_spaces
 
-HEADS_BYTES_MAX = 256 * 1024 * 1024
-HEADS_LINES_MAX = 250_000
-HEAD_CHARS_MAX = 100_000
-HEAD_DEPTH_MAX = 8
+HEADS_BYTES_MAX = 256 * 1024 * 1024  # A larger file of signed heads is refused, and has to be split.
+HEADS_LINES_MAX = 250_000  # So is one with more lines.
+HEAD_CHARS_MAX = 100_000  # A longer line of that file is refused.
+HEAD_DEPTH_MAX = 8  # So is one with more levels of JSON.
 
 # The signature covers these fields in this order.
 _FIELDS = {"cluster": str, "node": str, "number": int, "head": str, "time": str, "certificate": str}

@@ -29,7 +29,7 @@ from raftstore.store.ownership.events import GENESIS_HEAD, Event, rows_of
 Line = dict[str, Any]
 
 LINE_BYTES_MAX = 1 << 20  # A longer line is damaged. It is never read as a whole.
-BRACKETS_MAX = 64  # in a header or a gap
+BRACKETS_MAX = 64  # With more in a header or a gap, the file counts as damaged.
 RENDER_SLICE_EVENTS = 256  # After so many events the writer pauses, so that other threads can work.
 GAP_EVENT = "AuditGap"
 

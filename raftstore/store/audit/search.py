@@ -22,7 +22,8 @@ from raftstore.store.audit.verify import VerifyReport
 
 BLOCK_BYTES = 1 << 16
 BEGINNING_LINES = 1000  # A file without an event among so many lines has no time, and is always searched.
-FOUND_BYTES_MAX = 256 << 20  # the memory for the lines of one session in one file
+# The memory for the lines of one session in one file. Beyond it the search ends, and names the file.
+FOUND_BYTES_MAX = 256 << 20
 FOUND_OVERHEAD_BYTES = 128  # what a line that was found needs beside its own bytes
 # No other event sets the owner of a session. The last one exists only in data format 1, where sticky sessions moved.
 OWNER_EVENTS = ("SessionCreated", "Revived", "OwnerChanged", "SessionAdmitted")

@@ -39,7 +39,9 @@ from raftstore.store.ownership.events import Event, chain_next, pack_events
 from raftstore.system.wording import counted
 
 PROBLEMS_MAX = 200  # Further problems are not listed, because they would tell nothing new.
-DAMAGE_MAX = 1_000_000  # problems in one file. A small archive can unpack to billions of lines.
+# With so many problems in one file the verification of its trail ends, because a small archive can unpack to billions
+# of lines.
+DAMAGE_MAX = 1_000_000
 GAPS_MAX = 1000
 BATCH_BYTES_MAX = 32 << 20  # A longer batch is damaged. It must not fill the memory.
 

@@ -64,11 +64,13 @@ FIRST_KIND = 32  # Lower numbers belong to Raft's own messages.
 
 Waiter = Callable[[bool], None]  # gets True when the replica can be read, or False if no index could be confirmed
 
-READS_WAITING_MAX = 16_384
+READS_WAITING_MAX = 16_384  # So many reads may wait at a node. The next one is refused with OVERLOADED.
 COUNTER_BITS = 40  # The number of a question has 64 bits. These count, and the others come from the incarnation.
 INCARNATION_MASK = (1 << (64 - COUNTER_BITS)) - 1
 
-HAND_OVERS_MAX = 1_024  # how many sessions this node fetches at once, and how many it hands over on request
+# So many sessions this node fetches at once, and so many it hands over on request. Beyond that, `attach` tries again
+# until its time is up.
+HAND_OVERS_MAX = 1_024
 HAND_OVER_AGAIN_MS = 1_000  # when to ask again for a session that its owner could not hand over now
 DETAIL_BYTES_MAX = 1_024
 

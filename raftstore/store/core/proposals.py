@@ -41,7 +41,9 @@ if TYPE_CHECKING:
 
 GROUPS_IN_FLIGHT_MAX = 4  # With so many groups on their way, operations gather for the next one.
 UNKNOWN_OPS_MAX = 65_536  # how many operations of unknown outcome are remembered. With so many, no new one is taken.
-UPKEEP_OPS_MAX = 8_192  # how many operations are taken beyond the limits for callers, see store/node/upkeep.py
+# How many more operations a gateway, a drain and a takeover may have, so that callers cannot crowd out renewals and
+# moves (store/node/upkeep.py). The next one is refused with OVERLOADED.
+UPKEEP_OPS_MAX = 8_192
 DECIDED_OPS_MAX = 4_096  # how many results are kept for `outcome`, after their callers had heard "unknown"
 
 SEQ_BITS: Final = 63  # enough for the number of every operation

@@ -28,7 +28,7 @@ T = TypeVar("T")
 Task = Callable[[], object]
 Deliver = Callable[[Any], None]
 
-INBOX_MAX = 65_536  # how many requests may wait for the node's loop
+INBOX_MAX = 65_536  # So many requests may wait for the node's loop. The next one is refused with OVERLOADED.
 CALL_WAIT_S = 10.0  # how long `Bridge.call` waits for the node's thread
 
 

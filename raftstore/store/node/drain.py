@@ -37,11 +37,13 @@ from raftstore.types import Reason
 if TYPE_CHECKING:
     from raftstore.store.node.runtime import Runtime
 
-MOVE_TRIES = 8  # how often a drain tries to move one session, while the session or its target changes
+# So often a drain tries to move one session, while the session or its target changes. Then it counts as failed.
+MOVE_TRIES = 8
 FETCH_S = 0.005  # how much longer a drain waits for each session that another node is to fetch
 FETCH_LOOK_S = 0.1  # how often a drain looks which sessions other nodes have fetched
 THAW_LOOK_S = 0.05  # how often a drain looks whether a frozen session can be moved
-THAW_GRACE_S = 5.0  # how long it waits for that beyond sessions.freeze_timeout_ms
+# So long a drain waits for a frozen session beyond sessions.freeze_timeout_ms. Then it counts as failed.
+THAW_GRACE_S = 5.0
 CHANGED_MEANWHILE = (Reason.VERSION_MISMATCH, Reason.OWNERSHIP_CONFLICT, Reason.NODE_DRAINING, Reason.NODE_NOT_LIVE)
 ENDED = (Reason.SESSION_EXPIRED, Reason.SESSION_TERMINATED)
 END_AGAIN_S = 1.0  # how long a sticky node waits before it tries again to end the sessions that are left

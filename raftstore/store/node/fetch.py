@@ -38,7 +38,9 @@ if TYPE_CHECKING:
     from raftstore.store.node.node import Node
     from raftstore.store.node.runtime import Runtime
 
-SETTLE_MS = 500  # how much longer than its timeout `attach` may take, to learn whether a silent owner has acted
+# So much longer than its timeout `attach` may take, to learn whether a silent owner has acted. Then the outcome is
+# unknown.
+SETTLE_MS = 500
 
 # After these answers another look may help. Either somebody was faster, or a lease has to end first.
 PASSING = (BEFORE_PROPOSAL - {Reason.NOT_RELEASED}) | {

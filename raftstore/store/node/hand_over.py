@@ -21,7 +21,8 @@ from raftstore.types import Reason
 if TYPE_CHECKING:
     from raftstore.store.node.runtime import Runtime
 
-# How long a request waits for its turn. Whoever has the turn may be waiting for the node that asks.
+# How long a request waits for its turn. Whoever has the turn may be waiting for the node that asks. That one then tries
+# again.
 HAND_OVER_TURN_MAX_S = 0.25
 
 

@@ -14,7 +14,9 @@ from __future__ import annotations
 from raftstore.config import ClusterConfig
 from raftstore.store.core.renewals import renewal_interval_ms
 
-WAIT_MAX_MS = 3_500  # An attempt to connect that began in the outage has ended by then, and the next one has begun.
+# So long a node waits after an outage for others to renew their leases, before it takes over. An attempt to connect
+# that began in the outage has ended by then, and the next one has begun.
+WAIT_MAX_MS = 3_500
 WAIT_AT_START_MS = 1_000  # A process that has just started does not know whether there was an outage.
 USUAL_DELAY_MS = 200  # A renewal leaves with the next tick, and a delay up to this one is no outage.
 

@@ -25,7 +25,8 @@ from raftstore.ops import NUMBER_MAX, SEQ_MAX, Operation, is_id, is_number, rene
 BATCH_FORMAT: Final = 1
 RENEWAL_GROUP_BYTES_MAX: Final = 80  # with the longest node id and the greatest numbers
 INCARNATION_MAX: Final = 2**64 - 1
-ARRAY_ITEMS_MAX: Final = 131_072  # No array may be longer, so that a forged header cannot reserve much memory.
+# No array may be longer, so that a forged header cannot reserve much memory. Every replica ignores such an entry.
+ARRAY_ITEMS_MAX: Final = 131_072
 
 # All threads share this packer. That is safe for plain values, because Python lets no other thread run while C code
 # packs them.

@@ -58,7 +58,8 @@ from raftstore.store.ownership.transitions import TABLE, change, create, revive,
 from raftstore.store.ownership.ungated import UngatedEntries
 from raftstore.types import Reason, Table
 
-STAMP_LEAP_MAX_MS: Final = 365 * 86_400_000  # Cluster time never advances by more than this from one entry to the next.
+# Every replica ignores an entry that advances cluster time by more than this.
+STAMP_LEAP_MAX_MS: Final = 365 * 86_400_000
 
 Handler = Callable[["Step", NodeRecord, Op], Result]
 

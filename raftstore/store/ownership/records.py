@@ -44,7 +44,8 @@ _new: Final = tuple.__new__  # makes a NamedTuple faster than its own constructo
 
 REATTACH_WINDOW: Final = "REATTACH_WINDOW"  # why a session has ended whose client did not come back in time
 
-REMEMBERED_OPS_MAX = 131_072  # answers that are remembered for each node
+# So many answers are remembered for each node, for operations that come twice. An older operation gets REQUEST_EXPIRED.
+REMEMBERED_OPS_MAX = 131_072
 
 
 def params_of(cluster_map: ClusterMap) -> Params:

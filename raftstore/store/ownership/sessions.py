@@ -49,7 +49,9 @@ _new: Final = tuple.__new__  # makes a NamedTuple faster than its own constructo
 _pack: Final[Callable[[object], bytes]] = msgpack.Packer(unicode_errors="surrogateescape").pack
 
 PAGE_IDS_MAX = 128  # A page with more ids is divided.
-CHANGED_MAX = 262_144  # If more ids wait for their places, nobody lists sessions any more, and the order is dropped.
+# If more ids wait for their places, nobody lists sessions any more. The order is dropped, and the next listing sorts
+# all ids again.
+CHANGED_MAX = 262_144
 
 
 class ReplicaDiverged(Exception):  # noqa: N818 - names what happened

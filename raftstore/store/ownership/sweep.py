@@ -56,7 +56,8 @@ SLOT_MS = 500  # how exactly the index knows the time of a session; it offers th
 RETRY_SLOTS = 2  # A session that was offered is offered again after so many slots, in case its sweep was lost.
 HELD_SLOTS = 20  # A tombstone that a gateway without a gate holds is looked at again after so many slots.
 PAGE_SESSIONS = 512  # how many ids of a slot lie in one tuple
-VISITS_MAX = 2_048  # how many records one call of `due` looks at, so that it never holds the event loop up
+# So many records one call of `due` looks at, so that it never holds the event loop up. The next sweep goes on.
+VISITS_MAX = 2_048
 
 
 def overdue(record: SessionRecord, nodes: dict[str, NodeRecord], now_ms: int) -> tuple[int, str] | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from itertools import chain, islice
 
-JOURNAL_CHANGES_MAX = 1_024
+JOURNAL_CHANGES_MAX = 1_024  # A gateway that lags behind by more changes compares the whole table once.
 
 
 class TableJournal:

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 
 UNGATED_LEVEL = 2  # the first protocol level at which the machine applies these rules
 # At level 1 a gateway does not report its releases. But one that cannot release a session stops well within this time.
+# Then a session that others have ended may begin at another node.
 RELEASE_PATIENCE_MS = 30_000
 
 

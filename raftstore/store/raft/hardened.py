@@ -31,7 +31,9 @@ from raftstore.store.raft.seams import FOLLOWER, LEADER, RaftPeer, RaftTiming
 from raftstore.store.raft.snapshots import Snapshots, SnapshotStore
 from raftstore.system.clock import Clock
 
-TERM_LEAP_MAX = 1 << 32  # No member can have missed so many elections, because they would take more than 40 years.
+# A peer whose term is further ahead is cut off (MALFORMED_MESSAGE). No member can have missed so many elections,
+# because they would take more than 40 years.
+TERM_LEAP_MAX = 1 << 32
 ROUTINE = frozenset({"append_entries", "next_node_idx", "heartbeat", "heartbeat_response"})  # see `has_work`
 
 Apply = Callable[[int, int, bytes], object]  # Gets index, term and payload of an entry. An empty entry has no payload.

@@ -41,7 +41,8 @@ OK = "ok"
 NOTE = "note"  # the next start repairs it, and nothing that was acknowledged is lost
 BAD = "bad"  # a node may refuse to start because of this
 
-READ_ATTEMPTS_MAX = 3  # see `read_copy`
+# So often `read_copy` tries to read files that the node changes meanwhile. Then it names the file and fails.
+READ_ATTEMPTS_MAX = 3
 
 CheckEntries = Callable[[str, list[Entry]], None]  # gets the path of a log and its entries, and may raise FormatError
 

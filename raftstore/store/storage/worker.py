@@ -36,7 +36,7 @@ Post = Callable[[Callable[[], None]], object]
 
 BACKLOG_BYTES_MAX = 64 * 1024 * 1024
 JOB_BYTES = 64  # how much a job without payload counts in the backlog
-ASIDE_JOBS_MAX = 16  # how many snapshot jobs may wait
+ASIDE_JOBS_MAX = 16  # So many snapshot jobs may wait. With more, the node stops.
 # After a sync the event loop has answers to send. The mark (see wal_reading.py) waits for so long without a new job, so
 # that writing it takes no time away from the event loop.
 MARK_AFTER_S = 0.01

@@ -11,7 +11,7 @@ from typing import TypeVar
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 
-INTERMEDIATES_MAX = 8
+INTERMEDIATES_MAX = 8  # Further CAs behind a certificate do not count, so it may be refused as not signed.
 
 _Extension = TypeVar("_Extension", bound=x509.ExtensionType)
 

@@ -15,7 +15,8 @@ from enum import StrEnum
 log = logging.getLogger("raftstore.transport")
 
 NOTICES_MAX = 256  # how many subjects are remembered. Beyond that, the one that was silent for longest is forgotten.
-LINES_MAX = 60  # how many lines may be logged in one period. That is about 10 MB a day.
+# So many lines may be logged in one period, which is about 10 MB a day. The log says how many were left out.
+LINES_MAX = 60
 PERIOD_S = 60
 
 

@@ -21,6 +21,7 @@ from raftstore.errors import ConfigError, TransportError
 from raftstore.store.transport.signatures import SigningKey
 from raftstore.system.text_files import decode, expanded, with_plain_spaces
 
+# A larger file of certificates or keys is refused. A running node keeps the files that it had.
 PEM_BYTES_MAX = 1024 * 1024
 
 _MARKER = re.compile(r"(-----(?:BEGIN|END) [A-Z0-9 ]{1,40}-----)")

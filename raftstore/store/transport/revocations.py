@@ -23,8 +23,11 @@ from raftstore.members.revoked_names import time_text
 from raftstore.system.text_files import decode, expanded, with_plain_spaces
 from raftstore.system.times import ABBREVIATIONS, parse_time
 
+# With a larger file `revoked` a node does not start. A running one keeps the list that it had.
 REVOKED_BYTES_MAX = 4 * 1024 * 1024
-REVOKED_AT_ONCE_BYTES_MAX = 2 * 1024  # A running node reads a longer list in a thread, because that may take seconds.
+# A running node reads a longer list in a thread, and keeps the former one until then. Megabytes of unclear lines take a
+# minute or more.
+REVOKED_AT_ONCE_BYTES_MAX = 2 * 1024
 REVOKED_TOLD_MAX = 20  # how many names and unclear lines a message or the status shows
 
 _NAME = re.compile(r"[A-Za-z0-9._@-]{1,64}")

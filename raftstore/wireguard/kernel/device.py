@@ -19,7 +19,8 @@ from raftstore.wireguard.kernel.placeholder import PLACEHOLDER_KEYS
 from raftstore.wireguard.kernel.state import Link
 
 AT_ONCE = 500  # Clients in one command. Their arguments stay far below the kernel's limit, and others get a turn.
-AGAIN_AFTER_S = (0.25, 0.75, 1.75, 3.75)  # when the handshake initiation and the gratuitous ARP are repeated
+# When the handshake initiation and the gratuitous ARP are repeated. A busy gateway with many clients leaves that out.
+AGAIN_AFTER_S = (0.25, 0.75, 1.75, 3.75)
 OVERHEAD_BYTES = 80  # what WireGuard adds to a packet that it sends by IPv6
 INTERNET_MTU = 1_500  # The way to a client is no wider, even if `outer` is.
 HANDSHAKE_EVERY_S = 180  # A client makes a new handshake at least so often while it sends.

@@ -23,7 +23,8 @@ from raftstore.wireguard.kernel.client_addresses import proxy_entries, routed_el
 from raftstore.wireguard.kernel.device import host_network
 from raftstore.wireguard.kernel.inspection import ALIAS, is_port_in_use, listen_port
 
-PORT_FREE_WAIT_S = 3.0  # `wireguard-go` closes its port a moment after its device has gone.
+# `wireguard-go` closes its port a moment after its device has gone. If it stays open, the start fails.
+PORT_FREE_WAIT_S = 3.0
 _PORT_POLL_S = 0.02
 
 log = logging.getLogger("raftstore.gateway")

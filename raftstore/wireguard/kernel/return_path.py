@@ -21,7 +21,7 @@ from raftstore.wireguard.kernel.findings import Finding, Severity
 from raftstore.wireguard.kernel.state import Address, Network
 
 UNANSWERED_LOOKS = 3  # At so many looks, a second apart, clients must have sent something before the gateway warns.
-PACKETS_PER_LOOK_MAX = 1_000
+PACKETS_PER_LOOK_MAX = 1_000  # So many packets are read at one look.
 
 _ALL_PROTOCOLS = 3
 _SOL_PACKET = 263

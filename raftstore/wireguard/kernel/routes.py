@@ -22,7 +22,7 @@ from raftstore.system.programs import COMMAND_TIMEOUT_S, NotReadyYet
 from raftstore.wireguard.kernel.state import Network
 
 MANY_ROUTES = 5_000  # A machine with so many routes is not asked for them again within `REUSE_S`.
-REUSE_S = 30.0
+REUSE_S = 30.0  # A gateway with many routes notices a changed one so much later.
 OUTLINE_ROUTES = 2_000
 FALLBACK_METRICS = range(820_000_000, 830_000_000)  # by which gateways know their routes of `fallback_routes.py`
 

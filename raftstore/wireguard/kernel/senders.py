@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from raftstore.system import bpf
 from raftstore.wireguard.kernel.findings import Finding, Severity
 
-AGAIN_MS = 200
+AGAIN_MS = 200  # One packet of each sender is read in this time.
 SENDERS_REMEMBERED = 16_384  # If more of them send within `AGAIN_MS`, some are shown more often.
 READS_MAX = 1_000  # for each IP version at one look
 

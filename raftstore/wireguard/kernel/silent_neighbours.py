@@ -14,7 +14,7 @@ from raftstore.system.programs import run
 from raftstore.wireguard.kernel import state as kernel
 
 SILENT_LOOKS = 2  # An entry must have failed at so many looks in a row, because a client may just be moving.
-ASKED_AGAIN_MAX = 64
+ASKED_AGAIN_MAX = 64  # So many addresses are watched for which no gateway has answered ARP or NDP.
 
 
 class SilentNeighbours:

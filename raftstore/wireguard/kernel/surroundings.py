@@ -16,7 +16,7 @@ from raftstore.wireguard.kernel.device import Peer
 from raftstore.wireguard.kernel.routes import KernelRoute, Routes, machine_routes
 from raftstore.wireguard.kernel.state import MAIN_TABLE, Address, Network
 
-ROUTERS_MAX = 256
+ROUTERS_MAX = 256  # No client may cover a router. Of more routers, those for the largest networks count.
 DESTINATIONS_MAX = 16  # Of more routes by way of one router, those for the largest networks count.
 
 

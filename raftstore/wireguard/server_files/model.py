@@ -6,10 +6,9 @@ from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Interface, IPv6Network
 from typing import NamedTuple
 
-# The shared table holds 16,384 clients.
-SERVER_SECTIONS_MAX = 65_536
-SERVER_ADDRESSES_MAX = 131_072
-SERVER_NOTES_MAX = 65_536
+SERVER_SECTIONS_MAX = 65_536  # A file with more sections or clients is refused. The shared table holds 16,384 clients.
+SERVER_ADDRESSES_MAX = 131_072  # So is one with more addresses.
+SERVER_NOTES_MAX = 65_536  # So is one that causes more warnings.
 
 Network = IPv4Network | IPv6Network
 Interface = IPv4Interface | IPv6Interface

@@ -20,7 +20,7 @@ from raftstore.wireguard.server_files.wg_quick import read_wg_quick
 SERVER_FILE_BYTES_MAX = 16 * 2**20  # 1 KiB for each entry that the shared table can hold
 # Memory and time depend on these more than on the bytes.
 SERVER_FILE_LINES_MAX = 500_000
-SERVER_FILE_WORDS_MAX = 1_500_000
+SERVER_FILE_WORDS_MAX = 1_500_000  # A file with more words is refused.
 
 _WORD = re.compile(r"[\[{]|[^\s,;&|\[{]+")
 

@@ -16,7 +16,7 @@ from raftstore.wireguard.server_files.peers import Draft, resolve
 from raftstore.wireguard.server_files.values import Setting
 
 PREFIX_LENGTH = 24  # wg-easy gives it to the server's address, and does not store it.
-JSON_DEPTH_MAX = 16  # wg-easy needs 3.
+JSON_DEPTH_MAX = 16  # JSON with more levels is refused. wg-easy needs 3.
 
 _TAKEN = ("name", "address", "publicKey", "preSharedKey", "enabled")
 _UNIMPORTANT = ("id", "privateKey", "createdAt", "updatedAt", "oneTimeLink", "oneTimeLinkExpiresAt")
