@@ -18,11 +18,13 @@ from raftstore.cli.target import Target, api_command
 from raftstore.compat.options import interval_option, rounds_option
 from raftstore.manage.causes import Condition
 from raftstore.manage.health import Health, check_health
+from raftstore.manage.takeover import Takeover, takeovers
 from raftstore.manage.views import NO_MEMBER, NOT_IN_FILE, SERVES, Row, Unanswered, View
 from raftstore.system.durations import format_duration
 
 WATCH_EVERY_S = 1.0
 HEADINGS = ("NODE", "ROLE", "STATE", "SESSIONS", "LEASE", "LAG")
+GATEWAY_HEADING = "COULD TAKE OVER"
 WIDE_HEADINGS = ("BOUND", "TERM", "COMMIT", "APPLIED", "LAST CONTACT", "QUORUM", "CHAIN HEAD")
 HEAD_SHOWN = 12  # digits of the chain head, which are enough to compare nodes by eye
 
@@ -40,12 +42,15 @@ def status(target: Target, watch: bool, wide: bool, interval_s: float | None, ro
     does not have yet. With --wide, BOUND counts the sessions for which the node may act right now. Equal CHAIN HEADs at
     one index, which stands behind the @, prove equal histories.
 
+    COULD TAKE OVER says whether a gateway is fit for clients now, and else which step of the probe or which check
+    fails. "unknown" is no alarm.
+
     The command needs no leader. Nodes that cannot be reached from here are shown as the others see them.
 
     \b
     Exit status:
       0  All nodes serve.
-      6  The cluster serves, but a node does not, a gateway warns, or sessions wait for a new owner.
+      6  There is a majority, but a node does not serve, a gateway is unfit or warns, or sessions wait for a new owner.
       3  No node has a majority, so the cluster refuses all changes, and its gateways serve nobody.
       1  No node answers, histories differ, or there are two clusters or two holders of the virtual IP.
     """
@@ -56,7 +61,9 @@ def status(target: Target, watch: bool, wide: bool, interval_s: float | None, ro
     nodes = [{**_as_json(view), "node": name} for name, view in health.views.items()]
     notes = [*health.remarks, str(health.verdict)]
     causes = [cause.value for cause in health.causes]
-    show(target.output, {"nodes": nodes, "notes": notes, "causes": causes}, _render(health, wide))
+    gateways = {name: takeover._asdict() for name, takeover in takeovers(health.views).items()}
+    told = {"nodes": nodes, "notes": notes, "causes": causes, "could_take_over": gateways}
+    show(target.output, told, _render(health, wide))
     if health.verdict.condition is not Condition.OK:
         raise click.exceptions.Exit(health.verdict.condition.value)
 
@@ -80,13 +87,21 @@ def _as_json(view: View) -> Mapping[str, object]:
 
 def _render(health: Health, wide: bool) -> Group:
     """The table, what deserves attention, and the verdict."""
+    gateways = takeovers(health.views)
     lines = []
     for row in health.rows:
         state = Text(row.state, {SERVES: "", NO_MEMBER: "dim"}.get(row.state, "red"))
         more = _wide_cells(health.views[row.node], row) if wide else []
+        if gateways:
+            more.append(_takeover_cell(gateways.get(row.node)))
         lines.append([row.node, row.role, state, row.sessions, format_duration(row.lease_ms), row.lag, *more])
-    table = table_of(HEADINGS + WIDE_HEADINGS if wide else HEADINGS, lines)
+    headings = HEADINGS + WIDE_HEADINGS if wide else HEADINGS
+    table = table_of((*headings, GATEWAY_HEADING) if gateways else headings, lines)
     return Group(table, "", *map(Text, health.remarks), Text(str(health.verdict), "bold"))
+
+
+def _takeover_cell(takeover: Takeover | None) -> Text | None:
+    return None if takeover is None else Text(str(takeover), "red" if takeover.is_unfit else "")
 
 
 def _wide_cells(view: View, row: Row) -> list[object]:

@@ -39,14 +39,20 @@ class Cause(StrEnum):
     """No node has a majority."""
     CERTIFICATE_EXPIRED = auto()
     """The certificate of a node has expired."""
+    VIRTUAL_IP_UNANNOUNCED = auto()
+    """The holder of the virtual IP cannot announce it."""
+    NO_GATEWAY_FIT = auto()
+    """Each gateway fails a check or a probe, or does not serve. So the VPN may be down."""
     SESSIONS_WAIT = auto()
     """A node that is gone or was removed still owns sessions."""
     GATEWAYS_DIFFER = auto()
     """The gateways differ in a setting in which they must agree."""
     NODE_AWAY = auto()
     """A member does not answer, and the others do not hear it either."""
+    GATEWAY_UNFIT = auto()
+    """A gateway is not healthy, and leaves the clients to fitter ones."""
     NODE_NOT_READY = auto()
-    """A member answers and does not serve, although nobody has drained it."""
+    """A member answers and does not serve for another reason, although nobody has drained it."""
     GATEWAY_WARNS = auto()
     """A gateway warns that packets may not pass."""
     SESSIONS_UNSERVED = auto()

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from raftstore.config import ClusterConfig
 from raftstore.manage.causes import Cause, Condition, condition_of
 from raftstore.manage.split_brain import about_two_clusters, about_two_holders
+from raftstore.manage.takeover import takeovers
 from raftstore.manage.views import (
     DRAINING,
     GONE,
@@ -86,6 +87,7 @@ def problems(views: Views, config: ClusterConfig | None = None) -> Iterator[Prob
     if not any(status["quorum"] for status in answered.values()):
         yield _without_majority(views, config)
         return
+    yield from _outages(views)
     yield from at_removed_nodes(views)
     yield from _different_modes(answered)
     yield from _troubled_nodes(views)
@@ -187,6 +189,23 @@ def about_unserved(name: str, status: Status) -> str:
     return f"{what}. Its program or the clients have to attach again, as after an outage"
 
 
+def _outages(views: Views) -> Iterator[Problem]:
+    """Find what may cut all clients off, although there is a majority.
+
+    A gateway of which nothing is known may well serve. One that was drained is out of service on purpose.
+    """
+    answered = answers(views)
+    for name, status in answered.items():
+        if "address" in status and status["address"]["state"] == "failed":
+            why = f"{name} holds the virtual IP, and cannot announce it: {status['address']['problem']}"
+            yield Problem(Cause.VIRTUAL_IP_UNANNOUNCED, f"The VPN may be down. {why}".rstrip("."))
+    gateways = takeovers(views)
+    on_duty = [row.node for row in rows(views) if row.state != DRAINING and "fitness" in answered.get(row.node, {})]
+    if on_duty and all(takeover.is_unfit for takeover in gateways.values()):
+        why = f"At {on_duty[0]}, {gateways[on_duty[0]].reason}"
+        yield Problem(Cause.NO_GATEWAY_FIT, f"The VPN may be down, because no gateway is fit. {why}".rstrip(". "))
+
+
 def at_removed_nodes(views: Views) -> list[Problem]:
     """A problem for each node that has left the cluster map and still owns sessions."""
     best = best_of(views)
@@ -234,7 +253,8 @@ def _about_node(row: Row, view: View) -> Problem:
         return Problem(Cause.NODE_AWAY, sentence, start)
     if row.state != GONE:
         why = why_not_serving(row.node, view) or f"{row.node} cannot serve now"
-        return Problem(Cause.NODE_NOT_READY, why.rstrip("."))
+        is_unfit = not isinstance(view, Unanswered) and view.get("trouble") is not None
+        return Problem(Cause.GATEWAY_UNFIT if is_unfit else Cause.NODE_NOT_READY, why.rstrip("."))
     if not row.sessions:
         return Problem(Cause.NODE_AWAY, f"{row.node} is gone, and no session waits for it. Start it again")
     return _needs_failover(row.node, "is gone", row.sessions)

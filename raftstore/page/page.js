@@ -30,13 +30,26 @@ function showNames() {
   });
 }
 
+const stateClass = (node) => (["serves", "draining", "no member"].includes(node.state) ? "" : "accent");
+
+function takeoverCell({ takeover }) {
+  if (!takeover) return make("td", { className: "takeover", hidden: $("takeover").hidden });
+  const answer = make("span", { textContent: takeover.answer, className: ["no", "doubtful"].includes(takeover.answer) ? "accent" : "" });
+  return make("td", { className: "takeover" }, answer, make("small", { textContent: takeover.reason }));
+}
+
+function witness(node) {
+  const state = make("span", { textContent: node.state === "serves" ? "votes" : node.state, className: stateClass(node) });
+  return make("li", {}, `Witness ${node.node}: `, state);
+}
+
 function row(node) {
-  const isFine = ["serves", "draining", "no member"].includes(node.state), lease = node.lease_ms === null ? "–" : (node.lease_ms / 1000).toFixed(1) + " s";
+  const lease = node.lease_ms === null ? "–" : (node.lease_ms / 1000).toFixed(1) + " s";
   const count = make("button", { type: "button", textContent: node.sessions ?? "–" });
   count.setAttribute("aria-label", `${node.sessions ?? "unknown"} ${node.sessions === 1 ? "session" : "sessions"}, show those of ${node.node}`);
   count.dataset.node = node.node;
   return make("tr", {}, make("th", { scope: "row" }, swatch(node.node), node.node, make("small", { textContent: node.role ?? "" })),
-    make("td", { textContent: node.state, className: isFine ? "" : "accent" }), make("td", { className: "number" }, count),
+    make("td", { textContent: node.state, className: stateClass(node) }), takeoverCell(node), make("td", { className: "number" }, count),
     make("td", { className: "number", textContent: lease }), make("td", { className: "number", textContent: node.lag ?? "–" }));
 }
 
@@ -50,7 +63,9 @@ function show(state) {
   $("command").firstElementChild.textContent = state.command;
   $("notes").replaceChildren(...state.notes.map((note) => make("li", { textContent: note })));
   const focused = document.activeElement?.dataset?.node;
+  $("takeover").hidden = !state.nodes.some((node) => node.takeover);
   $("nodes").replaceChildren(...state.nodes.map(row));
+  $("witnesses").replaceChildren(...state.witnesses.map(witness));
   if (focused) $("nodes").querySelector(`button[data-node="${CSS.escape(focused)}"]`)?.focus();
   const since = `since ${clock(data.begin_ms).slice(0, 5)} ${zone(data.begin_ms)}`;
   $("past").textContent = `Who owned what ${data.end_ms - data.begin_ms > 3590000 ? "in the last hour" : since}`;

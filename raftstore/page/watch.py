@@ -17,8 +17,10 @@ from raftstore.errors import InvalidArgument, RaftstoreError
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.remarks import remarks
 from raftstore.manage.split_brain import ask_and_confirm
+from raftstore.manage.takeover import takeovers
 from raftstore.manage.verdict import verdict
 from raftstore.manage.views import GONE, Views, answers, best_of, is_sticky, lease_of, rows
+from raftstore.members import WITNESS
 from raftstore.page import history
 from raftstore.page.clients import Clients
 from raftstore.page.lanes import ENDED, EVENTS_MAX, STATES, Standing, Story, TrailCache, lane
@@ -72,6 +74,9 @@ class Watch:
         await self._list(find)
         views = self._views
         worst = verdict(views, self._cluster.config)
+        witnesses = self._witnesses()
+        gateways = {name: takeover._asdict() for name, takeover in takeovers(views).items()}
+        members = [row._asdict() | {"takeover": gateways.get(row.node)} for row in rows(views)]
         return {
             "cluster": self._cluster.config.cluster,
             "now_ms": _now_ms(),
@@ -81,7 +86,8 @@ class Watch:
             "sentence": worst.sentence,
             "command": worst.command,
             "notes": remarks(views),
-            "nodes": [row._asdict() for row in rows(views)],
+            "nodes": [member for member in members if member["node"] not in witnesses],
+            "witnesses": [member for member in members if member["node"] in witnesses],
             "past": self._past(find),
             "clients": self._clients and self._clients.table(find, self._nodes(), self._missing(), self._trail),
         }
@@ -100,7 +106,8 @@ class Watch:
             why = found.get("detail") or found.get("reason") or ""
             return {"node": node.id, "accepts": found.get("reason") is None, "why": why, "session": found["session"]}
 
-        replies = await asyncio.gather(*map(ask, self._cluster.nodes))
+        witnesses = self._witnesses()
+        replies = await asyncio.gather(*(ask(node) for node in self._cluster.nodes if node.id not in witnesses))
         known = [reply.pop("session") for reply in replies if reply.get("session")]
         events = [event for event in self._trail.events if event["session_id"] == session_id][-HISTORY_MAX:]
         return {
@@ -171,9 +178,16 @@ class Watch:
 
     # ---- telling
 
+    def _witnesses(self) -> set[str]:
+        """The nodes that only vote. Of one that does not answer, cluster.conf tells it."""
+        answered = answers(self._views)
+        by_file = {node.id for node in self._cluster.config.nodes if node.role == WITNESS}
+        return (by_file - answered.keys()) | {name for name, status in answered.items() if status.get("is_witness")}
+
     def _nodes(self) -> list[str]:
-        """The members, and behind them the nodes that were removed."""
-        return list(dict.fromkeys([*self._views, *self._leases.nodes()]))
+        """The members that can own sessions, and behind them the nodes that were removed."""
+        witnesses = self._witnesses()
+        return [node for node in dict.fromkeys([*self._views, *self._leases.nodes()]) if node not in witnesses]
 
     def _missing(self) -> set[str]:
         """The nodes whose sessions wait. The verdict counts a node that is gone even while its lease still runs."""

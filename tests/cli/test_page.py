@@ -324,6 +324,26 @@ def test_the_page_works_with_the_keyboard_and_on_a_phone(cluster: FakeCluster, a
     assert page.problems == []
 
 
+def test_gateways_say_whether_they_could_take_over(cluster: FakeCluster, address: str, page: Browser) -> None:
+    """A witness is no gateway, and nobody misses its lease."""
+    fit = {"clients": {}, "fitness": "healthy", "probed": {"handshake": "passes", "forwarding": "passes"}}
+    cluster.nodes["vpn-1"].extra_status = fit
+    cluster.nodes["vpn-2"].extra_status = fit | {"probed": {"handshake": "passes", "forwarding": "fails"}}
+    cluster.nodes["vpn-3"].extra_status = {"is_witness": True}
+    page.size(360, 740)
+    page.open(address)
+    until(page, "document.querySelector('#nodes tr')")
+    cells = page.ask("[...document.querySelectorAll('#nodes .takeover')].map((cell) => cell.innerText.trim())")
+    assert cells == ["yes", "no\nthe probe fails at forwarding"]
+    assert page.ask("document.getElementById('witnesses').textContent") == "Witness vpn-3: votes"
+    assert page.ask("document.documentElement.scrollWidth") <= 360
+    page.size(1400, 900)
+    past = ask(address, "state")["past"]
+    assert (past["nodes"], past["outages"]) == (["vpn-1", "vpn-2"], [])
+    assert [reply["node"] for reply in ask(address, "session?id=alice")["nodes"]] == ["vpn-1", "vpn-2"]
+    assert page.problems == []
+
+
 def test_the_page_admits_that_it_may_be_stale(cluster: FakeCluster, address: str, page: Browser) -> None:
     """First the cluster loses its majority, and then the page loses its server."""
     page.open(address)

@@ -1,0 +1,90 @@
+"""Says of each gateway whether it could take over now, in a few words for a table."""
+
+from __future__ import annotations
+
+import textwrap
+from enum import StrEnum
+from typing import NamedTuple
+
+from raftstore.manage.views import DRAINING, NO_ANSWER, NO_MEMBER, SERVES, Row, Unanswered, View, Views, rows
+from raftstore.status import ProbeResult, Status
+
+REASON_SHOWN = 60  # characters of a trouble. The remarks have all of it.
+STEP_NAMES = {"virtual_ip": "virtual IP", "return_path": "return path"}
+
+
+class Answer(StrEnum):
+    """Whether a gateway could take over. `UNKNOWN` is no reason for an alarm."""
+
+    YES = "yes"
+    UNKNOWN = "unknown"
+    DOUBTFUL = "doubtful"
+    NO = "no"
+
+
+class Takeover(NamedTuple):
+    """Whether a gateway could take over now. `str` makes the cell of a table of it."""
+
+    answer: Answer
+    reason: str = ""
+
+    @property
+    def is_unfit(self) -> bool:
+        """Whether something is known that speaks against the gateway."""
+        return self.answer in (Answer.DOUBTFUL, Answer.NO)
+
+    def __str__(self) -> str:
+        return f"{self.answer}: {self.reason}" if self.reason else self.answer.value
+
+
+def takeovers(views: Views) -> dict[str, Takeover]:
+    """Judge each gateway. A witness is none, nor is a node whose program uses sessions without a gateway."""
+    if not any("clients" in view for view in views.values() if not isinstance(view, Unanswered)):
+        return {}
+    return {row.node: _judge(row, views[row.node]) for row in rows(views) if _is_gateway(row, views[row.node])}
+
+
+def _is_gateway(row: Row, view: View) -> bool:
+    """A node that does not answer counts as one if it has ever had a lease, which a witness has not."""
+    if isinstance(view, Unanswered):
+        return row.sessions is not None and row.state != NO_MEMBER
+    return "clients" in view
+
+
+def _judge(row: Row, view: View) -> Takeover:
+    if isinstance(view, Unanswered):
+        is_unknown = row.state in (SERVES, NO_ANSWER)
+        return Takeover(Answer.UNKNOWN, "no answer") if is_unknown else Takeover(Answer.NO, row.state)
+    if row.state == DRAINING or not view["quorum"]:
+        return Takeover(Answer.NO, row.state)
+    if failing := _steps(view, "fails"):
+        return Takeover(Answer.NO, f"the probe fails at {failing[0]}")
+    fitness = view.get("fitness")
+    if fitness in ("doubtful", "unable"):
+        return Takeover(Answer.DOUBTFUL if fitness == "doubtful" else Answer.NO, _shortened(view.get("trouble")))
+    if row.state != SERVES:
+        return Takeover(Answer.NO, _shortened(view.get("not_ready")) or row.state)
+    if fitness is None:
+        return Takeover(Answer.UNKNOWN, "earlier release")
+    if "probed" in view and view["probed"].get("handshake") != "passes":
+        return Takeover(Answer.UNKNOWN, "no probe reaches it")
+    return Takeover(Answer.YES, _reservation(view))
+
+
+def _reservation(status: Status) -> str:
+    """What qualifies a yes, or an empty text."""
+    if status.get("fitness") == "strained":
+        return f"but {_shortened(status.get('trouble'))}"
+    if "probed" not in status:
+        return "not probed"
+    closed = _steps(status, "closed")
+    return f"no gateway passes {closed[0]}" if closed else ""
+
+
+def _steps(status: Status, result: ProbeResult) -> list[str]:
+    """The steps of the probe that end so. Each builds on those before it, so the first one tells most."""
+    return [STEP_NAMES.get(step, step) for step, found in status.get("probed", {}).items() if found == result]
+
+
+def _shortened(sentence: str | None) -> str:
+    return textwrap.shorten(sentence or "", REASON_SHOWN, placeholder=" ...")

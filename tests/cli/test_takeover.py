@@ -1,0 +1,93 @@
+"""What `raftstore status` says of each gateway: whether it could take over now, and whether the VPN may be down."""
+
+import json
+
+import pytest
+
+from tests.support.fake_node import first_map
+
+PASSING = {"handshake": "passes", "tunnel": "passes", "forwarding": "passes"}
+EARLIER = {"clients": {}}
+UNPROBED = EARLIER | {"fitness": "healthy", "trouble": None}
+FIT = UNPROBED | {"probed": PASSING}
+DROPS = "the firewall drops the packets of the clients in the chain FORWARD of the table filter"
+
+
+def troubled(fitness, trouble, **probed):
+    """A gateway that goes on, because no other one is fitter."""
+    return FIT | {"fitness": fitness, "trouble": trouble, "warnings": [trouble], "probed": PASSING | probed}
+
+
+def left_to_others(status):
+    return status | {"ready": False, "not_ready": status["trouble"], "warnings": []}
+
+
+def status_with(cluster, first, second):
+    """Return the lines and the JSON value for two gateways and a witness."""
+    cluster.maps.append(first_map())
+    for node, status in zip(cluster.nodes.values(), (first, second, {"is_witness": True}), strict=True):
+        node.extra_status = status
+    return cluster.run("status").stdout.splitlines(), json.loads(cluster.run("status", "-o", "json").stdout)
+
+
+@pytest.mark.parametrize(
+    ("standby", "cell", "causes"),
+    [
+        (FIT, "yes", []),
+        (UNPROBED, "yes: not probed", []),
+        (FIT | {"probed": PASSING | {"forwarding": "closed"}}, "yes: no gateway passes forwarding", []),
+        (FIT | {"probed": dict.fromkeys(PASSING, "unknown")}, "unknown: no probe reaches it", []),
+        (EARLIER, "unknown: earlier release", []),
+        (troubled("strained", "its disk is slow"), "yes: but its disk is slow", ["gateway_warns"]),
+        (
+            left_to_others(troubled("doubtful", "probes fail", tunnel="fails", forwarding="fails")),
+            "no: the probe fails at tunnel",
+            ["gateway_unfit"],
+        ),
+        (left_to_others(troubled("doubtful", "no client answers")), "doubtful: no client answers", ["gateway_unfit"]),
+        (
+            left_to_others(troubled("unable", DROPS)),
+            "no: the firewall drops the packets of the clients in the ...",
+            ["gateway_unfit"],
+        ),
+        (FIT | {"ready": False, "not_ready": "its gate is shut"}, "no: its gate is shut", ["node_not_ready"]),
+    ],
+)
+def test_the_table_says_whether_the_standby_could_take_over(cluster, standby, cell, causes):
+    (heading, first, second, witness, *_), told = status_with(cluster, FIT, standby)
+    column = heading.index("COULD TAKE OVER")
+    assert [line[column:].strip() for line in (first, second, witness)] == ["yes", cell, "-"]
+    assert told["causes"] == causes
+    assert told["could_take_over"].keys() == {"vpn-1", "vpn-2"}
+    assert told["could_take_over"]["vpn-2"]["answer"] == cell.partition(":")[0]
+
+
+def test_nodes_without_gateways_have_no_such_column(cluster):
+    lines, told = status_with(cluster, {}, {})
+    assert "TAKE OVER" not in lines[0] and told["could_take_over"] == {}
+
+
+def test_the_vpn_may_be_down_if_no_gateway_is_fit(cluster):
+    failing = troubled("doubtful", "probes fail", forwarding="fails")
+    lines, told = status_with(cluster, failing, failing)
+    assert lines[-1] == "The VPN may be down, because no gateway is fit. At vpn-1, the probe fails at forwarding."
+    assert told["causes"] == ["no_gateway_fit", "gateway_warns"]
+
+
+def test_a_healthy_gateway_that_is_drained_does_not_help(cluster):
+    cluster.nodes["vpn-1"].drained = True
+    lines, told = status_with(cluster, FIT, troubled("unable", "eth0 has no link"))
+    assert lines[1].strip().endswith("no: draining")
+    assert lines[-1].endswith("At vpn-2, eth0 has no link.") and told["causes"][0] == "no_gateway_fit"
+
+
+def test_a_gateway_of_which_nothing_is_known_may_serve(cluster):
+    _, told = status_with(cluster, troubled("unable", "eth0 has no link"), EARLIER)
+    assert told["causes"] == ["gateway_warns"]
+
+
+def test_the_vpn_may_be_down_if_the_virtual_ip_cannot_be_announced(cluster):
+    address = {"state": "failed", "epoch": 3, "announced_at": None, "problem": "the cloud refuses"}
+    lines, told = status_with(cluster, FIT, FIT | {"address": address})
+    assert lines[-1] == "The VPN may be down. vpn-2 holds the virtual IP, and cannot announce it: the cloud refuses."
+    assert told["causes"] == ["virtual_ip_unannounced"]
