@@ -14,6 +14,11 @@ one mind, the copy counts as computed here.
 never gets a lease. It also needs a new one when it hears of a different state. If no majority can form then, all leases
 end soon, and nobody owns a session. None of this takes long in a healthy cluster, because each join is one of the
 entries after which nodes compare their states, and a node that lacks an agreement joins again.
+
+**A difference ends with its data directory.** Where no majority can decide, an operator does, and gives the wrong node
+an empty directory. When that node is heard from there, its former state no longer counts against this one. That makes
+no second owner: a node has one directory at a time, and this node still needs a majority of the seats to agree with it
+after the entry at which they differed.
 """
 
 from __future__ import annotations
@@ -49,6 +54,7 @@ class Agreement:
         self._agreed = 0  # the newest entry after which a majority had the state of this node
         self._needed = 0  # After this entry or a later one a majority must have it, so that this node may act.
         self._differing: set[str] = set()  # seats with other states, while no majority has decided who is wrong
+        self._directories: dict[str, int] = {}  # the store id from which each node has told its last sum
         self.agreeing: set[tuple[str, int]] = set()  # (node, store id) of all that agreed with this node last
         self.newest: StateSum | None = None  # the last one of this node
 
@@ -75,6 +81,7 @@ class Agreement:
         index = its_sum.index
         told = self._told.setdefault(index, {})
         told[node_id] = store_id, its_sum
+        self._directories[node_id] = store_id
         if len(self._told) > SUMS_KEPT:
             del self._told[min(self._told)]
         if self._core.node_id not in told:
@@ -92,7 +99,7 @@ class Agreement:
             )
         if right:
             self._machine.origin = self._core.store_id
-            self._differing.clear()
+            self._note_differing(index, set(), seats.keys())
         else:
             self._note_differing(index, {node for node, vote in votes.items() if vote.total != own}, votes.keys())
         if 2 * nodes[own] > len(seats) and not self._differing and index >= self._agreed:
@@ -100,10 +107,14 @@ class Agreement:
             self.agreeing = {(node, store) for node, (store, vote) in told.items() if vote.total == own}
 
     def _note_differing(self, index: int, differing: Set[str], heard: Set[str]) -> None:
-        new = differing - self._differing
-        # Who has once differed does so until it says something else, even if it is down by now.
-        self._differing = (self._differing - heard | differing) & self._core.raft.seats.keys()
+        """Who has once differed does so until a newer sum says something else, even if it is down by now."""
+        seats = self._core.raft.seats
+        still = self._differing - heard if index >= self._needed else self._differing
+        now = {node for node in still | differing if seats.get(node) == self._directories[node]}
+        new = now - self._differing
+        self._differing = now
         if new:
+            self._needed = max(self._needed, index)
             self._core.observer.report(
                 "STATES_DIFFER",
                 f"after entry {index} the state of this node differs from that of {', '.join(sorted(new))}; a majority "

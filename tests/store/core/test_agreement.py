@@ -122,6 +122,39 @@ def test_a_copy_gives_no_majority_while_somebody_disagrees() -> None:
     assert not rig.agreement.is_reached and rig.agreement.agreeing == set()
 
 
+def test_sums_from_before_a_difference_do_not_end_it() -> None:
+    """Node c is far behind, and tells the last sum that it has. Later it gets its state from a."""
+    rig = Rig()
+    rig.agreement.compare()
+    rig.hear("b", rig.sum)
+    rig.apply(6)
+    rig.agreement.compare()
+    rig.hear("b", 0)
+    rig.agreement.note("c", SEATS["c"], StateSum(5, rig.sum, SEATS["c"]))
+    assert not rig.agreement.is_reached
+    total = rig.apply(7)
+    rig.agreement.compare()
+    rig.hear("c", total, origin=SEATS["a"])
+    assert not rig.agreement.is_reached
+
+
+def test_a_difference_ends_with_its_data_directory_when_a_majority_agrees() -> None:
+    """Node b has got an empty directory. That alone is not enough, because c may yet say what b has said."""
+    rig = Rig()
+    rig.agreement.compare()
+    rig.hear("b", rig.sum)
+    total = rig.apply(6)
+    rig.agreement.compare()
+    rig.hear("b", 0)
+    rig.hear("b", total, store_id=22, origin=SEATS["a"])
+    assert not rig.agreement.is_reached
+    total = rig.apply(7)
+    rig.agreement.compare()
+    rig.hear("b", total, store_id=22, origin=SEATS["a"])
+    rig.hear("c", total, origin=SEATS["a"])
+    assert rig.agreement.is_reached and ("b", 22) in rig.agreement.agreeing
+
+
 def test_a_copy_with_which_nobody_disagrees_is_enough() -> None:
     """Node c is down, and b has got its state from a. Otherwise the loss of one disk could stop the cluster."""
     rig = Rig()
@@ -278,3 +311,25 @@ def test_a_wrong_leader_and_a_node_that_was_behind_do_not_stop_the_right_one() -
     world.run(3 * LEASE_MS)
     assert [node.failed for node in world.nodes.values()] == [None] * 3
     assert not any(node.cor.lease.is_held for node in world.nodes.values())
+
+
+def test_the_others_go_on_when_an_operator_has_emptied_the_node_that_differs() -> None:
+    """The third node has its state from the leader, so nobody could tell who is wrong."""
+    world = cluster_with_session(54)
+    leader = world.nodes[world.leader or ""]
+    wrong, behind = (node for node in world.nodes.values() if node is not leader)
+    behind.crash()
+    damage(wrong)
+    assert leader.do(requests_of(world).create("t", BINDING, None, None, None)).reason is None
+    leader.disk.write_snapshot(0)
+    compare(world)
+    world.run(50)
+    behind.restart()
+    world.run(3 * LEASE_MS)
+    assert behind.cor.raft.snapshots_installed == 1
+    assert not any(node.cor.lease.is_held for node in world.nodes.values())
+    wrong.crash()
+    wrong.disk.wipe()
+    wrong.restart()
+    assert world.run_until(lambda: all(node.cor.why_refused() is None for node in world.nodes.values()))
+    assert world.run_until(lambda: wrong.cor.raft.has_seat)
