@@ -11,6 +11,7 @@ import subprocess
 import pytest
 
 from raftstore.manage.backup.recovery import CONFIRMATION
+from raftstore.manage.backup.saving import load_backup
 from raftstore.testing.processes import LocalProcesses
 from tests.integration.real_waiting import WAIT_S, binding, created, until
 from tests.support import prepared
@@ -156,6 +157,25 @@ def test_a_restored_node_stops_the_former_cluster_only_after_it_has_led(cluster)
             aside.rename(directory)
             ended = await run(cluster, "run", "--node", "vpn-3")
             assert ended.returncode == 1 and "CLUSTER_REPLACED: vpn-2 belongs to" in ended.stderr, ended.stderr
+
+    asyncio.run(story())
+
+
+def test_a_local_backup_after_a_restart_without_a_majority_has_the_whole_log(cluster):
+    """The node applies its log only when a leader tells it what is committed, and the backup does not change that."""
+
+    async def story() -> None:
+        async with cluster:
+            owners = await fill(cluster)
+            await cluster.clients["vpn-1"].get(max(owners))
+            cluster.kill(*cluster.node_ids)
+            cluster.start("vpn-1")
+            await until(lambda: cluster.status("vpn-1"), "vpn-1 answers")
+            file = cluster.directory / "backup.snap"
+            saved = await run(cluster, "snapshot", "save", "--local", str(file))
+            assert saved.returncode == 0, saved.stderr
+            assert {record.session_id for record in load_backup(file).machine.sessions.values()} == set(owners)
+            assert await cluster.clients["vpn-1"].list_sessions() == []
 
     asyncio.run(story())
 

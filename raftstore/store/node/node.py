@@ -31,6 +31,7 @@ from raftstore.store.core.proposals import Answer, Request, Requests, Ticket
 from raftstore.store.node import cluster_changes, status
 from raftstore.store.node.attach import Attachment, Terms
 from raftstore.store.node.attached_gateway import of_gateway
+from raftstore.store.node.backup import Backup
 from raftstore.store.node.bridge import INBOX_MAX, Bridge
 from raftstore.store.node.callbacks import checked
 from raftstore.store.node.dispatch import (
@@ -47,8 +48,6 @@ from raftstore.store.node.runtime import Runtime
 from raftstore.store.node.successors import placement_of, successors
 from raftstore.store.ownership import to_session
 from raftstore.store.ownership.gateway_reports import check_names
-from raftstore.store.storage.snapshot_format import SnapshotHeader, encode_file
-from raftstore.store.storage.wal_format import digest16
 from raftstore.store.table_limits import operation_for
 from raftstore.store.transport.tls import TlsContexts, TlsFiles
 from raftstore.system.clock import Clock, SystemClock
@@ -356,15 +355,17 @@ class Node(SessionOps):
 
         `consistency` means the same as for `get`. `raftstore snapshot restore` makes a new cluster from the file. Read
         it to its end soon, because until then the node needs more memory for each session that changes.
+
+        Without a majority, "local" also has the entries of the node's log that it does not know to be committed.
         """
         runtime = await self._ready_to_read(consistency)
-        index, term, frozen = self._bridge.call(runtime.persistence.freeze)
+        backup = self._bridge.call(lambda: Backup(runtime, is_local=consistency == "local"))
         try:
-            for piece in encode_file(SnapshotHeader(index, term, digest16(self.config.cluster)), frozen.chunks()):
+            for piece in await backup.pieces():
                 yield piece
         finally:
             with suppress(RuntimeError):  # The node's loop has ended in the meantime.
-                self._bridge.inbox.post(frozen.release)
+                self._bridge.inbox.post(backup.release)
 
     async def list_sessions(
         self,

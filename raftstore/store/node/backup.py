@@ -1,0 +1,52 @@
+"""The state that a node gives away as a backup.
+
+A node applies only entries that it knows to be committed, and after a start it knows that of none behind its snapshot.
+Without a majority it does not learn more, although these entries may hold hours of acknowledged changes. So its backup
+then has the whole log, as `recover` has. The entries are applied to a copy, which owns nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from raftstore.store.ownership.snapshot import FrozenState, restore
+from raftstore.store.raft.entries import check_entries
+from raftstore.store.raft.journal import NO_OP
+from raftstore.store.storage.snapshot_format import SnapshotHeader, encode_file
+from raftstore.store.storage.wal_format import digest16
+
+if TYPE_CHECKING:
+    from raftstore.store.node.runtime import Runtime
+
+
+class Backup:
+    """What a node has at one moment. Make it on the node's loop, and call `release` there afterwards."""
+
+    def __init__(self, runtime: Runtime, *, is_local: bool) -> None:
+        raft = runtime.core.raft
+        self._cluster = digest16(runtime.config.cluster)
+        self._index, self._term, self._frozen = runtime.persistence.freeze()
+        is_alone = is_local and not raft.has_quorum
+        self._unapplied = raft.journal.entries_between(self._index, raft.journal.durable_index) if is_alone else []
+
+    async def pieces(self) -> Iterator[bytes]:
+        """Return the bytes of the file."""
+        if not self._unapplied:
+            return encode_file(SnapshotHeader(self._index, self._term, self._cluster), self._frozen.chunks())
+        _, index, term = self._unapplied[-1]
+        state = await asyncio.to_thread(self._after_whole_log)
+        return encode_file(SnapshotHeader(index, term, self._cluster), state.chunks())
+
+    def _after_whole_log(self) -> FrozenState:
+        check_entries("the log", self._unapplied)
+        machine = restore(self._frozen.chunks())
+        for command, index, term in self._unapplied:
+            if command[:1] != NO_OP:
+                machine.apply(index, term, command[1:])
+        return FrozenState(machine)
+
+    def release(self) -> None:
+        """Say that nobody reads the pieces any more."""
+        self._frozen.release()
