@@ -55,6 +55,7 @@ class Faults:
     def __init__(self, site: ModeSite, user: User) -> None:
         self._site = site
         self._user = user
+        self._switched_off: set[str] = set()
 
     async def inject(self, fault: str, owner: str) -> None:
         """Let one of `FAULTS` hit the gateway that serves the client."""
@@ -68,11 +69,11 @@ class Faults:
                 process.kill()
                 site.tunnels[owner].remove()
             case "off":
-                self._plug(owner, "down")
+                self._switch_off(owner)
             case "roam":
                 self._user.roam()
                 await asyncio.sleep(ROAMED_BEFORE_MS / 1_000)
-                self._plug(owner, "down")
+                self._switch_off(owner)
             case "pause":
                 process.pause()
             case "control":
@@ -114,6 +115,19 @@ class Faults:
         await self._site.clients[owner].drain()
         return True
 
+    def _switch_off(self, node_id: str) -> None:
+        self._switched_off.add(node_id)
+        self._plug(node_id, "down")
+
+    def _lose_waiting_packets(self, node_id: str) -> None:
+        """Drop the packets that wait for ARP or NDP at a gateway that is off, as a real power failure does.
+
+        They have passed the gate while the lease lasted. Delivered now, they would look like a second owner's.
+        """
+        if node_id in self._switched_off:
+            self._switched_off.remove(node_id)
+            self._site.hosts[node_id].run("ip", "neighbour", "flush", "all")
+
     def _plug(self, node_id: str, state: str) -> None:
         for card in self._site.net.cards:
             plug(self._site.net, self._site.hosts[node_id], card, state)
@@ -129,6 +143,7 @@ class Faults:
         site = self._site
         process = site.processes[node_id]
         site.hosts[node_id].run("nft", _CONNECT_AGAIN)
+        self._lose_waiting_packets(node_id)
         self._plug(node_id, "up")
         tunnel = site.tunnels[node_id]
         if tunnel.is_removed:

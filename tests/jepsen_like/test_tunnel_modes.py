@@ -5,10 +5,13 @@ import asyncio
 import pytest
 
 from jepsen_like.tunnel.faults import CLIENT
+from jepsen_like.tunnel.networks import CARD
 from jepsen_like.tunnel.site import ROUTED, Setup
 from jepsen_like.tunnel.trials import Laboratory
 from jepsen_like.tunnel.user import why_no_laboratory
 from jepsen_like.tunnel.waiting import until
+from raftstore.testing.devices import uses_kernel
+from raftstore.testing.waiting import wait_until
 from tests.support.effort import BUSY_TIMING
 
 pytestmark = pytest.mark.slow
@@ -44,6 +47,22 @@ async def assert_second_carrier_is_found(laboratory):
     assert (client, other in both) == (CLIENT, True)
 
 
+def hold_packets_until_the_fault(laboratory):
+    """Let the user's last packets leave wireguard-go after the cables are pulled, and wait for ARP without end."""
+    site, inject = laboratory.site, laboratory._faults.inject
+
+    async def inject_behind_packets(fault, owner):
+        site.hosts[owner].run("sh", "-c", f"echo 1000 > /proc/sys/net/ipv4/neigh/{CARD}/mcast_solicit")
+        process = site.tunnels[owner].process
+        process.pause()
+        sent = laboratory.traffic.sent
+        await asyncio.to_thread(wait_until, lambda: laboratory.traffic.sent > sent + 1)
+        await inject(fault, owner)
+        process.resume()
+
+    laboratory._faults.inject = inject_behind_packets
+
+
 def test_shared_replaces_a_killed_gateway(tmp_path):
     async def main():
         async with Laboratory.open(tmp_path, BUSY_TIMING, others=2) as laboratory:
@@ -61,6 +80,8 @@ def test_floating_moves_the_route_after_a_power_failure(tmp_path):
             tmp_path, BUSY_TIMING, setup=Setup("floating", ROUTED, ip_version=6), others=1
         ) as laboratory:
             laboratory.user.mute()  # The next holder must send the handshake initiation, and through her NAT.
+            if not uses_kernel():
+                hold_packets_until_the_fault(laboratory)
             assert_survived(await laboratory.run("off", as_leader=True))
             await assert_second_carrier_is_found(laboratory)
 
