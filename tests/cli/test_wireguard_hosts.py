@@ -86,6 +86,12 @@ def test_no_node_gets_an_address_that_a_client_covers(gateways, addresses, comma
     assert (gateways.maps[-1], gateways.path.read_text()) == before
 
 
+def test_add_keeps_clear_of_a_peer_that_was_written_with_the_length_of_the_range(gateways):
+    use_level(gateways, 2)
+    assert import_peers(gateways, "10.0.0.9/29").exit_code == 0
+    assert added(gateways, "alice") == ("10.0.0.10",)
+
+
 def test_the_address_that_an_imported_peer_has_written_is_taken(gateways):
     use_level(gateways, 2)
     peers = ("10.0.0.9/29", "10.0.0.10/29, 192.168.7.1/24", "10.0.0.13/30", "10.0.0.13/32")

@@ -6,10 +6,11 @@ import asyncio
 import contextlib
 
 from raftstore.gateway import NOWHERE
+from raftstore.gateway.installed import Doubt
 from raftstore.gateway.modes import balanced
 from raftstore.gateway.modes.balanced import Balanced, Heard
 from raftstore.testing.waiting import until
-from tests.support.data_path import carrier, change, drain, gateways, names_for, serve
+from tests.support.data_path import carrier, change, drain, gateways, is_well, names_for, serve
 
 HOME = "198.51.100.7:1"  # from where the data path of the tests hears a new client
 AWAY = "198.51.100.8:1"
@@ -113,6 +114,24 @@ def test_an_unhealthy_gateway_neither_calls_nor_fetches_and_forgets_the_proof(mo
             assert (second.listener.calls, first.node.owned_epoch("alice")) == ([], 1)
             third.listener.error = OSError("the device has gone")
             await until(lambda: "cannot listen for clients: the device" in str(third.node.status()["not_ready"]))
+
+    asyncio.run(main())
+
+
+def test_gateways_whose_checks_all_fail_pass_the_balancers_check_and_fetch():
+    async def main():
+        async with site() as paths:
+            for path in paths:
+                path.trouble = Doubt("the health address does not answer")
+            await until(lambda: not any(is_well(path, other) for path in paths for other in paths))
+            await until(lambda: all(passed for path in paths for _, passed, _ in path.node.ready()))
+            for taker in paths:
+
+                def has_fetched(taker=taker):
+                    taker.listener.proofs["alice"] = AWAY
+                    return carrier(paths) is taker
+
+                await until(has_fetched)
 
     asyncio.run(main())
 
