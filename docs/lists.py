@@ -56,7 +56,9 @@ def commented_names(source: str) -> Iterator[tuple[str, str]]:
                 while first - 1 in above:
                     first -= 1
                 parts = [above[line] for line in range(first, statement.lineno)]
-                if comment := " ".join([*parts, beside.get(statement.lineno, "")]).strip():
+                if side := beside.get(statement.lineno):
+                    parts.append(f"({side})" if parts and side[0].islower() else side)
+                if comment := " ".join(parts):
                     yield name, comment
 
 
@@ -69,7 +71,7 @@ def with_unit(name: str, number: float) -> str:
     for unit, size in units.items():
         count = round(number / size, 6)
         if count >= 1 and count == int(count):
-            return f"{int(count):,} {unit}"
+            return "1 day" if (count, unit) == (1, "days") else f"{int(count):,} {unit}"
     return f"{number * 1000:g} ms" if units is TIME_UNITS else f"{number:,}"
 
 

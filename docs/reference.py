@@ -91,9 +91,9 @@ class StatusReference(Generated):
 
 
 def plain(text: str) -> str:
-    """Return a text of the code so that only its backticks are markup."""
+    """Return a text of the code so that only its backticks are markup, and `--flag` gets no typographic dash."""
     parts = re.split(r"(`[^`]*`)", text)
-    return "".join(part if part.startswith("`") else re.sub(r"([*|_\\])", r"\\\1", part) for part in parts)
+    return "".join(part if part.startswith("`") else re.sub(r"([-*|_.\"\\])", r"\\\1", part) for part in parts)
 
 
 class DefectReference(Generated):
@@ -120,8 +120,10 @@ class ConstantReference(Generated):
         packages: dict[str, list[tuple[str, str, str]]] = {}
         for one in lists.constants():
             package = "/".join(one.file.parent.parts[: 3 if one.file.parts[1] == "store" else 2])
-            packages.setdefault(package, []).append((f"`{one.name}`", one.value, plain(one.comment)))
-        for package, rows in sorted(packages.items()):
+            packages.setdefault(package, []).append(
+                (f"`{one.name}` in {plain(one.file.name)}", one.value, plain(one.comment))
+            )
+        for package, rows in sorted(packages.items(), key=lambda item: (item[0].startswith("jepsen_like"), item[0])):
             yield from heading(f"`{package}/`", "~")
             yield from table(("constant", "value", "meaning"), rows)
 
