@@ -20,12 +20,13 @@ from raftstore.wireguard.probe.protocol import CookieReceived, Established, Even
 from raftstore.wireguard.resolver import BackgroundResolver
 from raftstore.wireguard.server_files.of_client import ClientFile
 
-# If 5 % of the packets get lost in each direction, all tries of a step fail once in 120 million times.
+# If 5 % of the packets get lost in each direction, all tries of a step fail less than once in a million times.
 PROBE_TRIES = 8
 PROBE_TIMEOUT_S = 10.0
 PROBE_TIMEOUT_MAX_S = 60  # The handshake and the pings together stay within the life of one session.
 PROBE_PINGS_MAX = 64
 
+_TRIES_IN_ONE_SESSION = 2  # of a ping
 _TOKEN_BYTES = 16
 _DATAGRAM_BYTES_MAX = 2_048  # more than any answer to a probe
 _LOOKUP_POLL_S = 0.005
@@ -142,53 +143,98 @@ def _connect(endpoint: Address) -> socket.socket:
     return udp
 
 
+class _Answers:
+    """What has come back for some pings. A late answer to an earlier try counts too."""
+
+    def __init__(self, pings: Sequence[_Ping]) -> None:
+        self._pings = pings
+        self._sent: dict[bytes, tuple[_Ping, int, float]] = {}  # by token: the ping, its try, and when it was sent
+        self._passed: dict[_Ping, ProbeStep] = {}
+        self._errors: dict[_Ping, packets.IcmpError] = {}
+
+    def missing(self) -> list[_Ping]:
+        return [ping for ping in self._pings if ping not in self._passed]
+
+    def new_request(self, ping: _Ping, tries: int) -> bytes:
+        token = os.urandom(_TOKEN_BYTES)
+        self._sent[token] = ping, tries, time.monotonic()
+        return packets.echo_request(ping.source, ping.target, token)
+
+    def take(self, packet: bytes) -> None:
+        if (reply := packets.read_echo_reply(packet)) and reply.token in self._sent:
+            ping, tries, sent_s = self._sent[reply.token]
+            self._passed.setdefault(ping, ProbeStep(ping.step, str(ping.target), "passed", tries, _ms_since(sent_s)))
+        elif error := packets.read_icmp_error(packet):
+            self._errors |= {ping: error for ping in self._pings if ping.target == error.target}
+
+    def steps(self) -> list[ProbeStep]:
+        return [self._passed.get(ping) or _unanswered(ping, self._errors.get(ping)) for ping in self._pings]
+
+
 class _Probe:
-    """One session with a gateway. Each of `PROBE_TRIES` tries waits `try_s` for its answer."""
+    """The exchange with one endpoint. Each of `PROBE_TRIES` tries waits `try_s` for its answer."""
 
     def __init__(self, udp: socket.socket, initiator: Initiator, try_s: float) -> None:
         self.under_load = False
         self._udp = udp
         self._initiator = initiator
         self._try_s = try_s
+        self._try_ends_s = 0.0
         self._socket_error: str | None = None
 
     def shake_hands(self, endpoint: Address) -> ProbeStep:
-        for tries in range(1, PROBE_TRIES + 1):
-            sent_s = self._send(self._initiator.initiation(time.time_ns()))
-            has_repeated = False
-            for event in self._events():
-                if isinstance(event, Established):
-                    rtt_ms = _ms_since(sent_s)
-                    self._send_keepalive()  # Only this completes the handshake at the gateway.
-                    return ProbeStep("handshake", str(endpoint), "passed", tries, rtt_ms)
-                if isinstance(event, CookieReceived) and not has_repeated:
-                    self.under_load = has_repeated = True
-                    sent_s = self._send(self._initiator.initiation(time.time_ns()))
+        for tries in self._tries():
+            if (rtt_ms := self._try_handshake()) is not None:
+                return ProbeStep("handshake", str(endpoint), "passed", tries, rtt_ms)
         return ProbeStep("handshake", str(endpoint), "failed", PROBE_TRIES, problem=self._why_no_handshake())
 
     def ping(self, pings: Sequence[_Ping]) -> list[ProbeStep]:
-        """Ping all targets at once. A late answer to an earlier try counts too."""
-        sent: dict[bytes, tuple[_Ping, float]] = {}  # by token
-        passed: dict[_Ping, ProbeStep] = {}
-        errors: dict[packets.Address, packets.IcmpError] = {}  # by target
-        tries = 0
-        while len(passed) < len(pings) and tries < PROBE_TRIES:
-            tries += 1
-            for ping in (ping for ping in pings if ping not in passed):
-                token = os.urandom(_TOKEN_BYTES)
-                request = packets.echo_request(ping.source, ping.target, token)
-                sent[token] = ping, self._send(self._initiator.seal(request))
-            for packet in (event.packet for event in self._events() if isinstance(event, PacketReceived)):
-                if (reply := packets.read_echo_reply(packet)) and reply.token in sent:
-                    ping, sent_s = sent[reply.token]
-                    passed.setdefault(ping, ProbeStep(ping.step, str(ping.target), "passed", tries, _ms_since(sent_s)))
-                elif (error := packets.read_icmp_error(packet)) and any(error.target == p.target for p in pings):
-                    errors[error.target] = error
-                if len(passed) == len(pings):
-                    break
-        if pings:
+        """Ping all targets at once.
+
+        The session ends if the client moves to another gateway, and in the mode `balanced` the probe itself can cause
+        that. An `Initiator` does not answer the new gateway's initiations, so it begins a new session by itself.
+        """
+        answers = _Answers(pings)
+        for tries in self._tries():
+            if not answers.missing():
+                break
+            is_session_suspect = tries > 1 and (tries - 1) % _TRIES_IN_ONE_SESSION == 0
+            if is_session_suspect or not self._initiator.is_established:
+                self._try_handshake()
+            if self._initiator.is_established:
+                self._try_pings(answers, tries)
+        if pings and self._initiator.is_established:
             self._send_keepalive()  # Otherwise the gateway sends initiations for 90 s, because its packets seem lost.
-        return [passed.get(ping) or _unanswered(ping, errors.get(ping.target)) for ping in pings]
+        return answers.steps()
+
+    def _tries(self) -> Iterator[int]:
+        """Yield the number of each try, and give it its time."""
+        for number in range(1, PROBE_TRIES + 1):
+            self._try_ends_s = time.monotonic() + self._try_s
+            yield number
+
+    def _try_handshake(self) -> float | None:
+        """Return the round-trip time in milliseconds, or None without a response."""
+        sent_s = self._send_initiation()
+        has_repeated = False
+        for event in self._events():
+            if isinstance(event, Established):
+                rtt_ms = _ms_since(sent_s)
+                self._send_keepalive()  # Only this completes the handshake at the gateway.
+                return rtt_ms
+            if isinstance(event, CookieReceived) and not has_repeated:
+                self.under_load = has_repeated = True
+                sent_s = self._send_initiation()
+        return None
+
+    def _try_pings(self, answers: _Answers, tries: int) -> None:
+        for ping in answers.missing():
+            self._send(self._initiator.seal(answers.new_request(ping, tries)))
+        for event in self._events():
+            if isinstance(event, PacketReceived):
+                answers.take(event.packet)
+            if not answers.missing():
+                return
 
     def _why_no_handshake(self) -> str:
         if self._initiator.has_other_preshared_key:
@@ -202,23 +248,28 @@ class _Probe:
             "unknown or disabled, or PublicKey is not that of the gateways."
         )
 
+    def _send_initiation(self) -> float:
+        """Begin a handshake, and return when it was sent."""
+        initiation = self._initiator.initiation(time.time_ns())
+        sent_s = time.monotonic()
+        self._send(initiation)
+        return sent_s
+
     def _send_keepalive(self) -> None:
         self._send(self._initiator.seal(b""))
 
-    def _send(self, datagram: bytes) -> float:
-        """Send a datagram and return the time. An error counts as a lost packet, because the next try may succeed."""
+    def _send(self, datagram: bytes) -> None:
+        """Send a datagram. An error counts as a lost packet, because the next try may succeed."""
         try:
             self._udp.send(datagram)
         except OSError as problem:
             self._socket_error = problem.strerror
-        return time.monotonic()
 
     def _events(self) -> Iterator[Event]:
-        """Yield what arrives during one try."""
-        deadline_s = time.monotonic() + self._try_s
+        """Yield what arrives until the present try ends."""
         poll = select.poll()
         poll.register(self._udp, select.POLLIN)
-        while (rest_s := deadline_s - time.monotonic()) > 0 and poll.poll(1_000 * rest_s):
+        while (rest_s := self._try_ends_s - time.monotonic()) > 0 and poll.poll(1_000 * rest_s):
             try:
                 datagram = self._udp.recv(_DATAGRAM_BYTES_MAX)
             except BlockingIOError:  # The datagram had a wrong checksum.

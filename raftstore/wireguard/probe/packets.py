@@ -102,7 +102,7 @@ def echo_request(source: Address, target: Address, token: bytes) -> bytes:
     the firewall's and NAT's rules as they are now.
     """
     icmp = _ICMP[source.version]
-    identifier_and_sequence = zlib.crc32(token)
+    identifier_and_sequence = zlib.crc32(token) or 1  # To a reply of nothing but zeros, Linux gives a wrong checksum.
     unsummed = _ICMP_HEADER.pack(icmp.echo_request, 0, 0, identifier_and_sequence) + token
     checksum = _icmp_checksum(source, target, unsummed)
     header = _ICMP_HEADER.pack(icmp.echo_request, 0, checksum, identifier_and_sequence)

@@ -36,7 +36,7 @@ def read_client_file(file: File) -> ClientFile:
     try:
         source, text = read_named(file, CLIENT_FILE_BYTES_MAX)
     except OSError as problem:
-        raise ConfigError(f"the client's file cannot be read: {problem.strerror}. {_NAME_ANOTHER}") from None
+        raise ConfigError(f"{file}: the file cannot be read: {problem.strerror}. {_NAME_ANOTHER}") from None
     text = with_plain_spaces(text)
     try:
         _refuse_placeholder(text)
