@@ -1,40 +1,222 @@
 # Alert rules for Prometheus. Limits that depend on cluster.conf are those of its defaults.
-# `page` should wake somebody up, and `ticket` can wait until the morning.
+#
+# `page` should wake somebody up: clients are cut off, or soon will be, or a promise was broken. `ticket` can wait until
+# the morning: the cluster serves, but may not survive the next failure. Routine work raises no `page`.
+# `cause` is the name that `raftstore status -o json` has for the same trouble.
+#
+# A cluster is the nodes of one job that have the same `cluster` in their cluster.conf.
 groups:
   - name: raftstore
     rules:
+      - record: raftstore:node
+        # `raftstore:node and on (job, instance) ...` gives the nodes for which something holds, with their clusters.
+        expr: 'group by (job, instance, cluster) (raftstore_node_info)'
+      - record: raftstore:earlier_release
+        # Such a node tells nothing of its gateway, which may well serve.
+        expr: >-
+          raftstore:node and on (job, instance) raftstore_lease_remaining_seconds > 0
+          unless on (job, instance) raftstore_ready
+      - record: raftstore:new_events
+        # A series begins with its first event, so `increase` would miss that one.
+        expr: 'raftstore_event_total - (raftstore_event_total offset 5m or raftstore_event_total * 0) > 0'
+
+      # --- Clients are cut off ----------------------------------------------------------------------------------------
+      - alert: RaftstoreNoNodeAnswers
+        expr: >-
+          group by (job, cluster) (last_over_time(raftstore_node_info[1d]) and on (job, instance) up == 0)
+          unless on (job, cluster) raftstore:node
+        for: 15s
+        labels: { severity: page, cause: no_node_answers }
+        annotations:
+          summary: 'No node of {{ $labels.cluster }} answers'
+          description: 'All have stopped, or Prometheus cannot reach them. Look at `raftstore status`.'
       - alert: RaftstoreNoMajority
-        expr: 'raftstore_quorum == 0'
-        for: 5s
-        labels: { severity: page }
+        expr: >-
+          group by (job, cluster) (raftstore:node and on (job, instance) raftstore_role{role="new"} == 0)
+          unless on (job, cluster) (raftstore:node and on (job, instance) raftstore_quorum == 1)
+        for: 10s
+        labels: { severity: page, cause: no_majority }
         annotations:
-          summary: '{{ $labels.instance }} refuses everything'
-          description: 'It knows no leader with a majority. Do not restart it. Look at `raftstore status`.'
+          summary: '{{ $labels.cluster }} refuses everything, and its gateways serve nobody'
+          description: 'No node knows a leader with a majority. Do not restart those that run. `raftstore status` says which nodes are enough.'
       - alert: RaftstoreNotOneLeader
-        expr: 'sum by (job) (raftstore_role{role="leader"}) != 1 and on (job) raftstore_peer_connected'
-        for: 10s # Sticky nodes, each of which leads alone, have no peers.
+        # Sticky nodes, each of which leads alone, have no peers.
+        expr: >-
+          sum by (job, cluster) (raftstore_role{role="leader"} * on (job, instance) group_left (cluster) raftstore:node) != 1
+          and on (job, cluster) (raftstore:node and on (job, instance) raftstore_peer_connected)
+        for: 10s
         labels: { severity: page }
         annotations:
-          summary: 'The cluster has {{ $value }} leaders'
+          summary: '{{ $labels.cluster }} has {{ $value }} leaders'
           description: 'With 0 it refuses all changes. For moments there can be 2, because the old one has not noticed yet. It cannot commit anything.'
-      - alert: RaftstoreNoLease
-        expr: 'raftstore_lease_remaining_seconds == 0 unless on (instance) raftstore_witness == 1'
-        for: 5s
+      - alert: RaftstoreNoGatewayFit
+        expr: >-
+          group by (job, cluster) (
+            raftstore:node and on (job, instance) raftstore_gateway_fitness
+            and on (job, instance) raftstore_quorum == 1 and on (job, instance) raftstore_draining == 0
+          )
+          unless on (job, cluster) (
+            raftstore:node and on (job, instance) raftstore_gateway_fitness{fitness=~"healthy|strained"} == 1
+            and on (job, instance) raftstore_ready == 1
+          )
+          unless on (job, cluster) raftstore:earlier_release
+        for: 15s
+        labels: { severity: page, cause: no_gateway_fit }
+        annotations:
+          summary: 'The VPN of {{ $labels.cluster }} may be down, because no gateway is fit'
+          description: 'Each gateway fails a check or a probe, or does not serve. `raftstore status` says why.'
+      - alert: RaftstoreNoHolder
+        expr: >-
+          group by (job, cluster) (
+            raftstore:node and on (job, instance) raftstore_virtual_ip and on (job, instance) raftstore_quorum == 1
+          )
+          unless on (job, cluster) (raftstore:node and on (job, instance) raftstore_virtual_ip{state!="failed"} == 1)
+          unless on (job, cluster) raftstore:earlier_release
+        for: 15s
+        labels: { severity: page, cause: virtual_ip_unannounced }
+        annotations:
+          summary: 'The VPN of {{ $labels.cluster }} may be down, because no gateway has announced the virtual IP'
+          description: 'The announce program fails, or the holder is gone. `raftstore status` says which.'
+      - alert: RaftstoreAllClientsRefused
+        expr: >-
+          group by (job, cluster) (raftstore:node and on (job, instance) raftstore_clients{state="refused"} > 0)
+          unless on (job, cluster) (raftstore:node and on (job, instance) raftstore_clients{state!="refused"} > 0)
+        for: 15s
+        labels: { severity: page, cause: clients_refused }
+        annotations:
+          summary: '{{ $labels.cluster }} refuses all its clients'
+          description: 'Perhaps server.key is not the key that they expect. `raftstore status` says why.'
+      - alert: RaftstoreSessionsWait
+        expr: 'max by (job, cluster, owner) (raftstore_sessions_waiting * on (job, instance) group_left (cluster) raftstore:node) > 0'
+        for: 30s
+        labels: { severity: page, cause: sessions_wait }
+        annotations:
+          summary: '{{ $value }} sessions wait for {{ $labels.owner }}, which has no lease'
+          description: 'Start it, or type `raftstore failover --from {{ $labels.owner }}`.'
+      - alert: RaftstoreStickyNodeLost
+        # A sticky node has no peers. One that was drained had no sessions at the end.
+        expr: >-
+          up == 0 and on (job, instance) last_over_time(raftstore_sessions_owned[1d]) > 0
+          unless on (job, instance) last_over_time(raftstore_peer_connected[1d])
+        for: 30s
         labels: { severity: page }
         annotations:
-          summary: '{{ $labels.instance }} may act for no session'
-          description: 'Its log says why it has no lease.'
-      - alert: RaftstoreStaysLearner
-        expr: 'raftstore_role{role="learner"} == 1'
-        for: 5m
-        labels: { severity: ticket }
+          summary: '{{ $labels.instance }} does not answer, and no other node can take its sessions'
+          description: 'Its clients wait for this node, or log in again elsewhere.'
+      - alert: RaftstoreSessionsFenced
+        expr: 'raftstore_fenced_sessions_total - (raftstore_fenced_sessions_total offset 5m or raftstore_fenced_sessions_total * 0) > 0'
+        labels: { severity: page }
         annotations:
-          summary: '{{ $labels.instance }} does not catch up'
-          description: 'It has no vote. This is as it should be if somebody added it as a learner.'
+          summary: '{{ $labels.instance }} had to stop acting for sessions'
+          description: 'Its lease had ended, because it was cut off or too slow.'
+      - alert: RaftstoreCertificateExpired
+        # Prometheus cannot ask such a node any more.
+        expr: 'last_over_time(raftstore_certificate_end_timestamp_seconds[1d]) < time() and on (job, instance) up'
+        labels: { severity: page, cause: certificate_expired }
+        annotations:
+          summary: 'The certificate of {{ $labels.instance }} has expired'
+          description: 'The other nodes refuse it. Renew it with `raftstore cert renew`.'
+      - alert: RaftstoreDiskFillsUp
+        expr: 'raftstore_disk_free_bytes < 2 * 268435456'
+        labels: { severity: page }
+        annotations:
+          summary: 'The disk of {{ $labels.instance }} is nearly full'
+          description: 'This limit is twice disk_free_min_bytes. Below that the node refuses operations.'
+      - alert: RaftstoreDiskTooSlow
+        expr: 'raftstore_storage_backlog_bytes > 16 * 1024 * 1024'
+        for: 10s
+        labels: { severity: page }
+        annotations:
+          summary: 'The disk of {{ $labels.instance }} is too slow'
+          description: 'At 64 MiB the node refuses operations.'
+
+      # --- A promise is in danger -------------------------------------------------------------------------------------
+      - alert: RaftstoreTwoClusters
+        expr: >-
+          count by (job, cluster) (
+            group by (job, cluster, cluster_id) (raftstore_cluster_info * on (job, instance) group_left (cluster) raftstore:node)
+          ) > 1
+        for: 15s
+        labels: { severity: page, cause: two_clusters }
+        annotations:
+          summary: '{{ $value }} clusters have the name {{ $labels.cluster }}'
+          description: 'Former nodes may have come back after a recovery. `raftstore status` says which nodes to stop.'
+      - alert: RaftstoreTwoHolders
+        # The nodes are asked at different moments, so an ordinary move can show two holders once.
+        expr: 'count by (job, cluster) (raftstore:node and on (job, instance) raftstore_virtual_ip == 1) > 1'
+        for: 15s
+        labels: { severity: page, cause: two_holders }
+        annotations:
+          summary: '{{ $value }} gateways of {{ $labels.cluster }} hold the virtual IP'
+          description: '`raftstore status` says which one to stop. Keep the logs.'
+      - alert: RaftstoreHistoriesDiffer
+        expr: 'raftstore:new_events{kind=~"STATES_DIFFER|STATE_DIVERGENCE"}'
+        labels: { severity: page, cause: histories_differ }
+        annotations:
+          summary: 'The state of {{ $labels.instance }} differs from that of another node'
+          description: 'See STATE_DIVERGENCE on the page "Troubleshooting" of the manual.'
+      - alert: RaftstoreSecurityEvent
+        expr: 'raftstore:new_events{kind!~"AUDIT_GAP|SNAPSHOT_INSTALLED",kind!="NODE_REMOVED"}'
+        labels: { severity: page }
+        annotations:
+          summary: '{{ $labels.instance }} reports {{ $labels.kind }}'
+          description: 'The page "Troubleshooting" of the manual explains each kind.'
+
+      # --- The next failover may fail ---------------------------------------------------------------------------------
+      - alert: RaftstoreProbeFails
+        expr: 'raftstore_gateway_probe{result="fails"} == 1'
+        for: 1m
+        labels: { severity: ticket, cause: gateway_unfit }
+        annotations:
+          summary: 'Probes of {{ $labels.instance }} fail at the step {{ $labels.step }}'
+          description: 'Clients may not get through it. `raftstore status` says more.'
+      - alert: RaftstoreGatewayUnfit
+        expr: >-
+          raftstore_gateway_fitness{fitness!="healthy"} == 1
+          unless on (job, instance) raftstore_gateway_probe{result="fails"} == 1
+          unless on (job, instance) raftstore_role{role="new"} == 1
+        for: 1m
+        labels: { severity: ticket, cause: gateway_unfit }
+        annotations:
+          summary: '{{ $labels.instance }} is {{ $labels.fitness }}'
+          description: '`raftstore status` says why. The page "Health of gateways" of the manual explains the ranks.'
+      - alert: RaftstoreGatewayWarns
+        expr: 'raftstore_gateway_warnings > 0 unless on (job, instance) raftstore_gateway_fitness{fitness="healthy"} == 0'
+        for: 1m
+        labels: { severity: ticket, cause: gateway_warns }
+        annotations:
+          summary: '{{ $labels.instance }} warns that packets may not pass'
+          description: '`raftstore status` shows the warning.'
+      - alert: RaftstoreDoctorObjects
+        expr: 'raftstore_gateway_problems > 0'
+        for: 1m
+        labels: { severity: ticket, cause: doctor_objects }
+        annotations:
+          summary: 'Something is wrong with the machine of {{ $labels.instance }}'
+          description: '`raftstore status` shows the problem and its remedy.'
+      - alert: RaftstoreGatewaysDiffer
+        expr: >-
+          count by (job, cluster, setting) (
+            group by (job, cluster, setting, value) (
+              raftstore_gateway_setting_info * on (job, instance) group_left (cluster) raftstore:node
+            )
+          ) > 1
+        for: 5m
+        labels: { severity: ticket, cause: gateways_differ }
+        annotations:
+          summary: 'The gateways of {{ $labels.cluster }} differ in {{ $labels.setting }}'
+          description: 'Clients may be cut off at the next failover. `raftstore status` shows the values.'
+      - alert: RaftstoreClientsRefused
+        expr: 'raftstore_gateway_refused_clients > 0'
+        for: 1m
+        labels: { severity: ticket, cause: clients_refused }
+        annotations:
+          summary: '{{ $labels.instance }} cannot serve {{ $value }} clients'
+          description: '`raftstore status` says which ones, and why.'
       - alert: RaftstorePeerLost
         expr: 'raftstore_peer_connected == 0'
         for: 30s
-        labels: { severity: page }
+        labels: { severity: ticket, cause: node_away }
         annotations:
           summary: '{{ $labels.instance }} has lost {{ $labels.peer }}'
           description: 'The cluster survives one failure less. If sessions wait, `raftstore status` says what to type.'
@@ -42,10 +224,60 @@ groups:
         # The other series of a node end with it. Its job knows that the target was a node.
         expr: 'up == 0 and on (job) last_over_time(raftstore_node_info[1d])'
         for: 30s
-        labels: { severity: page }
+        labels: { severity: ticket, cause: node_away }
         annotations:
           summary: '{{ $labels.instance }} does not answer'
-          description: 'Its process or its machine has stopped, or its API cannot be reached. `raftstore status` says what to type. The clients of a sticky node wait for this node, or log in again elsewhere.'
+          description: 'Its process or its machine has stopped, or its API cannot be reached. `raftstore status` says what to type.'
+      - alert: RaftstoreNotReady
+        expr: >-
+          raftstore_ready == 0 and on (job, instance) raftstore_witness == 0 and on (job, instance) raftstore_draining == 0
+          unless on (job, instance) (raftstore_gateway_fitness{fitness="healthy"} == 0 or raftstore_role{role="new"} == 1)
+          or raftstore_quorum == 0 and on (job, instance) raftstore_witness == 1
+        for: 1m
+        labels: { severity: ticket, cause: node_not_ready }
+        annotations:
+          summary: '{{ $labels.instance }} runs, and does not serve'
+          description: '`raftstore status` says why.'
+      - alert: RaftstoreNoLease
+        expr: 'raftstore_lease_remaining_seconds == 0 unless on (job, instance) raftstore_witness == 1'
+        for: 30s
+        labels: { severity: ticket }
+        annotations:
+          summary: '{{ $labels.instance }} may act for no session'
+          description: 'Its log says why it has no lease.'
+      - alert: RaftstoreRestartsOrTwoProcesses
+        expr: 'count by (job, cluster, node) (count_over_time(raftstore_node_info[4m])) > 1'
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: '{{ $labels.node }} restarts again and again, or runs twice'
+          description: 'Two processes may run under one id. Find both and stop one of them.'
+      - alert: RaftstoreStaysLearner
+        expr: 'raftstore_role{role="learner"} == 1'
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: '{{ $labels.instance }} does not catch up'
+          description: 'It has no vote. This is as it should be if somebody added it as a learner.'
+      - alert: RaftstoreNotBootstrapped
+        expr: >-
+          group by (job, cluster) (raftstore:node)
+          unless on (job, cluster) (raftstore:node and on (job, instance) raftstore_role{role="new"} == 0)
+        for: 5m
+        labels: { severity: ticket, cause: not_bootstrapped }
+        annotations:
+          summary: 'The nodes of {{ $labels.cluster }} belong to no cluster yet'
+          description: 'When all of them run, type `raftstore bootstrap` once.'
+
+      # --- Other trouble ----------------------------------------------------------------------------------------------
+      - alert: RaftstoreSessionsUnserved
+        # A gateway binds its clients again by itself.
+        expr: 'raftstore_sessions_unserved > 0 unless on (job, instance) (raftstore_gateway_fitness or raftstore_clients)'
+        for: 5m
+        labels: { severity: ticket, cause: sessions_unserved }
+        annotations:
+          summary: '{{ $labels.instance }} does not act for {{ $value }} sessions that are bound there'
+          description: 'Its program or the clients have to attach again, as after an outage.'
       - alert: RaftstorePeerLags
         expr: 'deriv(raftstore_peer_lag_entries[1m]) > 0 and raftstore_peer_lag_entries > 1000'
         for: 1m
@@ -59,18 +291,6 @@ groups:
         annotations:
           summary: 'The leader changes again and again'
           description: 'Look at the network and the CPUs.'
-      - alert: RaftstoreSecurityEvent
-        expr: 'raftstore_event_total{kind!~"AUDIT_GAP|SNAPSHOT_INSTALLED"} - (raftstore_event_total offset 5m or raftstore_event_total * 0) > 0'
-        labels: { severity: page }
-        annotations:
-          summary: '{{ $labels.instance }} reports {{ $labels.kind }}'
-          description: 'The page "Troubleshooting" of the manual explains each kind. A series begins with its first event, so `increase` would miss that one.'
-      - alert: RaftstoreSessionsFenced
-        expr: 'raftstore_fenced_sessions_total - (raftstore_fenced_sessions_total offset 5m or raftstore_fenced_sessions_total * 0) > 0'
-        labels: { severity: page }
-        annotations:
-          summary: '{{ $labels.instance }} had to stop acting for sessions'
-          description: 'Its lease had ended, because it was cut off or too slow.'
       - alert: RaftstoreCallersRefused
         expr: 'rate(raftstore_refused_total[5m]) > 1'
         for: 5m
@@ -79,7 +299,7 @@ groups:
           summary: '{{ $labels.instance }} refuses callers: {{ $labels.reason }}'
           description: 'The page "Troubleshooting" of the manual says what each reason means.'
       - alert: RaftstoreOperationsTooLate
-        expr: 'sum by (instance) (rate(raftstore_ops_total{outcome=~"DEADLINE_PASSED|REQUEST_EXPIRED"}[5m])) > 0.1'
+        expr: 'sum by (job, instance) (rate(raftstore_ops_total{outcome=~"DEADLINE_PASSED|REQUEST_EXPIRED"}[5m])) > 0.1'
         for: 5m
         labels: { severity: ticket }
         annotations:
@@ -105,19 +325,6 @@ groups:
         annotations:
           summary: 'The certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}'
           description: 'Renew it with `raftstore cert renew`.'
-      - alert: RaftstoreDiskFillsUp
-        expr: 'raftstore_disk_free_bytes < 2 * 268435456'
-        labels: { severity: page }
-        annotations:
-          summary: 'The disk of {{ $labels.instance }} is nearly full'
-          description: 'This limit is twice disk_free_min_bytes. Below that the node refuses operations.'
-      - alert: RaftstoreDiskTooSlow
-        expr: 'raftstore_storage_backlog_bytes > 16 * 1024 * 1024'
-        for: 10s
-        labels: { severity: page }
-        annotations:
-          summary: 'The disk of {{ $labels.instance }} is too slow'
-          description: 'At 64 MiB the node refuses operations.'
       - alert: RaftstoreAuditTooSlow
         expr: 'raftstore_audit_backlog_events > 100000'
         labels: { severity: ticket }
@@ -151,10 +358,3 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} has too much to do'
           description: 'This limit is half of pending_ops_max. Beyond that the node refuses operations.'
-      - alert: RaftstoreRestartsOrTwoProcesses
-        expr: 'count by (job, node) (count_over_time(raftstore_node_info[4m])) > 1'
-        for: 5m
-        labels: { severity: page }
-        annotations:
-          summary: '{{ $labels.node }} restarts again and again, or runs twice'
-          description: 'Two processes may run under one id. Find both and stop one of them.'

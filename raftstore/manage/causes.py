@@ -53,6 +53,10 @@ class Cause(StrEnum):
     """A gateway is not healthy, and leaves the clients to fitter ones."""
     NODE_NOT_READY = auto()
     """A member answers and does not serve for another reason, although nobody has drained it."""
+    CLIENTS_REFUSED = auto()
+    """A gateway cannot serve clients whose sessions it owns."""
+    DOCTOR_OBJECTS = auto()
+    """The checks of `raftstore doctor` find a problem on a running gateway."""
     GATEWAY_WARNS = auto()
     """A gateway warns that packets may not pass."""
     SESSIONS_UNSERVED = auto()

@@ -18,6 +18,7 @@ from prometheus_client.registry import Collector
 
 from raftstore.compat.api import old_metrics
 from raftstore.status import HistogramStatus, PeerStatus, Status
+from raftstore.store.admin.gateway_metrics import gateway_metrics, one_of
 
 ROLES = ("leader", "follower", "candidate", "learner", "new")
 
@@ -28,6 +29,7 @@ _GAUGES: tuple[tuple[str, str, str, float], ...] = (
     ("applied_index", "raftstore_applied_index", "Last log index that this node has applied", 1),
     ("last_index", "raftstore_last_index", "Last index of this node's log", 1),
     ("quorum", "raftstore_quorum", "1 if this node knows a leader with a majority, otherwise 0", 1),
+    ("ready", "raftstore_ready", "1 if this node and its gateway can serve, otherwise 0. A witness has 0", 1),
     ("is_witness", "raftstore_witness", "1 if this node only votes and never has a lease, otherwise 0", 1),
     ("lease_remaining_ms", "raftstore_lease_remaining_seconds", "Time until this node's lease ends", 0.001),
     ("cluster_time_ms", "raftstore_cluster_time_seconds", "Time since the bootstrap, not the time of day", 0.001),
@@ -67,7 +69,7 @@ _COUNTERS: Mapping[str, str] = {
     "refused": "Operations that this node refused without proposing them, by reason",
     "event": "Security events, by kind",
     "link": "Events of the connections to peers, by event",
-    "fenced_sessions": "Sessions for which this node has stopped acting because it was fenced",
+    "fenced_sessions": "Sessions for which this node had to stop acting, although nobody had asked for that",
     "batches": "Log entries with operations that this node has proposed as the leader",
     "batched_ops": "Operations in the entries that this node has proposed as the leader",
     "messages_dropped": "Raft messages that were dropped because too many waited for the disk",
@@ -90,11 +92,28 @@ def _gauges(status: Mapping[str, object]) -> Iterator[Metric]:
     yield info
 
 
-def _roles(status: Status) -> Metric:
-    metric = GaugeMetricFamily("raftstore_role", "1 for the role that the node has", labels=["role"])
-    for role in ROLES:
-        metric.add_metric([role], float(status.get("role") == role))
-    return metric
+def _identity(status: Status) -> Iterator[Metric]:
+    """These are no labels of `raftstore_node_info`, because its series would change with them."""
+    if "release" in status:
+        release = GaugeMetricFamily("raftstore_release_info", "The release that this node runs", labels=["release"])
+        release.add_metric([status["release"]], 1)
+        yield release
+    if status.get("cluster_id") and status.get("strategy") != "sticky":  # Each sticky node has an id of its own.
+        cluster = GaugeMetricFamily("raftstore_cluster_info", "The id of this node's cluster", labels=["cluster_id"])
+        cluster.add_metric([status["cluster_id"]], 1)
+        yield cluster
+
+
+def _leases(status: Status) -> Iterator[Metric]:
+    """Without a majority, what the node knows of the others' leases may be stale."""
+    leases = status.get("nodes", [])
+    is_draining = any(lease["draining"] for lease in leases if lease["node"] == status["node"])
+    yield GaugeMetricFamily("raftstore_draining", "1 if this node is drained, otherwise 0", value=float(is_draining))
+    text = "Sessions whose owner has no lease, by owner. Each node with a majority tells the same"
+    waiting = GaugeMetricFamily("raftstore_sessions_waiting", text, labels=["owner"])
+    for lease in leases if status.get("quorum") else ():
+        waiting.add_metric([lease["node"]], 0 if lease["live"] else lease["sessions"])
+    yield waiting
 
 
 def _peers(peers: Sequence[PeerStatus]) -> Iterator[Metric]:
@@ -104,18 +123,6 @@ def _peers(peers: Sequence[PeerStatus]) -> Iterator[Metric]:
             if isinstance(value := peer.get(key), int | float):
                 metric.add_metric([peer["node"]], value * factor)
         yield metric
-
-
-def _clients(counts: Mapping[str, int]) -> Iterator[Metric]:
-    """Disabled clients belong to no gateway. They have their own metric, so that a sum over the others is right."""
-    served = GaugeMetricFamily("raftstore_clients", "WireGuard clients of this gateway, by state", labels=["state"])
-    for state, count in counts.items():
-        if state == "disabled":
-            yield GaugeMetricFamily("raftstore_clients_disabled", "Disabled clients of the whole cluster", value=count)
-        else:
-            served.add_metric([state], count)
-    if served.samples:
-        yield served
 
 
 def _counters(counters: Mapping[str, float]) -> Iterator[Metric]:
@@ -168,9 +175,11 @@ class ApiMetrics(Collector):
         """
         status = self._status()
         yield from _gauges(status)
-        yield _roles(status)
+        yield from _identity(status)
+        yield one_of("raftstore_role", "1 for the role that the node has", "role", ROLES, status.get("role"))
+        yield from _leases(status)
         yield from _peers(status["peers"])
-        yield from _clients(status.get("client_counts", {}))
+        yield from gateway_metrics(status)
         yield from _counters(status["counters"])
         for name, value in sorted(status["histograms"].items()):
             yield _histogram(name, value)
@@ -185,7 +194,13 @@ def describe_metrics() -> list[Metric]:
     """Return every metric with its type and its explanation, for the manual. The values mean nothing."""
     status = {
         **{key: 0 for key, *_ in _GAUGES},
+        "release": "0",
+        "cluster_id": "0",
         "peers": [],
+        "fitness": "healthy",
+        "doctor": [],
+        "probed": {},
+        "mode": "floating",
         "client_counts": {"connected": 0, "disabled": 0},
         "counters": dict.fromkeys((*_LEVELS, *_COUNTERS), 0),
         "histograms": {name: {"le": [], "counts": [0], "sum": 0} for name in _HISTOGRAMS},

@@ -1,0 +1,212 @@
+"""The packaged alert rules agree with `raftstore status`, wake somebody for an outage, and not for less.
+
+Each case changes the statuses of real nodes. The verdict and the metrics are then made from the same statuses. A
+second cluster, which is always healthy, shares the job in Prometheus.
+"""
+
+import asyncio
+import re
+
+import pytest
+
+from raftstore import local_cluster
+from raftstore.manage.causes import Cause
+from raftstore.manage.remarks import ORDINARY
+from raftstore.manage.verdict import problems
+from raftstore.manage.views import Unanswered
+from raftstore.store.admin.metrics import ApiMetrics, describe_metrics
+from raftstore.testing.waiting import until
+from tests.support.prometheus import METRICS_IN_RULES, RULES, Recording, promtool
+
+pytestmark = pytest.mark.slow
+
+NODES = ("vpn-1", "vpn-2", "vpn-3")
+PAGES = 'severity="page"'
+PAGE_WITHIN_S = 40
+LONGEST_WAIT_S = 320  # of any rule
+SCRAPES = 8  # of each case. More would only cost time.
+PASSING = {"handshake": "passes", "tunnel": "passes", "forwarding": "passes"}
+GATEWAY = {
+    "clients": {},
+    "client_counts": {"connected": 0, "refused": 0},
+    "warnings": [],
+    "mode": "floating",
+    "fitness": "healthy",
+    "trouble": None,
+    "probed": PASSING,
+}
+NEW_METRICS = re.compile(r"raftstore_(ready|draining|gateway_|virtual_ip|sessions_waiting|\w+(?<!node)_info).*\n")
+
+AWAY = None  # in the place of the changes to a node's status
+ALONE = {"quorum": False, "role": "candidate", "ready": False, "lease_remaining_ms": 0}
+NEW = ALONE | {"role": "new", "cluster_id": "", "peers": [], "nodes": [], "fitness": "unable"}
+UNABLE = {"fitness": "unable", "trouble": "it is broken", "warnings": ["it goes on"]}
+FAILS_PROBE = UNABLE | {"fitness": "doubtful", "probed": PASSING | {"forwarding": "fails"}}
+LEAVES_CLIENTS = {"ready": False, "not_ready": "it is broken", "warnings": []}
+REFUSES = {"clients": {"alice": {"problem": "wrong key"}}, "client_counts": {"connected": 0, "refused": 1}}
+
+
+def address(state, epoch=1):
+    return {"address": {"state": state, "epoch": epoch, "announced_at": None, "problem": "the cloud refuses"}}
+
+
+def without(node_id, sessions):
+    """What the others say of a node that is gone."""
+    peers = [{"node": node_id, "connected": False}]
+    return {"peers": peers, "nodes": [{"node": node_id, "live": False, "draining": False, "sessions": sessions}]}
+
+
+@pytest.fixture(scope="module")
+def real():
+    """The statuses of three real nodes, with the leader as vpn-1."""
+
+    async def main():
+        async with local_cluster(3) as nodes:
+            await until(lambda: all(len(node.status()["nodes"]) == 3 for node in nodes.values()))
+            return {name: node.status() for name, node in nodes.items()}
+
+    statuses = asyncio.run(main())
+    calm = {"counters": {}, "histograms": {}, "chain_index": 1, "chain_head": "00", "role": "follower"}
+    return {name: status | calm | ({"role": "leader"} if name == "vpn-1" else {}) for name, status in statuses.items()}
+
+
+@pytest.fixture
+def gateways(real):
+    """vpn-1 holds the virtual IP and has a client."""
+    holder = address("announced") | {"client_counts": {"connected": 1, "refused": 0}}
+    return {name: status | GATEWAY | (holder if name == "vpn-1" else {}) for name, status in real.items()}
+
+
+def changed(statuses, changes):
+    pairs = zip(statuses.items(), changes, strict=True)
+    return {name: Unanswered("away") if change is AWAY else status | change for (name, status), change in pairs}
+
+
+def pages_of(views):
+    return {
+        name: None if isinstance(v, Unanswered) else ApiMetrics(v.copy).page().decode() for name, v in views.items()
+    }
+
+
+def recorded(directory, before, after, duration_s):
+    """One scrape of `before`, and then `after` for so long."""
+    other = {f"other-{name}": status | {"cluster": "other", "cluster_id": "1"} for name, status in before.items()}
+    recording = Recording(directory, interval_s=duration_s // SCRAPES)
+    for views in (before, after):
+        recording.scrape(pages_of(views | other))
+    recording.hold(duration_s)
+    return recording
+
+
+def causes_in(views):
+    return {problem.cause for problem in problems(views)}
+
+
+def test_prometheus_accepts_the_rules():
+    promtool("check", "rules", str(RULES))
+
+
+def test_the_alerts_name_exactly_the_causes_of_the_verdict():
+    assert set(re.findall(r"labels: .*cause: (\w+)", RULES.read_text())) == set(Cause)
+
+
+def test_every_metric_in_the_rules_exists():
+    """A rule with a misspelt metric would never fire."""
+    suffixes = {"counter": "_total", "histogram": "_bucket"}
+    known = {metric.name + suffixes.get(metric.type, "") for metric in describe_metrics()}
+    assert len(METRICS_IN_RULES) > 20
+    assert METRICS_IN_RULES - known == {"up"}
+
+
+def test_ordinary_events_wake_nobody_up():
+    """`raftstore status` leaves them out, too."""
+    assert f'raftstore:new_events{{kind!~"{"|".join(sorted(ORDINARY))}",' in RULES.read_text()
+
+
+@pytest.mark.parametrize(
+    ("cause", "changes"),
+    [
+        (Cause.TWO_CLUSTERS, ({}, {}, {"cluster_id": "f" * 32})),
+        (Cause.TWO_HOLDERS, ({}, address("announced", 2), {})),
+        (Cause.NO_NODE_ANSWERS, (AWAY, AWAY, AWAY)),
+        (Cause.HISTORIES_DIFFER, ({}, {}, {"chain_head": "01", "counters": {"event:STATES_DIFFER": 1}})),
+        (Cause.NO_MAJORITY, (AWAY, AWAY, ALONE)),
+        (Cause.CERTIFICATE_EXPIRED, ({}, {}, {"certificate_end_ms": 1})),
+        (Cause.VIRTUAL_IP_UNANNOUNCED, (address("failed"), {}, {})),
+        (Cause.NO_GATEWAY_FIT, (UNABLE, UNABLE, FAILS_PROBE)),
+        (Cause.SESSIONS_WAIT, (without("vpn-3", 2), without("vpn-3", 2), AWAY)),
+    ],
+)
+def test_an_outage_or_a_broken_promise_pages_soon(tmp_path, gateways, cause, changes):
+    views = changed(gateways, changes)
+    assert cause in causes_in(views)
+    recorded(tmp_path, gateways, views, PAGE_WITHIN_S).assert_raised([cause], by="cause", only=f'{PAGES},cause!=""')
+
+
+@pytest.mark.parametrize(
+    ("cause", "changes"),
+    [
+        (Cause.NOT_BOOTSTRAPPED, (NEW, NEW, NEW)),
+        (Cause.GATEWAYS_DIFFER, ({}, {}, {"mode": "shared"})),
+        (Cause.NODE_AWAY, (without("vpn-3", 0), without("vpn-3", 0), AWAY)),
+        (Cause.GATEWAY_UNFIT, ({}, UNABLE | LEAVES_CLIENTS, UNABLE | LEAVES_CLIENTS)),
+        (Cause.GATEWAY_UNFIT, ({}, {}, FAILS_PROBE | LEAVES_CLIENTS)),
+        (Cause.NODE_NOT_READY, ({}, {}, ALONE)),
+        (Cause.GATEWAY_WARNS, ({"warnings": ["a route is missing"]}, {}, {})),
+    ],
+)
+def test_what_only_threatens_a_failover_is_a_ticket(tmp_path, gateways, cause, changes):
+    views = changed(gateways, changes)
+    assert causes_in(views) == {cause}
+    recording = recorded(tmp_path, gateways, views, LONGEST_WAIT_S)
+    recording.assert_raised([f"ticket {cause}"], by="severity,cause", only='alertname!="RaftstoreNoLease"')
+
+
+def test_unserved_sessions_are_a_ticket(tmp_path, real):
+    views = changed(real, ({}, {}, {"sessions_unserved": 1}))
+    assert causes_in(views) == {Cause.SESSIONS_UNSERVED}
+    recording = recorded(tmp_path, real, views, LONGEST_WAIT_S)
+    recording.assert_raised(["ticket sessions_unserved"], by="severity,cause")
+
+
+@pytest.mark.parametrize(("holder", "alerts"), [({}, []), (REFUSES, ["RaftstoreAllClientsRefused"])])
+def test_refused_clients_page_if_no_other_one_is_served(tmp_path, gateways, holder, alerts):
+    recording = recorded(tmp_path, gateways, changed(gateways, (holder, REFUSES, {})), 80)
+    recording.assert_raised([*alerts, "RaftstoreClientsRefused"])
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        ({}, {}, {}),
+        (address("announcing"), {}, {}),
+        ({}, {}, {"probed": dict.fromkeys(PASSING, "unknown")}),
+        ({}, {}, {"ready": False, "nodes": [{"node": "vpn-3", "live": True, "draining": True, "sessions": 0}]}),
+        ({}, {}, {"counters": {"event:NODE_REMOVED": 1, "event:SNAPSHOT_INSTALLED": 1}}),
+    ],
+    ids=["healthy", "slow announcement", "not probed", "drained", "removed"],
+)
+def test_two_clusters_in_one_job_raise_nothing(tmp_path, gateways, changes):
+    recorded(tmp_path, gateways, changed(gateways, changes), LONGEST_WAIT_S).assert_raised([])
+
+
+def test_a_gateway_of_an_earlier_release_may_hold_the_virtual_ip_and_serve(tmp_path, gateways):
+    pages = pages_of(changed(gateways, ({}, UNABLE, UNABLE)))
+    recording = Recording(tmp_path)
+    recording.scrape(pages | {"vpn-1": NEW_METRICS.sub("", pages["vpn-1"])})
+    recording.hold(PAGE_WITHIN_S)
+    recording.assert_raised([], only=PAGES)
+
+
+def test_two_leaders_page(tmp_path, real):
+    views = changed(real, ({}, {"role": "leader"}, {}))
+    recorded(tmp_path, real, views, PAGE_WITHIN_S).assert_raised(["local"], by="cluster", only=PAGES)
+
+
+@pytest.mark.parametrize(("sessions", "alerts"), [(0, []), (1, ["RaftstoreStickyNodeLost"])])
+def test_a_silent_sticky_node_pages_unless_it_was_drained(tmp_path, real, sessions, alerts):
+    """Each sticky node leads alone, and has no peers that could miss it."""
+    sticky = {"strategy": "sticky", "role": "leader", "peers": [], "sessions_owned": sessions}
+    before = changed(real, [sticky | {"cluster_id": name} for name in NODES])
+    recording = recorded(tmp_path, before, changed(before, ({}, {}, AWAY)), PAGE_WITHIN_S)
+    recording.assert_raised([*alerts, "RaftstoreSilent"])
