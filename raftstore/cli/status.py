@@ -18,13 +18,12 @@ from raftstore.cli.target import Target, api_command
 from raftstore.compat.options import interval_option, rounds_option
 from raftstore.manage.causes import Condition
 from raftstore.manage.health import Health, check_health
-from raftstore.manage.takeover import Takeover, takeovers
-from raftstore.manage.views import NO_MEMBER, NOT_IN_FILE, SERVES, Row, Unanswered, View
+from raftstore.manage.takeover import takeovers
+from raftstore.manage.views import NO_MEMBER, NOT_IN_FILE, SERVES, Row, Unanswered, View, releases
 from raftstore.system.durations import format_duration
 
 WATCH_EVERY_S = 1.0
 HEADINGS = ("NODE", "ROLE", "STATE", "SESSIONS", "LEASE", "LAG")
-GATEWAY_HEADING = "COULD TAKE OVER"
 WIDE_HEADINGS = ("BOUND", "TERM", "COMMIT", "APPLIED", "LAST CONTACT", "QUORUM", "CHAIN HEAD")
 HEAD_SHOWN = 12  # digits of the chain head, which are enough to compare nodes by eye
 
@@ -87,21 +86,22 @@ def _as_json(view: View) -> Mapping[str, object]:
 
 def _render(health: Health, wide: bool) -> Group:
     """The table, what deserves attention, and the verdict."""
-    gateways = takeovers(health.views)
+    columns = _further_columns(health)
     lines = []
     for row in health.rows:
         state = Text(row.state, {SERVES: "", NO_MEMBER: "dim"}.get(row.state, "red"))
         more = _wide_cells(health.views[row.node], row) if wide else []
-        if gateways:
-            more.append(_takeover_cell(gateways.get(row.node)))
+        more += [cells.get(row.node) for cells in columns.values()]
         lines.append([row.node, row.role, state, row.sessions, format_duration(row.lease_ms), row.lag, *more])
-    headings = HEADINGS + WIDE_HEADINGS if wide else HEADINGS
-    table = table_of((*headings, GATEWAY_HEADING) if gateways else headings, lines)
+    table = table_of((*HEADINGS, *(WIDE_HEADINGS if wide else ()), *columns), lines)
     return Group(table, "", *map(Text, health.remarks), Text(str(health.verdict), "bold"))
 
 
-def _takeover_cell(takeover: Takeover | None) -> Text | None:
-    return None if takeover is None else Text(str(takeover), "red" if takeover.is_unfit else "")
+def _further_columns(health: Health) -> dict[str, Mapping[str, object]]:
+    """The cells by heading and node. A column of which no node tells anything is left out."""
+    gateways = {name: Text(str(it), "red" if it.is_unfit else "") for name, it in takeovers(health.views).items()}
+    columns: dict[str, Mapping[str, object]] = {"RELEASE": releases(health.views), "COULD TAKE OVER": gateways}
+    return {heading: cells for heading, cells in columns.items() if cells}
 
 
 def _wide_cells(view: View, row: Row) -> list[object]:

@@ -66,6 +66,8 @@ def _judge(row: Row, view: View) -> Takeover:
         return Takeover(Answer.NO, _shortened(view.get("not_ready")) or row.state)
     if fitness is None:
         return Takeover(Answer.UNKNOWN, "earlier release")
+    if differing := view.get("differs_in"):  # Nobody knows which gateway is right.
+        return Takeover(Answer.UNKNOWN, _shortened(f"the gateways differ in {', '.join(differing)}"))
     if "probed" in view and view["probed"].get("handshake") != "passes":
         return Takeover(Answer.UNKNOWN, "no probe reaches it")
     return Takeover(Answer.YES, _reservation(view))

@@ -91,6 +91,14 @@ def lease_of(status: Status | None, node_id: str) -> LeaseStatus | None:
     return next((lease for lease in leases if lease["node"] == node_id), None)
 
 
+def releases(views: Views) -> dict[str, str]:
+    """The release of each node that has answered. It is empty if all run a release that does not tell it."""
+    statuses = answers(views)
+    if not any("release" in status for status in statuses.values()):
+        return {}
+    return {name: status.get("release", "earlier") for name, status in statuses.items()}
+
+
 def why_not_serving(name: str, view: View) -> str:
     """Why a node does not serve, or an empty text. A witness is never ready, because it only votes."""
     if isinstance(view, Unanswered):

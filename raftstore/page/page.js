@@ -40,7 +40,7 @@ function takeoverCell({ takeover }) {
 
 function witness(node) {
   const state = make("span", { textContent: node.state === "serves" ? "votes" : node.state, className: stateClass(node) });
-  return make("li", {}, `Witness ${node.node}: `, state);
+  return make("li", {}, `Witness ${node.node}${node.release ? ` (${node.release})` : ""}: `, state);
 }
 
 function row(node) {
@@ -48,7 +48,7 @@ function row(node) {
   const count = make("button", { type: "button", textContent: node.sessions ?? "–" });
   count.setAttribute("aria-label", `${node.sessions ?? "unknown"} ${node.sessions === 1 ? "session" : "sessions"}, show those of ${node.node}`);
   count.dataset.node = node.node;
-  return make("tr", {}, make("th", { scope: "row" }, swatch(node.node), node.node, make("small", { textContent: node.role ?? "" })),
+  return make("tr", {}, make("th", { scope: "row" }, swatch(node.node), node.node, make("small", { textContent: [node.role, node.release].filter(Boolean).join(", ") })),
     make("td", { textContent: node.state, className: stateClass(node) }), takeoverCell(node), make("td", { className: "number" }, count),
     make("td", { className: "number", textContent: lease }), make("td", { className: "number", textContent: node.lag ?? "–" }));
 }

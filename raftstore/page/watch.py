@@ -19,7 +19,7 @@ from raftstore.manage.remarks import remarks
 from raftstore.manage.split_brain import ask_and_confirm
 from raftstore.manage.takeover import takeovers
 from raftstore.manage.verdict import verdict
-from raftstore.manage.views import GONE, Views, answers, best_of, is_sticky, lease_of, rows
+from raftstore.manage.views import GONE, Views, answers, best_of, is_sticky, lease_of, releases, rows
 from raftstore.members import WITNESS
 from raftstore.page import history
 from raftstore.page.clients import Clients
@@ -76,7 +76,11 @@ class Watch:
         worst = verdict(views, self._cluster.config)
         witnesses = self._witnesses()
         gateways = {name: takeover._asdict() for name, takeover in takeovers(views).items()}
-        members = [row._asdict() | {"takeover": gateways.get(row.node)} for row in rows(views)]
+        release_of = releases(views)
+        members = [
+            row._asdict() | {"takeover": gateways.get(row.node), "release": release_of.get(row.node)}
+            for row in rows(views)
+        ]
         return {
             "cluster": self._cluster.config.cluster,
             "now_ms": _now_ms(),

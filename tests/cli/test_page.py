@@ -329,13 +329,14 @@ def test_gateways_say_whether_they_could_take_over(cluster: FakeCluster, address
     fit = {"clients": {}, "fitness": "healthy", "probed": {"handshake": "passes", "forwarding": "passes"}}
     cluster.nodes["vpn-1"].extra_status = fit
     cluster.nodes["vpn-2"].extra_status = fit | {"probed": {"handshake": "passes", "forwarding": "fails"}}
-    cluster.nodes["vpn-3"].extra_status = {"is_witness": True}
+    cluster.nodes["vpn-3"].extra_status = {"is_witness": True, "release": "0.3.0"}
     page.size(360, 740)
     page.open(address)
     until(page, "document.querySelector('#nodes tr')")
     cells = page.ask("[...document.querySelectorAll('#nodes .takeover')].map((cell) => cell.innerText.trim())")
     assert cells == ["yes", "no\nthe probe fails at forwarding"]
-    assert page.ask("document.getElementById('witnesses').textContent") == "Witness vpn-3: votes"
+    assert page.ask("document.getElementById('witnesses').textContent") == "Witness vpn-3 (0.3.0): votes"
+    assert page.ask("document.querySelector('#nodes small').textContent") == "leader, earlier"
     assert page.ask("document.documentElement.scrollWidth") <= 360
     page.size(1400, 900)
     past = ask(address, "state")["past"]

@@ -37,6 +37,7 @@ def status_with(cluster, first, second):
         (UNPROBED, "yes: not probed", []),
         (FIT | {"probed": PASSING | {"forwarding": "closed"}}, "yes: no gateway passes forwarding", []),
         (FIT | {"probed": dict.fromkeys(PASSING, "unknown")}, "unknown: no probe reaches it", []),
+        (FIT | {"differs_in": ["port"]}, "unknown: the gateways differ in port", []),
         (EARLIER, "unknown: earlier release", []),
         (troubled("strained", "its disk is slow"), "yes: but its disk is slow", ["gateway_warns"]),
         (
@@ -65,6 +66,12 @@ def test_the_table_says_whether_the_standby_could_take_over(cluster, standby, ce
 def test_nodes_without_gateways_have_no_such_column(cluster):
     lines, told = status_with(cluster, {}, {})
     assert "TAKE OVER" not in lines[0] and told["could_take_over"] == {}
+
+
+def test_different_releases_are_shown_without_an_alarm(cluster):
+    lines, told = status_with(cluster, {"release": "0.3.0"}, {"release": "0.3.1"})
+    assert [line.split()[-1] for line in lines[:4]] == ["RELEASE", "0.3.0", "0.3.1", "earlier"]
+    assert told["causes"] == []
 
 
 def test_the_vpn_may_be_down_if_no_gateway_is_fit(cluster):
