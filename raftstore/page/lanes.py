@@ -146,9 +146,14 @@ def lane(story: Story, nodes: Sequence[str], leases: LeaseHistory, sure_ms: int,
     ends_ms = {end_ms for _, end_ms, _ in gaps}
     taken_ms = [event["wall_ms"] for event in story.events if is_takeover(event)]
     gaps += [[at_ms, at_ms, -1] for at_ms in taken_ms if at_ms not in ends_ms]
-    marked = [event for event in story.events if event["event"] in MARKED_EVENTS]
+    marked = [event for event in story.events if event["event"] in MARKED_EVENTS and not _is_second_end(event)]
     marks = [[event["wall_ms"], event["event"] == "Refused"] for event in marked]
     return {"own": bars, "gaps": _joined(sorted(gaps)), "marks": marks}
+
+
+def _is_second_end(event: Event) -> bool:
+    """Both a client's gateway and the command that removes the client end its session. One of them comes too late."""
+    return bool(event["event"] == "Refused" and event["op"] == "terminate" and event["from_state"] == ENDED)
 
 
 def _pieces(

@@ -116,6 +116,14 @@ def test_a_session_with_nothing_but_a_refusal_has_a_lane():
     assert past.told(9, [("s", Standing("vpn-1", 1, "ATTACHED"))]) == [(0, 9, "vpn-1")]
 
 
+def test_to_end_a_session_twice_leaves_no_mark():
+    ended = event("Terminated", 3, session_id="s", to_state="TERMINATED")
+    late = {"session_id": "s", "from_state": "TERMINATED", "to_state": "TERMINATED"}
+    past = Past(created(), ended, event("Refused", 4, op="terminate", **late), event("Refused", 5, **late))
+    [story] = past.trail.stories([])
+    assert lane(story, NODES, past.leases, T0 + 9_000, T0 + 9_000)["marks"] == [[T0 + 5_000, True]]
+
+
 def test_waiting_sessions_come_first_and_ended_ones_last():
     ended = event("Terminated", 9, "vpn-2", session_id="ended", epoch=2, to_state="TERMINATED")
     past = Past(created(name="waits"), created(0, "vpn-2", "calm"), taken(5, "moved"), taken(6, "ended"), ended)
