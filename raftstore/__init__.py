@@ -24,8 +24,7 @@ from raftstore.errors import (
 )
 from raftstore.system.gc_tuning import calm_collector
 from raftstore.types import Binding, OpId, Reason, Session, SessionState, Table
-
-__version__ = "0.3.0"
+from raftstore.version import __version__
 
 __all__ = [
     "Binding",

@@ -108,6 +108,15 @@ ProbeStep = Literal["handshake", "tunnel", "forwarding", "virtual_ip", "return_p
 ProbeResult = Literal["passes", "fails", "closed", "unknown"]
 
 
+class Objection(TypedDict):
+    """What `raftstore doctor` would object to on a gateway's machine. One row of `Status.doctor`."""
+
+    name: str  #: The subject of the check, such as "disk".
+    verdict: str  #: "problem" or "warning".
+    detail: str  #: What was found.
+    remedy: str  #: What to do, or an empty text.
+
+
 class GatewayStatus(TypedDict, total=False):
     """The keys that a gateway adds to the status of its node. A node without a gateway has none of them."""
 
@@ -118,6 +127,9 @@ class GatewayStatus(TypedDict, total=False):
     client_counts: dict[str, int]  #: How many clients are in each state, as `/metrics` shows them. Only with WireGuard.
     routers: dict[str, list[str]]  #: The machine's routers and what they lead to, which no client may have as address.
     address: AddressStatus  #: The virtual IP. Only at its holder in the mode "floating".
+    settings: dict[str, str]  #: Its `public_key`, and the keys in which all gateways must agree. Only with WireGuard.
+    differs_in: list[str]  #: Those of them in which another running gateway differs. It knows that from level 3 on.
+    doctor: list[Objection]  #: What `raftstore doctor` objects to, besides `warnings`. Only under `raftstore run`.
     fitness: str  #: "healthy", "strained", "doubtful" or "unable". Not in older releases.
     trouble: str | None  #: Why it is not healthy, or None. Not in older releases.
     probed: dict[ProbeStep, ProbeResult]  #: How the others' probes of this gateway end. Only with WireGuard and probes.
@@ -134,6 +146,7 @@ class Status(GatewayStatus):
     map_version: int  #: The version of the cluster map, or 0 before the bootstrap.
     level: int  #: The protocol level at which the cluster works, or 0 before the bootstrap.
     level_max: int  #: The highest protocol level that this node's release speaks.
+    release: NotRequired[str]  #: The release that it runs, such as "0.3.0". Not in older releases.
     node: str  #: The id of this node.
     incarnation: str  #: The random name that this process chose at its start.
     role: Role  #: Its role in Raft. A "learner" has no vote, and a "new" node belongs to no cluster yet.
@@ -148,6 +161,7 @@ class Status(GatewayStatus):
     not_ready: str | None  #: Why it is not ready, or None.
     lease_remaining_ms: int  #: The time until its lease expires, or 0.
     cluster_time_ms: int  #: The cluster time, which begins at the bootstrap and is not the time of day.
+    wall_ms: NotRequired[int]  #: The Unix time on its machine at that moment. Not in older releases.
     sessions_owned: int  #: For how many sessions this node may act.
     sessions_unserved: NotRequired[int]  #: How many are bound here while nobody acts for them. Not in older releases.
     sessions_total: int  #: How many sessions the cluster has, including tombstones.

@@ -5,6 +5,7 @@
         print(check.verdict, check.name, check.detail, check.remedy)
 
 An examination changes nothing. It writes no file, takes no lock, makes no device and listens on no port.
+A gateway under `raftstore run` repeats it, and so `raftstore status` tells the same (`watch.py`).
 Begin at `examination.py`, which chooses the checks. Most other files hold the checks of one subject.
 """
 

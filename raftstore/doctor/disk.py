@@ -11,6 +11,7 @@ from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.doctor.report import AS_ROOT, Check, Verdict
 from raftstore.errors import StorageError
 from raftstore.store.storage.identity import check_identity, read_identity
+from raftstore.store.storage.replaced_mark import check_not_replaced
 from raftstore.system.disk import OsDisk
 
 MOUNTS = Path("/proc/self/mounts")
@@ -67,7 +68,7 @@ def _file_system(path: Path) -> str:
 
 
 def _check_data(config: ClusterConfig, node: NodeConfig) -> Check:
-    """Read only the identity. To verify the log takes as long as the log is large, and has a command of its own."""
+    """Leave the log out. To verify it takes as long as it is large, and has a command of its own."""
     directory = str(node.data_dir)
     try:
         found = read_identity(OsDisk(), directory)
@@ -75,6 +76,7 @@ def _check_data(config: ClusterConfig, node: NodeConfig) -> Check:
             return Check("data", Verdict.OK, f"{directory} has no data of a node yet")
         wanted = found._replace(cluster=config.cluster, node_id=node.id, strategy=config.strategy)
         check_identity(directory, found, wanted)
+        check_not_replaced(OsDisk(), directory)
     except PermissionError:
         return Check("data", Verdict.UNCHECKED, f"this user may not read {directory}", AS_ROOT)
     except StorageError as problem:

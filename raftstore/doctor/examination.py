@@ -19,7 +19,7 @@ from raftstore.doctor.gateway import hook_jobs, wireguard_jobs
 from raftstore.doctor.host_names import ResolvedNames, check_names, listens_at, reached_at
 from raftstore.doctor.jobs import Job, run_within
 from raftstore.doctor.report import AS_ROOT, Check, Report, Verdict
-from raftstore.doctor.tcp_ports import Port, check_port, probing_context
+from raftstore.doctor.tcp_ports import OTHER_PORT, OWN_PORT, Port, check_port, probing_context
 from raftstore.errors import RaftstoreError
 from raftstore.members import WITNESS
 from raftstore.store.transport.own_address import is_wildcard, resolves_to_loopback
@@ -51,18 +51,39 @@ def examine(
         own, how_found = _find_own_nodes(config, names)
         checks.append(how_found)
     left_s = max(0.0, end_s - time.monotonic())
-    ports = _ports(config, own, names, needs_others=needs_others)
-    jobs = [
+    jobs = jobs_for(config, own, names, gated_devices, has_gate=has_gate, needs_others=needs_others, timeout_s=left_s)
+    checks += run_jobs(jobs, left_s, timeout_s)
+    return Report(tuple(node.id for node in own), tuple(checks))
+
+
+def jobs_for(
+    config: ClusterConfig,
+    own: Sequence[NodeConfig],
+    names: ResolvedNames,
+    gated_devices: Sequence[str],
+    *,
+    has_gate: bool,
+    needs_others: bool,
+    timeout_s: float,
+) -> list[Job]:
+    """Return all checks of a machine on which the nodes `own` belong. `examine` explains the other arguments."""
+    return [
         Job("address", partial(check_names, config, own, names, needs_others=needs_others)),
         *(Job("certificate", partial(check_certificates, config, node)) for node in own),
         *(Job("disk", partial(check_disk, config, node)) for node in own),
         Job("clock", check_clock),
         *_gateway_jobs(config, own, names, gated_devices, has_gate=has_gate),
-        *(Job("port", partial(_probe, config, own, port, left_s)) for port in ports),
+        *(
+            Job("port", partial(_probe, config, own, port, timeout_s), OWN_PORT if port.is_own else OTHER_PORT)
+            for port in _ports(config, own, names, needs_others=needs_others)
+        ),
     ]
-    for job, future in zip(jobs, run_within(left_s, [job.run for job in jobs]), strict=True):
-        checks += _outcome(job, future, timeout_s)
-    return Report(tuple(node.id for node in own), tuple(checks))
+
+
+def run_jobs(jobs: Sequence[Job], left_s: float, timeout_s: float) -> list[Check]:
+    """Make the checks side by side, within what is left of the time limit `timeout_s`."""
+    futures = run_within(left_s, [job.run for job in jobs])
+    return [check for job, future in zip(jobs, futures, strict=True) for check in _outcome(job, future, timeout_s)]
 
 
 def _find_own_nodes(config: ClusterConfig, names: ResolvedNames) -> tuple[tuple[NodeConfig, ...], Check]:

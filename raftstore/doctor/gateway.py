@@ -14,6 +14,7 @@ from raftstore.config.tables import BALANCED
 from raftstore.doctor import kernel
 from raftstore.doctor.jobs import Job
 from raftstore.doctor.report import AS_ROOT, Check, Verdict
+from raftstore.doctor.tcp_ports import OWN_PORT
 from raftstore.errors import ConfigError
 from raftstore.gate import find_obstacle
 from raftstore.store.admin.health_port import BODIES
@@ -21,6 +22,7 @@ from raftstore.system.programs import which
 from raftstore.wireguard.clients.keys import read_key
 from raftstore.wireguard.kernel import inspection
 from raftstore.wireguard.kernel.inspection import Finding, Severity, is_port_in_use
+from raftstore.wireguard.kernel.rivals import check_rivals
 
 VERDICTS = {
     Severity.REFUSES: Verdict.PROBLEM,
@@ -37,8 +39,10 @@ _BODY_BYTES_MAX = 64
 def wireguard_jobs(settings: WireguardTable, node_id: str, *, has_gate: bool) -> Iterator[Job]:
     """Return the checks of a WireGuard gateway."""
 
-    def inspect(name: str, look: Callable[[WireguardTable], list[Finding]], all_is_well: str) -> Job:
-        return Job(name, lambda: _checks(name, look(settings), all_is_well))
+    def inspect(
+        name: str, look: Callable[[WireguardTable], list[Finding]], all_is_well: str, shown_by: str = ""
+    ) -> Job:
+        return Job(name, lambda: _checks(name, look(settings), all_is_well), shown_by)
 
     programs = ["ip", "wg", *(["tc"] if has_gate else []), *(["ping"] if settings.health_address else [])]
     programs += ["nft"] if settings.masquerade else []
@@ -48,17 +52,23 @@ def wireguard_jobs(settings: WireguardTable, node_id: str, *, has_gate: bool) ->
         yield Job("eBPF", kernel.check_ebpf)
         yield inspect("eBPF", inspection.check_filters, "no tc filter is in the way of the gate")
     if settings.mode == BALANCED:
-        yield inspect("eBPF", inspection.check_senders, "the gateway can see which clients the network sends to it")
+        can_see = "the gateway can see which clients the network sends to it"
+        yield inspect("eBPF", inspection.check_senders, can_see, shown_by="the gateway's own listener")
     yield Job("key", partial(_check_key, settings.key))
     links = " and ".join(dict.fromkeys((settings.outer, settings.inner)))
-    yield inspect("devices", inspection.check_links, f"there is a link on {links}")
+    yield inspect(
+        "devices", inspection.check_links, f"there is a link on {links}", shown_by="the gateway's look at its links"
+    )
+    if settings.mode != BALANCED:
+        is_free = f"no other machine on {settings.outer} answers for the virtual IP"
+        yield inspect("address", check_rivals, is_free, shown_by="the gateway that answers for the virtual IP")
     check_device = partial(inspection.check_device, node_id=node_id)
     yield inspect("devices", check_device, f"no other program uses the name {settings.device}")
     check_port = partial(inspection.check_port, node_id=node_id)
     yield inspect("port", check_port, f"no other program uses UDP port {settings.port}")
     if settings.health_port:
-        yield Job("port", partial(check_health_port, settings.health_port))
-    yield Job("firewall", partial(_check_firewall, settings))
+        yield Job("port", partial(check_health_port, settings.health_port), shown_by=OWN_PORT)
+    yield Job("firewall", partial(_check_firewall, settings), shown_by="the gateway's look at the firewall")
     yield inspect("firewall", inspection.check_forwarding, "the gateway opens no way between outer and inner")
     if settings.address:
         yield inspect("routes", inspection.check_routes, f"handshake initiations can leave from {settings.address}")

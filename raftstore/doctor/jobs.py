@@ -10,15 +10,21 @@ from typing import TypeVar
 
 from raftstore.doctor.report import Check
 
+THREAD_NAME = "raftstore-doctor"
+
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """Checks that are made together. If they fail or hang, one check with this name says so."""
+    """Checks that are made together. If they fail or hang, one check with this name says so.
+
+    A running gateway makes each job again and again (`watch.py`), unless `shown_by` says what tells the status instead.
+    """
 
     name: str
     look: Callable[[], Iterable[Check]]
+    shown_by: str = ""
 
     def run(self) -> list[Check]:
         """Make the checks. This may block."""
@@ -32,9 +38,14 @@ def run_within(seconds: float, jobs: Sequence[Callable[[], T]]) -> list[Future[T
     """
     futures = [Future[T]() for _ in jobs]
     for job, future in zip(jobs, futures, strict=True):
-        threading.Thread(target=_run, args=(job, future), name="raftstore-doctor", daemon=True).start()
+        threading.Thread(target=_run, args=(job, future), name=THREAD_NAME, daemon=True).start()
     wait(futures, timeout=seconds)
     return futures
+
+
+def count_unfinished() -> int:
+    """Return how many jobs of this process still run."""
+    return sum(thread.name == THREAD_NAME for thread in threading.enumerate())
 
 
 def _run(job: Callable[[], T], future: Future[T]) -> None:

@@ -26,6 +26,10 @@ from raftstore.store.transport.sockets import Resolved, in_words
 from raftstore.store.transport.tls import PeerName, TlsFiles, client_context, peer_node_id
 
 NAME = "port"
+# What shows a fault of a port in `raftstore status`. A running gateway makes no probes, because on a busy machine one
+# could end in the middle of its TLS handshake, which the other node would report as a security event.
+OWN_PORT = "the node, which does not run without its ports"
+OTHER_PORT = "the nodes' connections and clocks"
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,10 +8,12 @@ import os
 import resource
 import signal
 import socket
-from collections.abc import Callable, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 
 from raftstore.config import ClusterConfig
+from raftstore.doctor import Check
+from raftstore.doctor.watch import find_objections, watch
 from raftstore.errors import RaftstoreError
 from raftstore.gate import Gate
 from raftstore.gateway import Gateway
@@ -19,6 +21,7 @@ from raftstore.gateway.api import engine_of
 from raftstore.hook import Hook, HookError, HookMissingError
 from raftstore.service.boot import Boot
 from raftstore.service.resumer import Resumer
+from raftstore.status import GatewayStatus
 from raftstore.store.admin.health_port import HealthPort
 from raftstore.store.admin.server import DESCRIPTORS_MAX, AdminServer
 from raftstore.store.node.node import Node
@@ -79,7 +82,10 @@ async def serve(
             else:
                 boot.end()
                 health_port.node = node
-                return await _serve_until(stop, node, serving, beside, drain=drain, debug_faults=debug_faults)
+                async with (
+                    nullcontext() if isinstance(serving, Node) or insecure else _examined(node, serving, devices)
+                ):
+                    return await _serve_until(stop, node, serving, beside, drain=drain, debug_faults=debug_faults)
         return None
     finally:
         watchdog.cancel()
@@ -108,6 +114,23 @@ async def _start(node: Node, gateway: Callable[[Node], Gateway | Hook] | None) -
             raise GaveUpError(str(problem)) from None  # The VPN may be starting too, or hang for a while.
         raise
     return serving
+
+
+@asynccontextmanager
+async def _examined(node: Node, gateway: Gateway | Hook, devices: Sequence[str]) -> AsyncIterator[None]:
+    """Let the status of a gateway tell what `raftstore doctor` objects to."""
+    of_gateway = node._runtime.gateway.status
+    of_doctor = GatewayStatus(doctor=[])
+    node._runtime.gateway.status = lambda: {**of_gateway(), **of_doctor}
+
+    def find() -> list[Check]:
+        return find_objections(node.config, node.node_id, devices, has_gate=gateway.gate is not None)
+
+    watching = asyncio.create_task(watch(find, lambda found: of_doctor.update({"doctor": found})))
+    try:
+        yield
+    finally:
+        watching.cancel()
 
 
 async def _serve_until(

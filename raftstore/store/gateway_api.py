@@ -7,7 +7,7 @@ may call the public methods of `Node`. All else that they ask a node or tell it 
 |---|---|
 | attaches itself, and tells what the node must heed | `attach`, `steer`, `withhold_lease` and their kin |
 | reads leases, owners and the node's condition | `leases`, `not_held`, `owner_of`, `why_drained` and their kin |
-| compares itself with other gateways | `fitter_others`, `equal_others`, `newest_question` |
+| compares itself with other gateways | `fitter_others`, `equal_others`, `reports_of_others` and their kin |
 | changes sessions | `upkeep`, `fetch`, `drain_before_stop`, and the function `take_up` |
 | tells the other nodes about itself | `report` |
 
@@ -223,6 +223,17 @@ class GatewayApi:
 
         return self.node._call(find)
 
+    def reports_of_others(self) -> dict[str, GatewayReport]:
+        """Return what the present processes of the other gateways have reported, if they hold their leases."""
+
+        def read(runtime: Runtime) -> dict[str, GatewayReport]:
+            machine = runtime.machine
+            live = (n for n in machine.nodes if n != runtime.node_id and runtime.is_node_live(n))
+            reports = {node_id: GatewayReport.read(machine.table, node_id) for node_id in live}
+            return {n: report for n, report in reports.items() if report.is_from(machine.nodes[n].incarnation)}
+
+        return self.node._call(read)
+
     def newest_question(self, below: Fitness) -> int:
         """Return when another gateway has last begun to report a trouble that ranks below this, or 0."""
         cluster_map = self.node.cluster_map()
@@ -305,6 +316,7 @@ class Reporter:
         self._clean_ms = 0  # No session that has ended before this time is in the data path any more.
         self._outdated_ms = 0  # the `ill_since_ms` of a report whose answers count no more
         self.addresses = ""  # for the next report. See `GatewayReport.addresses`.
+        self.terms = ""  # the same for `GatewayReport.terms`
         self.why_unpublished = ""  # why the last report did not reach the others, to be appended to a sentence
 
     def note_clean(self, until_ns: int, clients_sum: str) -> None:
@@ -364,7 +376,7 @@ class Reporter:
             return report
         if is_ill:
             report = report._replace(rank=int(fitness), ill_since_ms=since_ms)
-        return report._replace(checked_ms=checked_ms, addresses=self.addresses)
+        return report._replace(checked_ms=checked_ms, addresses=self.addresses, terms=self.terms)
 
     async def publish(self, *, has_gate: bool, fitness: Fitness, is_ill: bool = False, checked_ms: int = 0) -> None:
         """Write the report, unless the others know it. A gateway that has just started is unable, but not ill."""

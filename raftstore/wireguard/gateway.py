@@ -29,6 +29,7 @@ from raftstore.store.gateway_api import Node
 from raftstore.system.programs import CommandError, run
 from raftstore.types import Session
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
+from raftstore.wireguard.comparison import Comparison
 from raftstore.wireguard.counters import CounterWatch
 from raftstore.wireguard.dialler import Dialler
 from raftstore.wireguard.entry_guard import FOLLOW_EVERY_S, REVIEW_EVERY_S, EntryGuard
@@ -92,6 +93,7 @@ class WireguardGateway(Gateway):
         self._dialler = Dialler(settings.address)
         self._counters = CounterWatch()
         self._fellows = FellowWatch(self._engine.store)
+        self._comparison = Comparison(self._engine.store, settings)
         self._guard = EntryGuard(node, settings, self._path, self._do, self._known_clients)
         self._heard_from: dict[str, str | None] = {}  # by key, as `_watch_endpoints` has seen it last
         self._is_hurried = False  # whether the next round comes early because of that
@@ -198,6 +200,7 @@ class WireguardGateway(Gateway):
         self._fellows.report(self._path.own_addresses)
         if time.monotonic() >= self._restore_at_s or not has_link(self._settings.device):
             await self._restore()
+        self._comparison.look(self._path.device.public_key, self.clients, self._path.lans, is_idle=not self._peers)
         peers = await self._do(self._path.peers if self._is_hurried else self._path.look)  # `look` counts seconds.
         self._is_hurried = False
         session_ids = {key: session_id for session_id, keys in self._peers.items() for key in keys}
@@ -251,7 +254,11 @@ class WireguardGateway(Gateway):
                 client.notes["last_handshake"] = peer.last_handshake
                 client.notes["received_bytes"] = peer.received_bytes
                 client.notes["sent_bytes"] = peer.sent_bytes
-        self._engine.data_path_status = {"client_counts": self._count(served), "routers": self._guard.routers()}
+        self._engine.data_path_status = {
+            "client_counts": self._count(served),
+            "routers": self._guard.routers(),
+            **self._comparison.status,
+        }
 
     def _count(self, served: Mapping[str, Peer]) -> dict[str, int]:
         """Count the clients by their states, for the status and the metrics. docs/monitor.md explains each."""
@@ -324,7 +331,7 @@ class WireguardGateway(Gateway):
         self._findings = findings
 
     def problem(self) -> str | None:
-        """Look at the links, the set-up and the firewall, and whether the last pings were answered."""
+        """Look at the links, the set-up, the firewall and the key, and whether the last pings were answered."""
         for device in (self._settings.outer, self._settings.inner):
             if not has_link(device):
                 return f"{device} has no link"
@@ -332,6 +339,8 @@ class WireguardGateway(Gateway):
             return self._broken
         if unhealthy := [finding for finding in self._findings if finding.severity is Severity.UNHEALTHY]:
             return str(unhealthy[0])
+        if self._comparison.problem is not None:
+            return self._comparison.problem
         if PINGS in self._loops.last_errors:
             return Doubt(f"{self._settings.health_address} does not answer")
         if self._broken is not None and DATA_PATH not in self._loops.last_errors:  # Else that is the same trouble.
@@ -355,7 +364,7 @@ class WireguardGateway(Gateway):
         """Tell of rules and routes that are missing for some of the clients' packets, and of unknown names."""
         findings = (*self._findings, *self._path.findings())
         warnings = [str(finding) for finding in findings if finding.severity is Severity.WARNS]
-        return warnings + self._dialler.warnings() + self._guard.warnings()
+        return warnings + self._dialler.warnings() + self._guard.warnings() + self._comparison.warnings
 
     async def _ping(self) -> None:
         """Return at the first answer. Each ping is a command of its own, because `ping` ends at an ICMP error."""

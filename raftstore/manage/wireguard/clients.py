@@ -15,7 +15,8 @@ from raftstore.errors import ConfigError, InvalidArgument, RaftstoreError, Rejec
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, silent
-from raftstore.manage.wireguard.hosts import hosts_in_use
+from raftstore.manage.wireguard.hosts import hosts_in_use, statuses_in_reach
+from raftstore.manage.wireguard.server_key import check_server_key
 from raftstore.types import Reason, Session, SessionState
 from raftstore.wireguard.clients import entry as clients
 from raftstore.wireguard.clients import keys
@@ -64,7 +65,8 @@ async def add_wireguard_client(
     a key, or True for a new one. `networks` lie behind the client. Its gateway dials `endpoint`, which is "host:port",
     and sends it a packet every `keepalive` seconds. These four need protocol level 2.
 
-    The key file of the gateways must be on this machine. Raises RefusedError if another client has the name or the key.
+    The key file of the gateways must be on this machine. Raises RefusedError if they have another key, or if
+    another client has the name or the key.
     """
     gateways = gateways_of(cluster)
     clients.check_name(name)
@@ -99,7 +101,9 @@ async def add_wireguard_client(
     async with cluster.connect() as client:
         applied = await client.cluster_map()
         check_level(applied, name, wanted)
-        hosts = await hosts_in_use(cluster, gateways, applied)
+        statuses = await statuses_in_reach(cluster)
+        check_server_key(gateways, wanted.server_key, statuses, await client.read_table())
+        hosts = await hosts_in_use(cluster, gateways, applied, statuses)
         entry = clients_in(await change_table(client, edit))[name]
     text = client_file(gateways, entry, others.values(), endpoints, private_key=private_key, preshared_key=secret)
     return NewWireguardClient(name, entry.addresses, key, text)
@@ -154,7 +158,8 @@ async def enable_wireguard_client(cluster: Cluster, name: str) -> None:
     async with cluster.connect() as client:
         applied = await client.cluster_map()
         gateways = cluster.config.wireguard
-        hosts = None if gateways is None else await hosts_in_use(cluster, gateways, applied)
+        statuses = await statuses_in_reach(cluster)
+        hosts = None if gateways is None else await hosts_in_use(cluster, gateways, applied, statuses)
 
         def edit(entries: Mapping[str, bytes]) -> dict[str, bytes | None]:
             if CLIENTS + name in entries:

@@ -6,6 +6,7 @@ Only a gateway knows its routers, and a host name may lead elsewhere there. So t
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Mapping
 from contextlib import suppress
 from ipaddress import ip_address, ip_network
 from itertools import chain
@@ -17,19 +18,28 @@ from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.views import answers
 from raftstore.members import ClusterMap
+from raftstore.status import Status
 from raftstore.wireguard.clients.entry import CLIENTS, Host, Network, printable
 from raftstore.wireguard.clients.hosts import HostsInUse, NamedHosts
 from raftstore.wireguard.kernel.client_setup import prefixes_of
 from raftstore.wireguard.resolver import addresses_of
 
 
-async def hosts_in_use(cluster: Cluster, gateways: WireguardTable, cluster_map: ClusterMap | None) -> HostsInUse:
-    """Return the nodes as this machine's resolver knows them, and the routers of the gateways that answer."""
-    routers: defaultdict[Host, list[Network]] = defaultdict(list)
+async def statuses_in_reach(cluster: Cluster) -> dict[str, Status]:
+    """Return the status of each node that answers."""
     with suppress(RaftstoreError):  # This machine may have no certificate for the other nodes.
-        for status in answers(await cluster.at(None).ask_all()).values():
-            for router, destinations in status.get("routers", {}).items():
-                routers[ip_address(router)] += map(ip_network, destinations)
+        return answers(await cluster.at(None).ask_all())
+    return {}
+
+
+async def hosts_in_use(
+    cluster: Cluster, gateways: WireguardTable, cluster_map: ClusterMap | None, statuses: Mapping[str, Status]
+) -> HostsInUse:
+    """Return the nodes as this machine's resolver knows them, and the routers that these statuses name."""
+    routers: defaultdict[Host, list[Network]] = defaultdict(list)
+    for status in statuses.values():
+        for router, destinations in status.get("routers", {}).items():
+            routers[ip_address(router)] += map(ip_network, destinations)
     return HostsInUse(await NamedHosts(gateways).find(cluster.config, cluster_map), dict(routers))
 
 

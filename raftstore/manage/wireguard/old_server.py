@@ -63,6 +63,9 @@ def _remarks(server: Server, table: Mapping[str, Any], used: Collection[Host]) -
     """Yield what had to be guessed, each with the key that it is about."""
     if server.port is None:
         yield "port", f"the file names no port, so it is {table['port']}. If clients use another one, give --port."
+    if server.nat_device:
+        advice = "If clients come in by another card, give that as --outer, and the card to the inside as --inner."
+        yield "outer", f"its NAT rule names {server.nat_device}, so that is taken for the outer card. {advice}"
     if not server.addresses:
         advice = "If clients use it, as for DNS, give --tunnel-address."
         yield "tunnel_addresses", f"the file does not name the server's address in the tunnel. {advice}"

@@ -17,7 +17,8 @@ from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, reporting, silent
 from raftstore.manage.wireguard.clients import CHANGE_ATTEMPTS_MAX, gateways_of
-from raftstore.manage.wireguard.hosts import hosts_in_use
+from raftstore.manage.wireguard.hosts import hosts_in_use, statuses_in_reach
+from raftstore.manage.wireguard.server_key import check_server_key
 from raftstore.ops import FEW_CHANGES, TableChanges
 from raftstore.store.table_limits import greatest_change
 from raftstore.system.programs import CommandError
@@ -95,8 +96,8 @@ async def import_wireguard_clients(
     """Add the peers in a file of wg-quick, systemd-networkd or wg-easy as clients. `file` is a path or a binary file.
 
     No client that exists is changed, so a second call adds only what an interrupted one has not. The key file of the
-    gateways must be on this machine. Nothing is changed if the file has an error (ConfigError), if it has another
-    private key than the gateways (RefusedError), or if the protocol level is too low for a peer (Unavailable).
+    gateways must be on this machine. Nothing is changed if the file has an error (ConfigError), if it or that key
+    file has another key than the gateways (RefusedError), or if the protocol level is too low for a peer (Unavailable).
     """
     server = read_server_file(file)
     gateways = gateways_of(cluster)
@@ -108,7 +109,9 @@ async def import_wireguard_clients(
             "clients the gateways' public key instead, remove the private key from a copy of the file."
         )
     async with cluster.connect() as client:
-        writer = _Writer(client, await hosts_in_use(cluster, gateways, await client.cluster_map()), progress)
+        statuses = await statuses_in_reach(cluster)
+        check_server_key(gateways, public_key(private_key), statuses, await client.read_table())
+        writer = _Writer(client, await hosts_in_use(cluster, gateways, await client.cluster_map(), statuses), progress)
         plan = await writer.write(server, cluster.config, private_key)
     warnings = tuple(_differences(server, gateways, plan))
     return _result(server, plan, writer.added, warnings)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftstore import __version__
 from raftstore.compat.api import MappingHandlers
 from raftstore.store.admin import values
 from raftstore.store.admin.audit_files import AuditFileHandlers
@@ -20,6 +19,7 @@ from raftstore.store.admin.nodes import FaultHandlers, HealthHandlers, NodeHandl
 from raftstore.store.admin.routes import COMMON_ERRORS, REJECTED, TEXT, UNKNOWN, ApiAnswer, ApiRoute
 from raftstore.store.admin.sessions import SessionHandlers
 from raftstore.store.admin.values import Argument
+from raftstore.version import __version__
 
 Json = dict[str, Any]
 

@@ -21,6 +21,7 @@ from raftstore.store.raft.seams import CANDIDATE, LEADER
 from raftstore.store.transport.revocations import Revocations, told_names
 from raftstore.system.wording import counted
 from raftstore.types import OpId, Reason, Session
+from raftstore.version import __version__
 
 if TYPE_CHECKING:
     from raftstore.store.node.runtime import Runtime
@@ -97,6 +98,7 @@ def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
         "map_version": 0 if cluster_map is None else cluster_map.version,
         "level": 0 if cluster_map is None else cluster_map.level,
         "level_max": core.levels[runtime.node_id][1],
+        "release": __version__,
         "node": runtime.node_id,
         "incarnation": f"{runtime.incarnation:016x}",
         "role": role(runtime),
@@ -111,6 +113,7 @@ def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
         "not_ready": not_ready,
         "lease_remaining_ms": core.lease.remaining_ms(),
         "cluster_time_ms": core.cluster_clock.now_ms(),
+        "wall_ms": runtime.clock.wall_ms(),
         "sessions_owned": len(core.owned),
         "sessions_unserved": _count_unserved(runtime),
         "sessions_total": len(machine.sessions),

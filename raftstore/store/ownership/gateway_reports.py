@@ -20,9 +20,10 @@ if TYPE_CHECKING:
 
 GATEWAYS = "gateway/"  # Each gateway reports about itself in the entry of the shared table with this and its node's id.
 _OF_FITNESS = ("rank", "ill_since_ms", "checked_ms")
-_LATER = ("released_ms", *_OF_FITNESS, "addresses")  # the fields that an entry has only if they are not 0 or empty
+_TEXTS = ("addresses", "terms")
+_LATER = ("released_ms", *_OF_FITNESS, *_TEXTS)  # the fields that an entry has only if they are not 0 or empty
 PARSED_MAX = 256  # how many entries are kept in parsed form
-FITNESS_LEVEL = 3  # From this protocol level on, reports have the last four fields of `GatewayReport`.
+FITNESS_LEVEL = 3  # From this protocol level on, reports have the fields of `GatewayReport` from `rank` on.
 
 
 class Fitness(IntEnum):
@@ -47,6 +48,7 @@ class GatewayReport(NamedTuple):
     ill_since_ms: int = 0  # since when it has had that rank because of a trouble. This asks the others how they are.
     checked_ms: int = 0  # It has run all its checks anew after it saw this `ill_since_ms` in another report.
     addresses: str = ""  # those of its machine that the other gateways must know, with spaces between them
+    terms: str = ""  # a short form of the settings in which all gateways must agree
 
     @property
     def fitness(self) -> Fitness:
@@ -137,5 +139,5 @@ def _parse(entry: bytes) -> GatewayReport | None:
         return None
     # Earlier releases ignore these fields. So a wrong one must not damage the report, or the replicas would differ.
     of_fitness = [value if type(value := found.get(name)) is int else 0 for name in _OF_FITNESS]
-    addresses = value if type(value := found.get("addresses")) is str else ""
-    return GatewayReport._make((*fields, *of_fitness, addresses))
+    texts = [value if type(value := found.get(name)) is str else "" for name in _TEXTS]
+    return GatewayReport._make((*fields, *of_fitness, *texts))

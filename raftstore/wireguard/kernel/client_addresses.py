@@ -14,9 +14,19 @@ from collections.abc import Collection, Iterable
 from ipaddress import ip_address, ip_network
 
 from raftstore.system import error_texts
-from raftstore.system.programs import HARDWARE_ADDRESS, CommandError, ask_device, run
+from raftstore.system.programs import CommandError, run
 from raftstore.wireguard.kernel import state as kernel
-from raftstore.wireguard.kernel.neighbours import ARP, ASKS, BROADCAST, OVERRIDE, advertisement, arp, ndp_socket
+from raftstore.wireguard.kernel.neighbours import (
+    ARP,
+    ASKS,
+    BROADCAST,
+    OVERRIDE,
+    MacWatch,
+    advertisement,
+    arp,
+    mac_of,
+    ndp_socket,
+)
 from raftstore.wireguard.kernel.routes import machine_routes
 from raftstore.wireguard.kernel.state import MAIN_TABLE, MARK, Network
 
@@ -45,6 +55,7 @@ class ClientAddresses:
         self._inner = inner
         self._tunnel = tunnel
         self._ours: set[str] = set()  # Only these are ever released.
+        self._card = MacWatch(inner)
         self.socket = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM)  # The caller must close it, which takes long.
 
     def adopt(self, of_peers: Collection[str], unmarked_in: Collection[Network]) -> set[str]:
@@ -107,10 +118,15 @@ class ClientAddresses:
             settings["ipv6/conf/all/proxy_ndp"] = 1  # Only this one counts when a host checks a neighbour by unicast.
         return [changed for name, value in settings.items() for changed in kernel.ensure_setting(name, value)]
 
+    def watch(self) -> None:
+        """Announce all clients when `inner` has got another MAC address. Call this about once a second."""
+        if self._card.has_just_changed():
+            self.announce(self._ours)
+
     def announce(self, addresses: Iterable[str]) -> None:
         """Send an unasked answer for each address to all inside hosts, so that they forget the former gateway."""
         with contextlib.suppress(OSError):  # The device may be down. `has_link` tells.
-            own = ask_device(self._inner, HARDWARE_ADDRESS)[2:8]
+            own = mac_of(self._inner)
             for address in map(ip_address, addresses):
                 if address.version == 4:
                     question = arp(ASKS, own, address.packed, BROADCAST, address.packed)

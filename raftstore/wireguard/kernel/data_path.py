@@ -30,7 +30,7 @@ from raftstore.wireguard.kernel.client_networks import ClientNetworks
 from raftstore.wireguard.kernel.client_setup import EntryReader
 from raftstore.wireguard.kernel.device import Device, Peer, host_network, tunnel_mtu
 from raftstore.wireguard.kernel.findings import Finding
-from raftstore.wireguard.kernel.forwarding import remove_former_forwarding, restore_forwarding
+from raftstore.wireguard.kernel.forwarding import FurtherLan, further_lans, remove_former_forwarding, restore_forwarding
 from raftstore.wireguard.kernel.gating import Gating
 from raftstore.wireguard.kernel.leftovers import remove_former_devices, remove_leftovers
 from raftstore.wireguard.kernel.masquerade import addresses_to_spare, check_masquerade, restore_masquerade
@@ -46,6 +46,10 @@ class OuterAddress(Protocol):
     readers: dict[socket.socket, Callable[[], None]]
 
     def restore(self) -> list[str]: ...
+
+    def watch(self) -> None: ...
+
+    def findings(self) -> list[Finding]: ...
 
 
 class KernelPath:
@@ -67,11 +71,13 @@ class KernelPath:
         self._gating = Gating(settings, node_id, None)
         self._fellows = Fellows()
         self.own_addresses: list[Address] = []  # that the other gateways must know. Any thread may read this.
+        self.lans: list[FurtherLan] = []  # Any thread may read this, too.
         self._has_leftovers = True  # whether a former configuration may have left something
         self._answers: AnswerWatch | None = None
         self._ranges = {ip_network(text) for text in settings.clients}  # and the clients that are outside of them
         self._numbers: dict[str, int] = {}  # of the devices. Without them nobody may be let in.
         self._route_findings: list[Finding] = []
+        self._address_findings: list[Finding] = []
         self._have_sessions_ended = False  # whether all peers need a new handshake
         self._called: set[str] = set()  # the peers that were called since the source routes were last compared
         self._miscalled: set[str] = set()  # those whose call may have had a wrong source
@@ -248,15 +254,19 @@ class KernelPath:
                 self._restore_forwarding()
 
     def look(self) -> dict[str, Peer]:
-        """Return the peers of the device, and note whether inside hosts answer them."""
+        """Return the peers of the device, note whether inside hosts answer them, and look after the addresses."""
         self.check_devices()
+        self.virtual_ip.watch()
+        self._address_findings = self.virtual_ip.findings()
+        self.addresses.watch()
         if self._answers is not None:
             self._answers.look(self._networks.ours.values())
         return self.peers()
 
     def findings(self) -> list[Finding]:
-        """Return what was found wrong with the routes to clients, outside and inside. Any thread may ask."""
-        return self._route_findings + self._gating.findings + (self._answers.findings() if self._answers else [])
+        """Return what was found wrong with the virtual IP, and with the routes to clients. Any thread may ask."""
+        of_answers = self._answers.findings() if self._answers else []
+        return self._route_findings + self._address_findings + self._gating.findings + of_answers
 
     # --- comparing and restoring --------------------------------------------------------------------------------------
     def machine_steps(self) -> list[Callable[[], list[str]]]:
@@ -305,6 +315,7 @@ class KernelPath:
         if not links.keys() >= {settings.device, settings.outer}:
             raise NotReadyYet(f"{settings.device} or {settings.outer} has gone")
         self.own_addresses = addresses_to_spare(settings, links)
+        self.lans = further_lans(settings, links.values())
         link = links[settings.device]
         mtu = tunnel_mtu(settings, links[settings.outer].mtu)
         changed = self.device.restore_link(link, alias=inspection.ALIAS + self._node_id, mtu=mtu)

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from ipaddress import ip_network
+from typing import NamedTuple
 
 from raftstore.config import WireguardTable
 from raftstore.wireguard.kernel import state as kernel
@@ -29,6 +30,27 @@ DENY_PRIORITY = MARK + 1
 
 _IPV6_SWITCH = "ipv6/conf/all/forwarding"
 _BLACKHOLE = ("6", "blackhole")  # as releases of `ip` print it
+
+
+class FurtherLan(NamedTuple):
+    """The IPv4 network of a card that is neither `outer` nor `inner`. IPv6 has one switch for all cards."""
+
+    card: str
+    network: Network
+
+    def is_forwarded(self) -> bool:
+        """Ask the kernel whether the answers of this network get to the clients."""
+        return bool(kernel.setting(f"ipv4/conf/{self.card}/forwarding"))
+
+
+def further_lans(settings: WireguardTable, links: Iterable[Link]) -> list[FurtherLan]:
+    """Return the further LANs of a machine with these devices, if its clients use IPv4."""
+    if all(ip_network(text).version == 6 for text in settings.clients):
+        return []
+    known = (settings.device, settings.outer, settings.inner)
+    cards = (link for link in links if link.name not in known and _leads_to_a_network(link))
+    lans = (FurtherLan(card.name, address.network) for card in cards for address in card.addresses)
+    return [lan for lan in lans if lan.network.version == 4 and lan.network.num_addresses > 1]
 
 
 def restore_forwarding(settings: WireguardTable, clients: Collection[Network]) -> list[str]:

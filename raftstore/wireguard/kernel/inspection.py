@@ -9,10 +9,11 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Iterable
-from ipaddress import ip_network
+from ipaddress import ip_address, ip_network
 from typing import Literal
 
 from raftstore.config import WireguardTable
+from raftstore.config.tables import BALANCED
 from raftstore.errors import ConfigError
 from raftstore.gate import BpfDeniedError, GateError, find_obstacle
 from raftstore.system import error_texts
@@ -94,7 +95,7 @@ def _why_foreign(link: Link, settings: WireguardTable) -> str:
 
 
 def check_links(settings: WireguardTable) -> list[Finding]:
-    """Look whether `outer` and `inner` exist and are connected, and whether the virtual IP is free."""
+    """Look whether `outer` and `inner` exist and are connected, and whether the virtual IP is free and fits `outer`."""
     links = kernel.links()
     found = []
     for key, name in (("outer", settings.outer), ("inner", settings.inner)):
@@ -104,7 +105,7 @@ def check_links(settings: WireguardTable) -> list[Finding]:
         elif not kernel.has_link(name):
             remedy = "check its cable" if links[name].is_up else f"run `ip link set {name} up`"
             found.append(Finding(Severity.UNHEALTHY, f"{name} has no link", remedy))
-    found += _check_virtual_ip(settings, links.values())
+    found += _check_virtual_ip(settings, links.values()) + _check_outer(settings, links.values())
     addresses = (settings.address, *settings.clients, *settings.tunnel_addresses)
     if 6 not in kernel.ip_versions() and any(":" in text for text in addresses):
         remedy = "use IPv4 in wireguard.address, wireguard.clients and wireguard.tunnel_addresses"
@@ -122,6 +123,26 @@ def _check_virtual_ip(settings: WireguardTable, links: Iterable[Link]) -> list[F
         for link in holders
         if link.name != "lo" and link.kind != "dummy"
     ]
+
+
+def _check_outer(settings: WireguardTable, links: Iterable[Link]) -> list[Finding]:
+    """Only `outer` answers ARP and NDP for the virtual IP. In the mode `balanced` routes lead to it instead."""
+    if settings.mode == BALANCED:
+        return []
+    address = ip_address(settings.address)
+    lans = {
+        link.name: own.network
+        for link in links
+        if link.has_arp and link.name != settings.device
+        for own in link.addresses
+        if address in own.network and own.network.num_addresses > 1
+    }
+    if not lans or settings.outer in lans:
+        return []
+    card, lan = next(iter(lans.items()))
+    problem = f"the virtual IP {address} lies in {lan}, the network of {card}, but wireguard.outer is {settings.outer}"
+    remedy = f"set wireguard.outer to {card} if clients come in there, and wireguard.inner to the card to the inside"
+    return [Finding(Severity.WARNS, problem, remedy)]
 
 
 def check_port(settings: WireguardTable, node_id: str) -> list[Finding]:

@@ -22,6 +22,7 @@ from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.client_addresses import proxy_entries, routed_elsewhere
 from raftstore.wireguard.kernel.device import host_network
 from raftstore.wireguard.kernel.inspection import ALIAS, is_port_in_use, listen_port
+from raftstore.wireguard.kernel.neighbours import multicast_mac
 
 # `wireguard-go` closes its port a moment after its device has gone. If it stays open, the start fails.
 PORT_FREE_WAIT_S = 3.0
@@ -109,7 +110,7 @@ def address_steps(settings: WireguardTable, node_id: str) -> Iterator[PlannedSte
 
 
 def _mac(address: str) -> bytes:
-    return virtual_ip.multicast_mac(ip_address(address))
+    return multicast_mac(ip_address(address))
 
 
 def _multicast_steps(mac: bytes, except_on: Collection[str]) -> Iterator[PlannedStep]:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import socket
 import struct
 from ipaddress import ip_address
+from typing import Any, NamedTuple
 
+from raftstore.system.programs import HARDWARE_ADDRESS, ask_device
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.state import Address
 
@@ -16,10 +19,19 @@ ANSWERS = 2
 BROADCAST = b"\xff" * 6
 SOLICITED = 0x40000000
 OVERRIDE = 0x20000000
+MAC_CHANGE_LOOKS = 3
 
 _ICMP6_FILTER = 1
 _SOLICITATION = 135
 _ADVERTISEMENT = 136
+_SOURCE_MAC_OPTION = 1
+_TARGET_MAC_OPTION = 2
+_NDP_LAYOUT = "!BBHI16sBB6s"  # with one option, which holds a MAC address
+_NDP_HEADER_BYTES = 24
+_NOBODY = bytes(4)  # the sender of an ARP probe, which no host enters into its cache
+# A question that gateways leave unanswered has this in a field that all hosts must ignore: ARP's target MAC address, or
+# the reserved field of NDP.
+_NOT_FOR_GATEWAYS = kernel.MARK
 _STRICT_ARP_IGNORE = (1, 2, 8)  # With other values, a card answers for the addresses of other devices.
 
 
@@ -36,27 +48,150 @@ def restore_strict_arp() -> list[str]:
     return changed + kernel.ensure_setting("ipv4/conf/all/arp_announce", 2)
 
 
+def mac_of(device: str) -> bytes:
+    """Return the MAC address that a device has now. Raises OSError if there is no such device."""
+    return ask_device(device, HARDWARE_ADDRESS)[2:8]
+
+
+def multicast_mac(address: Address) -> bytes:
+    """Return the MAC address that belongs to the virtual IP in the mode `shared`."""
+    # Microsoft's load balancing uses 03:bf as well. Switches flood it, while they may filter the multicast of IP.
+    return b"\x03\xbf" + address.packed[-4:]
+
+
 def arp(operation: int, mac: bytes, address: bytes, target_mac: bytes, target: bytes) -> bytes:
     """Return an ARP packet that says that `mac` and `address` belong together."""
     return struct.pack(ARP_LAYOUT, 1, 0x0800, 6, 4, operation, mac, address, target_mac, target)
 
 
 def ndp_socket(device: str, asked: Address | None = None) -> socket.socket:
-    """Return a socket for NDP messages. It receives only what asks for the address `asked`."""
+    """Return a socket for NDP messages. It receives nothing, unless it is for the address `asked`."""
     made = socket.socket(socket.AF_INET6, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_ICMPV6)
     made.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, device.encode())
     for option in (socket.IPV6_UNICAST_HOPS, socket.IPV6_MULTICAST_HOPS):
         made.setsockopt(socket.IPPROTO_IPV6, option, 255)  # Hosts ignore NDP messages that came through a router.
-    refused = (1 << 256) - 1 - ((1 << _SOLICITATION) if asked else 0)
+    refused = (1 << 256) - 1 - ((1 << _SOLICITATION | 1 << _ADVERTISEMENT) if asked else 0)
     words = struct.pack("8I", *(refused >> 32 * i & 0xFFFFFFFF for i in range(8)))
     made.setsockopt(socket.IPPROTO_ICMPV6, _ICMP6_FILTER, words)
     if asked:
-        group = ip_address("ff02::1:ff00:0").packed[:13] + asked.packed[13:]
-        membership = group + struct.pack("I", socket.if_nametoindex(device))
+        made.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_LOOP, 0)
+        membership = _solicited_group(asked).packed + struct.pack("I", socket.if_nametoindex(device))
         made.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_JOIN_GROUP, membership)
     return made
 
 
+def _solicited_group(address: Address) -> Address:
+    return ip_address(ip_address("ff02::1:ff00:0").packed[:13] + address.packed[13:])
+
+
 def advertisement(address: Address, mac: bytes, flags: int) -> bytes:
     """Return a neighbour advertisement. The kernel adds the checksum."""
-    return struct.pack("!BBHI16sBB6s", _ADVERTISEMENT, 0, 0, flags, address.packed, 2, 1, mac)
+    return struct.pack(_NDP_LAYOUT, _ADVERTISEMENT, 0, 0, flags, address.packed, _TARGET_MAC_OPTION, 1, mac)
+
+
+class MacWatch:
+    """Notices that a device has got another MAC address, as bonds and bridges do when their ports change."""
+
+    def __init__(self, device: str) -> None:
+        self._device = device
+        self._mac: bytes | None = None
+        self._looks_left = 0
+        self.has_just_changed()
+
+    def has_just_changed(self) -> bool:
+        """Look, and return true for `MAC_CHANGE_LOOKS` looks after a change, because an announcement may get lost."""
+        if not kernel.has_link(self._device):
+            return False  # Many cards take a new address only while they are down, and nobody would hear of it then.
+        with contextlib.suppress(OSError):  # The device has just gone.
+            former, self._mac = self._mac, mac_of(self._device)
+            self._looks_left = MAC_CHANGE_LOOKS if former not in (None, self._mac) else max(0, self._looks_left - 1)
+        return self._looks_left > 0
+
+
+class Message(NamedTuple):
+    """What a packet of ARP or NDP says about one address."""
+
+    asker: Any = None  # who waits for a gateway's answer, as `AddressSocket.answer` needs it
+    claimed_by: bytes | None = None  # the MAC address that says that it has the address
+    is_answer_to_us: bool = False  # whether that claim follows `AddressSocket.ask`
+
+
+class AddressSocket:
+    """Speaks ARP or NDP about one address on one device. No method waits. They raise OSError if the device is down."""
+
+    def __init__(self, device: str, address: Address) -> None:
+        self._device = device
+        self._address = address
+        if address.version == 6:
+            self.socket = ndp_socket(device, address)
+        else:
+            self.socket = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+            self.socket.bind((device, ARP))
+
+    def close(self) -> None:
+        """Close the socket."""
+        self.socket.close()
+
+    def receive(self) -> Message:
+        """Read one packet. One that is about another address says nothing."""
+        packet, sender = self.socket.recvfrom(2048)
+        return self._read_arp(packet) if self._address.version == 4 else self._read_ndp(packet, sender)
+
+    def _read_arp(self, packet: bytes) -> Message:
+        if len(packet) < struct.calcsize(ARP_LAYOUT):
+            return Message()
+        *_, operation, mac, source, target_mac, target = struct.unpack_from(ARP_LAYOUT, packet)
+        is_asked = operation == ASKS and target == self._address.packed
+        is_for_gateways = target_mac != _NOT_FOR_GATEWAYS.to_bytes(6)
+        return Message(
+            asker=(mac, source) if is_asked and is_for_gateways else None,
+            claimed_by=mac if source == self._address.packed else None,
+            is_answer_to_us=operation == ANSWERS and target == _NOBODY,
+        )
+
+    def _read_ndp(self, packet: bytes, sender: Any) -> Message:
+        if packet[8:_NDP_HEADER_BYTES] != self._address.packed:
+            return Message()
+        flags = int.from_bytes(packet[4:8])
+        if packet[0] == _ADVERTISEMENT:
+            return Message(claimed_by=_target_mac(packet[_NDP_HEADER_BYTES:]), is_answer_to_us=bool(flags & SOLICITED))
+        return Message(asker=sender if sender[0] != "::" and flags != _NOT_FOR_GATEWAYS else None)
+
+    def answer(self, asker: Any, mac: bytes) -> None:
+        """Tell the `asker` of a message that the address is at this MAC address."""
+        if self._address.version == 4:
+            asker_mac, asker_address = asker
+            self._send_arp(arp(ANSWERS, mac, self._address.packed, asker_mac, asker_address), asker_mac)
+        else:
+            self.socket.sendto(advertisement(self._address, mac, SOLICITED | OVERRIDE), asker)
+
+    def announce(self, mac: bytes) -> None:
+        """Tell that to all hosts, by a gratuitous ARP or its twin of NDP."""
+        if self._address.version == 4:
+            self._send_arp(arp(ASKS, mac, self._address.packed, BROADCAST, self._address.packed), BROADCAST)
+        else:
+            self.socket.sendto(advertisement(self._address, mac, OVERRIDE), ("ff02::1", 0))
+
+    def ask(self, *, spare_gateways: bool = False) -> None:
+        """Ask all hosts who has the address. This claims nothing."""
+        mac = mac_of(self._device)
+        mark = _NOT_FOR_GATEWAYS if spare_gateways else 0
+        if self._address.version == 4:
+            self._send_arp(arp(ASKS, mac, _NOBODY, mark.to_bytes(6), self._address.packed), BROADCAST)
+        else:
+            packet = struct.pack(
+                _NDP_LAYOUT, _SOLICITATION, 0, 0, mark, self._address.packed, _SOURCE_MAC_OPTION, 1, mac
+            )
+            self.socket.sendto(packet, (str(_solicited_group(self._address)), 0))
+
+    def _send_arp(self, packet: bytes, mac: bytes) -> None:
+        self.socket.sendto(packet, (self._device, ARP, 0, 0, mac))
+
+
+def _target_mac(options: bytes) -> bytes | None:
+    """Each option of NDP begins with its kind, and its length in units of eight bytes."""
+    while len(options) >= 8 and options[1]:
+        if options[0] == _TARGET_MAC_OPTION:
+            return options[2:8]
+        options = options[8 * options[1] :]
+    return None

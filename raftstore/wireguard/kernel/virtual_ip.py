@@ -4,27 +4,20 @@ from __future__ import annotations
 
 import contextlib
 import socket
-import struct
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from ipaddress import ip_address
 
 from raftstore.system import error_texts
-from raftstore.system.programs import HARDWARE_ADDRESS, ask_device, run
+from raftstore.system.programs import run
 from raftstore.wireguard.kernel import state as kernel
-from raftstore.wireguard.kernel.neighbours import (
-    ANSWERS,
-    ARP,
-    ARP_LAYOUT,
-    ASKS,
-    BROADCAST,
-    OVERRIDE,
-    SOLICITED,
-    advertisement,
-    arp,
-    ndp_socket,
-    restore_strict_arp,
-)
+from raftstore.wireguard.kernel.findings import Finding
+from raftstore.wireguard.kernel.neighbours import AddressSocket, MacWatch, mac_of, multicast_mac, restore_strict_arp
+from raftstore.wireguard.kernel.rivals import Rivals
+
+ASK_EVERY_S = 2.0  # how often a gateway that answers for the virtual IP asks whether somebody else does
+SETTLE_S = 1.0  # For so long after it has begun to answer, a claim may be a late one of the former holder.
 
 
 class VirtualIp:
@@ -49,35 +42,75 @@ class VirtualIp:
         self._is_set = True
         return changed
 
+    def watch(self) -> None:
+        """Look after the address in the LAN. Call this about once a second."""
+
+    def findings(self) -> list[Finding]:
+        """Return what `watch` has found. Any thread may ask."""
+        return []
+
 
 class AnsweredIp(VirtualIp, ABC):
-    """A virtual IP for which this process answers ARP or NDP on the device `outer`. A dead one answers nobody."""
+    """A virtual IP for which this process answers ARP or NDP on the device `outer`. A dead one answers nobody.
 
-    def __init__(self, outer: str, address: str) -> None:
+    While it answers, no other gateway tells another MAC address. So whoever does is a rival, unless `minds_rivals` is
+    false because the network itself may answer, as that of a cloud does.
+    """
+
+    def __init__(self, outer: str, address: str, *, minds_rivals: bool = True) -> None:
         super().__init__(outer, address)
-        if self._address.version == 6:
-            self.socket = ndp_socket(outer, self._address)
-        else:
-            self.socket = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
-            self.socket.bind((outer, ARP))
+        self._lan = AddressSocket(outer, self._address)
+        self.socket = self._lan.socket
         self.readers[self.socket] = self.answer
+        self._minds_rivals = minds_rivals
+        self._rivals = Rivals(address, outer)
+        self._card = MacWatch(outer)
+        self._told: tuple[bytes, float] | None = None  # the MAC address that it tells, and since when
+        self._ask_at_s = 0.0
 
     @abstractmethod
     def _mac_to_tell(self) -> bytes | None:
         """Return the MAC address to which hosts should send now, or None to tell them nothing."""
 
     def answer(self) -> None:
-        """Answer one question for the address. Call this whenever `socket` has something to read."""
+        """Answer one question for the address, or note a claim. Call this whenever `socket` has something to read."""
         with contextlib.suppress(OSError):  # The device is down, or busy. Whoever asks will ask again.
-            question, sender = self.socket.recvfrom(2048)
-            if self._address.version == 4 and len(question) >= 28:
-                *_, operation, mac, address, _, wanted = struct.unpack(ARP_LAYOUT, question[:28])
-                if operation == ASKS and wanted == self._address.packed and (told := self._mac_to_tell()):
-                    self.socket.sendto(arp(ANSWERS, told, wanted, mac, address), (self._outer, ARP, 0, 0, mac))
-            elif self._address.version == 6:
-                is_asked = question[8:24] == self._address.packed and sender[0] != "::"
-                if is_asked and (told := self._mac_to_tell()):
-                    self.socket.sendto(advertisement(self._address, told, SOLICITED | OVERRIDE), sender)
+            message = self._lan.receive()
+            if message.asker is None and message.claimed_by is None:
+                return
+            mac = self._mac_to_tell()
+            if self._is_settled(mac) and message.claimed_by not in (None, mac):
+                self._rivals.note(message.claimed_by)
+            if mac is not None and message.asker is not None and message.claimed_by != mac:
+                self._lan.answer(message.asker, mac)
+
+    def _is_settled(self, mac: bytes | None) -> bool:
+        """Take note of what this gateway tells now, and return whether any other claim is that of a rival."""
+        told = self._told
+        if mac is None or told is None or told[0] != mac:
+            self._told = None if mac is None else (mac, time.monotonic())
+            return False
+        return self._minds_rivals and time.monotonic() >= told[1] + SETTLE_S
+
+    def tell_all(self) -> None:
+        """Send a gratuitous ARP or its twin of NDP, so that all hosts of the LAN forget any other MAC address."""
+        with contextlib.suppress(OSError):  # The device may be down. `has_link` tells.
+            if (mac := self._mac_to_tell()) is not None:
+                self._lan.announce(mac)
+
+    def watch(self) -> None:
+        """Ask for rivals. Announce the address when one has gone, and when the card has got another MAC address."""
+        has_rival_gone = self._rivals.forget_silent()
+        if self._card.has_just_changed() or has_rival_gone:
+            self.tell_all()
+        with contextlib.suppress(OSError):
+            if self._is_settled(self._mac_to_tell()) and time.monotonic() >= self._ask_at_s:
+                self._ask_at_s = time.monotonic() + ASK_EVERY_S
+                self._lan.ask()
+
+    def findings(self) -> list[Finding]:
+        """Name the rivals."""
+        return self._rivals.findings()
 
 
 class SharedIp(AnsweredIp):
@@ -108,12 +141,6 @@ class SharedIp(AnsweredIp):
         return changed
 
 
-def multicast_mac(address: kernel.Address) -> bytes:
-    """Return the MAC address that belongs to the virtual IP in the mode `shared`."""
-    # Microsoft's load balancing uses 03:bf as well. Switches flood it, while they may filter the multicast of IP.
-    return b"\x03\xbf" + address.packed[-4:]
-
-
 def listeners(mac: bytes) -> list[str]:
     """Return the cards that were told to listen to this multicast address. A bond's ports only follow their bond."""
     entries = [line.split() for line in (kernel.TABLES / "dev_mcast").read_text(errors="replace").splitlines()]
@@ -129,20 +156,9 @@ def marked_addresses() -> list[str]:
 class FloatingIp(AnsweredIp):
     """The virtual IP of the mode `floating`. Only while `is_held()` is true, this tells the card's own MAC address."""
 
-    def __init__(self, outer: str, address: str, is_held: Callable[[], bool]) -> None:
-        super().__init__(outer, address)
+    def __init__(self, outer: str, address: str, is_held: Callable[[], bool], *, minds_rivals: bool = True) -> None:
+        super().__init__(outer, address, minds_rivals=minds_rivals)
         self._is_held = is_held
 
     def _mac_to_tell(self) -> bytes | None:
-        return ask_device(self._outer, HARDWARE_ADDRESS)[2:8] if self._is_held() else None
-
-    def tell_all(self) -> None:
-        """Send a gratuitous ARP or its twin of NDP, so that all hosts of the LAN forget the former holder."""
-        with contextlib.suppress(OSError):  # The device may be down. `has_link` tells.
-            if (mac := self._mac_to_tell()) is None:
-                return
-            if self._address.version == 4:
-                question = arp(ASKS, mac, self._address.packed, BROADCAST, self._address.packed)
-                self.socket.sendto(question, (self._outer, ARP, 0, 0, BROADCAST))
-            else:
-                self.socket.sendto(advertisement(self._address, mac, OVERRIDE), ("ff02::1", 0))
+        return mac_of(self._outer) if self._is_held() else None

@@ -19,6 +19,7 @@ from raftstore.gateway.modes.floating import Floating
 from raftstore.gateway.modes.mode import Mode, ModeContext
 from raftstore.wireguard.kernel.data_path import KernelPath, OuterAddress
 from raftstore.wireguard.kernel.device import Batches
+from raftstore.wireguard.kernel.findings import Finding
 from raftstore.wireguard.kernel.virtual_ip import FloatingIp, SharedIp, VirtualIp
 from raftstore.wireguard.modes.announce import run_announce_program
 from raftstore.wireguard.modes.balanced_path import BalancedPath
@@ -64,8 +65,12 @@ class FloatingSide(SharedSide):
 
     def make_virtual_ip(self) -> VirtualIp:
         """Return a virtual IP that is answered for while this gateway holds it."""
-        settings = self._settings
-        self._virtual_ip = FloatingIp(settings.outer, settings.address, lambda: self._rules.held_epoch() is not None)
+        self._virtual_ip = FloatingIp(
+            self._settings.outer,
+            self._settings.address,
+            lambda: self._rules.held_epoch() is not None,
+            minds_rivals=self._program is None,
+        )
         return self._virtual_ip
 
     async def _announce(self, epoch: int) -> None:
@@ -128,6 +133,12 @@ class _OwnAddress:
         self.readers: dict[socket.socket, Callable[[], None]] = {}
 
     def restore(self) -> list[str]:
+        return []
+
+    def watch(self) -> None:
+        pass
+
+    def findings(self) -> list[Finding]:
         return []
 
 

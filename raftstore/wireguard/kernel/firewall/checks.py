@@ -16,6 +16,7 @@ from raftstore.wireguard.kernel.firewall.model import Packet, RuleTable
 from raftstore.wireguard.kernel.state import EVERYWHERE, Network, covers, ip_versions, links
 
 _DNS_PORT = 53
+_POLICY = "to-vpn"  # what the advice calls its policy of firewalld
 _GUIDE = 'the page "Firewalls" of the manual shows how to keep that'
 # Another release of a program may print what is not expected here. That must not keep a gateway from serving.
 _UNREADABLE = (CommandError, ValueError, LookupError, TypeError, AttributeError)
@@ -85,7 +86,7 @@ def _port_findings(
     packets = [Packet("input", settings.outer, "", EVERYWHERE[to.version], to, "udp", "new", port) for to in receivers]
     if drop := _drop(tables, packets):
         problem = f"{drop} drops what clients send to UDP port {port}"
-        yield Finding(Severity.UNHEALTHY, problem, f"run {_port_rule(drop, 'udp', port)}; {_GUIDE}")
+        yield Finding(Severity.UNHEALTHY, problem, f"run {_port_rule(drop, 'udp', port, settings.outer)}; {_GUIDE}")
 
     # A load balancer may send its health checks to any address of the gateway, and through either device.
     port = settings.health_port
@@ -94,7 +95,7 @@ def _port_findings(
     packets = [Packet("input", device, "", net, net, "tcp", "new", port) for device in devices for net in anywhere]
     if port and (drop := _drop(tables, packets)):
         problem = f"{drop} drops the health checks for TCP port {port}"
-        yield Finding(Severity.WARNS, problem, f"run {_port_rule(drop, 'tcp', port)}; {_GUIDE}")
+        yield Finding(Severity.WARNS, problem, f"run {_port_rule(drop, 'tcp', port, settings.outer)}; {_GUIDE}")
 
 
 def _dns_findings(tables: Sequence[RuleTable], settings: WireguardTable) -> Iterator[Finding]:
@@ -105,7 +106,9 @@ def _dns_findings(tables: Sequence[RuleTable], settings: WireguardTable) -> Iter
         queries = [Packet("input", settings.device, "", asker, server, "udp", "new", _DNS_PORT) for asker in askers]
         if drop := _drop(tables, queries):
             problem = f"{drop} drops the clients' DNS queries to {server.network_address}"
-            rules = (_port_rule(drop, protocol, _DNS_PORT, settings.device) for protocol in ("udp", "tcp"))
+            rules = (
+                _port_rule(drop, protocol, _DNS_PORT, settings.device, only_there=True) for protocol in ("udp", "tcp")
+            )
             yield Finding(Severity.WARNS, problem, f"run {' and '.join(rules)}; {_GUIDE}")
 
 
@@ -193,9 +196,10 @@ def _networks_beyond(settings: WireguardTable, version: int) -> list[Network]:
 
 def _drop(tables: Sequence[RuleTable], packets: Sequence[Packet]) -> Drop | None:
     """Return where the first of these packets is dropped, if all of them are."""
+    with_dnat = {version for table in tables if table.has_dnat for version in table.versions}
     drops = [
         next((Drop(table, chain) for table in tables if (chain := table.dropping_chain(packet))), None)
-        for packet in packets
+        for packet in (each._replace(may_be_redirected=each.source.version in with_dnat) for each in packets)
     ]
     return drops[0] if drops and all(drops) else None
 
@@ -204,9 +208,27 @@ def _is_ufw(table: RuleTable) -> bool:
     return any(name.startswith(("ufw-", "ufw6-")) for name in table.chains)
 
 
-def _port_rule(drop: Drop, protocol: str, port: int, device: str = "") -> str:
-    """Return the command that opens a port, for all devices or for one."""
+def _is_firewalld(table: RuleTable) -> bool:
+    """It writes its rules anew at each reload. From its release 2.2 on, the kernel lets nobody else change them."""
+    return table.name == "inet firewalld" or (table.program != "nft" and "INPUT_ZONES" in table.chains)
+
+
+def _firewall_cmd(*changes: str) -> str:
+    commands = [*(f"firewall-cmd --permanent {change}" for change in changes), "firewall-cmd --reload"]
+    return " and ".join(f"`{command}`" for command in commands)
+
+
+def _zone_of(device: str) -> str:
+    """Return the words by which a shell finds the zone of a device. One that has none is in the default zone."""
+    return f"$(firewall-cmd --get-zone-of-interface={device} || firewall-cmd --get-default-zone)"
+
+
+def _port_rule(drop: Drop, protocol: str, port: int, arrives_at: str, *, only_there: bool = False) -> str:
+    """Return the command that opens a port for packets that arrive at a device, and perhaps for all others."""
     table, chain = drop
+    device = arrives_at if only_there else ""
+    if _is_firewalld(table):
+        return _firewall_cmd(f"--zone={_zone_of(arrives_at)} --add-port={port}/{protocol}")
     if _is_ufw(table):
         what = f"in on {device} to any port {port} proto {protocol}" if device else f"{port}/{protocol}"
         return f"`ufw allow {what}`"
@@ -226,6 +248,15 @@ def _forward_rules(drop: Drop, settings: WireguardTable) -> str:
     table, chain = drop
     tunnel = settings.device
     inner = settings.inner
+    needs_inwards = not settings.masquerade or settings.mode != FLOATING
+    if _is_firewalld(table):  # It lets answers pass by itself.
+        policy = f"--policy={_POLICY}"
+        to_tunnel = (
+            f"--new-policy={_POLICY}",
+            f"{policy} --set-target=ACCEPT",
+            f"{policy} --add-ingress-zone={_zone_of(inner)} --add-egress-zone=trusted",
+        )
+        return _firewall_cmd(f"--zone=trusted --change-interface={tunnel}", *(to_tunnel if needs_inwards else ()))
     if _is_ufw(table):
         outwards = f"ufw route allow in on {tunnel}"
         inwards = f"ufw route allow in on {inner} out on {tunnel}"
@@ -243,6 +274,6 @@ def _forward_rules(drop: Drop, settings: WireguardTable) -> str:
     commands = [outwards]
     if settings.masquerade and answers:
         commands.append(answers)
-    if not settings.masquerade or settings.mode != FLOATING:
+    if needs_inwards:
         commands.append(inwards)
     return " and ".join(f"`{command}`" for command in commands)

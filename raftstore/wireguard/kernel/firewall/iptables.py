@@ -36,13 +36,16 @@ _WORD = re.compile(r'"(?:\\.|[^"\\])*"|\S+')
 
 
 def read_tables(version: int) -> list[RuleTable]:
-    """Return the table "filter" for this IP version, or none if iptables is not installed or has none."""
+    """Return the table "filter" for this IP version, which may be empty, or none if iptables is not installed."""
     program = "iptables" if version == 4 else "ip6tables"
     if which(f"{program}-save") is None:
         return []
     # With `-t filter` the program would load the kernel's module for that table.
-    found = re.search(r"^\*filter$(.*?)^COMMIT$", run(f"{program}-save"), re.MULTILINE | re.DOTALL)
-    return [] if found is None else [parse_table(program, version, found[1])]
+    saved = run(f"{program}-save")
+    found = re.search(r"^\*filter$(.*?)^COMMIT$", saved, re.MULTILINE | re.DOTALL)
+    table = parse_table(program, version, "" if found is None else found[1])
+    table.has_dnat = re.search(r" -j (DNAT|REDIRECT|NETMAP)\b", saved) is not None
+    return [table]
 
 
 def parse_table(program: str, version: int, text: str) -> RuleTable:
@@ -93,6 +96,6 @@ def _matches(option: str, value: str, packet: Packet) -> Answer:
 
 
 def _is_in_state(packet: Packet, state: str) -> Answer:
-    if state == "DNAT" and packet.hook == "forward":  # Clients use the hosts' own addresses.
-        return False
-    return None if state in ("UNTRACKED", "SNAT", "DNAT") else state == packet.state.upper()
+    if state == "DNAT":
+        return packet.is_dnat
+    return None if state in ("UNTRACKED", "SNAT") else state == packet.state.upper()

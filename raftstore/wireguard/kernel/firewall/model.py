@@ -25,6 +25,12 @@ class Packet(NamedTuple):
     protocol: str  # "tcp" or "udp"
     state: str  # what connection tracking says: "new" or "established"
     port: int | None = None  # of the destination
+    may_be_redirected: bool = False  # whether a rule of the machine does DNAT
+
+    @property
+    def is_dnat(self) -> bool | None:
+        """Whether its destination was translated. In `forward` it was not, because clients use hosts' own addresses."""
+        return None if self.may_be_redirected and self.hook == "input" else False
 
 
 Answer = bool | None  # None means that it depends on something that is not known.
@@ -66,6 +72,7 @@ class RuleTable:
     name: str  # what that command calls it, such as "inet filter"
     versions: tuple[int, ...]  # of IP
     chains: dict[str, Chain] = field(default_factory=dict)
+    has_dnat: bool = False  # whether a rule here, or in the table "nat" of iptables, translates destinations
 
     def dropping_chain(self, packet: Packet) -> str | None:
         """Return the chain with a hook that certainly drops this packet, or None."""

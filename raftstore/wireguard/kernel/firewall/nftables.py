@@ -54,7 +54,15 @@ def read_tables() -> list[RuleTable]:
             table.chains[item["name"]] = Chain(item.get("hook", ""), _VERDICTS[item.get("policy", "accept")])
         elif kind == "rule":
             table.chains[item["chain"]].rules += _rules(item["expr"])
+            table.has_dnat |= any(map(_is_dnat, item["expr"]))
     return list(tables.values())
+
+
+def _is_dnat(statement: object) -> bool:
+    match statement:
+        case {"dnat": _} | {"redirect": _} | {"xt": {"name": "DNAT" | "REDIRECT" | "NETMAP"}}:
+            return True
+    return False
 
 
 def _rules(statements: list[Any]) -> Iterator[FilterRule]:
@@ -112,8 +120,8 @@ def _equals(left: object, right: object, packet: Packet) -> Answer:
             return _PROTOCOLS.get(right, right) == packet.protocol
         case {"ct": {"key": "state"}}, "untracked":  # Another hook decides that.
             return None
-        case {"ct": {"key": "status"}}, "dnat" if packet.hook == "forward":  # Clients use the hosts' own addresses.
-            return False
+        case {"ct": {"key": "status"}}, "dnat":
+            return packet.is_dnat
         case {"ct": {"key": "state"}}, str():
             return right == packet.state
         case {"payload": {"protocol": str(header), "field": str(name)}}, _:
