@@ -20,16 +20,17 @@ from raftstore.wireguard.probe.protocol import CookieReceived, Established, Even
 from raftstore.wireguard.resolver import BackgroundResolver
 from raftstore.wireguard.server_files.of_client import ClientFile
 
-# If 5 % of the packets get lost in each direction, all tries of a step fail less than once in a million times.
+# Tries for each step of `wireguard probe`. Then the step fails. If 5 % of the packets get lost in each direction, that
+# happens less than once in a million times.
 PROBE_TRIES = 8
-PROBE_TIMEOUT_S = 10.0
-PROBE_TIMEOUT_MAX_S = 60  # The handshake and the pings together stay within the life of one session.
-PROBE_PINGS_MAX = 64
+PROBE_TIMEOUT_S = 10.0  # The default time over which `wireguard probe` spreads the tries of a step.
+PROBE_TIMEOUT_MAX_S = 60  # The longest --timeout of `wireguard probe`, so that no session expires during the pings.
+PROBE_PINGS_MAX = 64  # Addresses that one `wireguard probe` pings. It refuses more.
 
-_TRIES_IN_ONE_SESSION = 2  # of a ping
+_TRIES_IN_ONE_SESSION = 2  # After so many unanswered pings, the probe makes a new handshake.
 _TOKEN_BYTES = 16
-_DATAGRAM_BYTES_MAX = 2_048  # more than any answer to a probe
-_LOOKUP_POLL_S = 0.005
+_DATAGRAM_BYTES_MAX = 2_048  # No answer to a probe is longer. A longer datagram is cut, and so ignored.
+_LOOKUP_POLL_S = 0.005  # How often the probe looks whether the lookup of the endpoint has ended.
 
 StepName = Literal["handshake", "tunnel", "forwarding"]
 

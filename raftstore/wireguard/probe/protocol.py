@@ -32,10 +32,10 @@ from raftstore.wireguard.probe.primitives import (
     xaead_open,
 )
 
-REKEY_AFTER_TIME_S = 120
-REJECT_AFTER_TIME_S = 180
-KEEPALIVE_TIMEOUT_S = 10
-COOKIE_REFRESH_TIME_S = 120
+REKEY_AFTER_TIME_S = 120  # At this age of a session, its initiator should begin a new one.
+REJECT_AFTER_TIME_S = 180  # WireGuard refuses an older session.
+KEEPALIVE_TIMEOUT_S = 10  # WireGuard expects a sign of life so soon after it has sent a packet.
+COOKIE_REFRESH_TIME_S = 120  # An older cookie is not used.
 REPLAY_WINDOW = 2048  # messages
 
 _CONSTRUCTION = b"Noise_IKpsk2_25519_ChaChaPoly_BLAKE2s"

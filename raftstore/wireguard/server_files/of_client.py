@@ -13,7 +13,7 @@ from raftstore.wireguard.server_files.reading import File
 from raftstore.wireguard.server_files.sections import numbered
 from raftstore.wireguard.server_files.wg_quick import read_any_wg_quick
 
-CLIENT_FILE_BYTES_MAX = 2**20  # AllowedIPs may name the networks behind thousands of sites.
+CLIENT_FILE_BYTES_MAX = 2**20  # A larger file is refused. AllowedIPs may name the networks of thousands of sites.
 
 _NAME_ANOTHER = "Name the file of a client, as `raftstore wireguard add` prints it."
 
