@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 
+from raftstore.manage.gateways import about_differences, remarks_on_machines
 from raftstore.manage.verdict import about_former_node, about_unserved, at_removed_nodes, not_rejoined, verdict
 from raftstore.manage.views import (
     NOT_IN_FILE,
@@ -44,6 +45,8 @@ def remarks(views: Views) -> list[str]:
     notes.append(_first(statuses, _about_former_gateways))
     notes += [str(removed) for removed in at_removed_nodes(views) if removed.sentence != worst.sentence]
     notes += [f"{about_former_node(name)}." for name in not_rejoined(views)]
+    notes += [f"{difference}." for difference in about_differences(answers(views))]
+    notes += remarks_on_machines(answers(views))
     notes += _about_revoked(answers(views))
     notes += _about_holders(answers(views))
     notes += _about_levels(views, members)

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from raftstore.config import ClusterConfig
 from raftstore.manage.causes import Cause, Condition, condition_of
+from raftstore.manage.gateways import about_differences, about_machines, about_refused_clients
 from raftstore.manage.split_brain import about_two_clusters, about_two_holders
 from raftstore.manage.takeover import takeovers
 from raftstore.manage.views import (
@@ -89,8 +90,10 @@ def problems(views: Views, config: ClusterConfig | None = None) -> Iterator[Prob
         return
     yield from _outages(views)
     yield from at_removed_nodes(views)
-    yield from _different_modes(answered)
+    yield from (Problem(Cause.GATEWAYS_DIFFER, sentence) for sentence in about_differences(answered))
     yield from _troubled_nodes(views)
+    yield from (Problem(Cause.CLIENTS_REFUSED, sentence) for sentence in about_refused_clients(answered))
+    yield from (Problem(Cause.DOCTOR_OBJECTS, sentence) for sentence in about_machines(answered))
     for name, status in answered.items():
         if status.get("warnings"):
             yield Problem(Cause.GATEWAY_WARNS, f"The nodes serve, but packets may not pass. Mend what {name} warns of")
@@ -213,16 +216,6 @@ def at_removed_nodes(views: Views) -> list[Problem]:
         return []
     removed = [lease for lease in best["nodes"] if lease["node"] not in best["members"]]
     return [_needs_failover(lease["node"], "was removed", lease["sessions"]) for lease in removed if lease["sessions"]]
-
-
-def _different_modes(statuses: Mapping[str, Status]) -> Iterator[Problem]:
-    """Find gateways that do not agree on how clients reach them. Each one reads its own cluster.conf."""
-    modes = {name: status["mode"] for name, status in statuses.items() if "mode" in status}
-    if len(set(modes.values())) < 2:
-        return
-    listed = ", ".join(f'{name} has "{mode}"' for name, mode in modes.items())
-    sentence = f"Clients may not be served until all gateways have the same mode, but {listed}"
-    yield Problem(Cause.GATEWAYS_DIFFER, sentence)
 
 
 def _troubled_nodes(views: Views) -> Iterator[Problem]:

@@ -12,8 +12,6 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 
 from raftstore.config import ClusterConfig
-from raftstore.doctor import Check
-from raftstore.doctor.watch import find_objections, watch
 from raftstore.errors import RaftstoreError
 from raftstore.gate import Gate
 from raftstore.gateway import Gateway
@@ -119,14 +117,16 @@ async def _start(node: Node, gateway: Callable[[Node], Gateway | Hook] | None) -
 @asynccontextmanager
 async def _examined(node: Node, gateway: Gateway | Hook, devices: Sequence[str]) -> AsyncIterator[None]:
     """Let the status of a gateway tell what `raftstore doctor` objects to."""
+    from raftstore.doctor import Check, watch  # A node without a gateway starts sooner without these.
+
     of_gateway = node._runtime.gateway.status
     of_doctor = GatewayStatus(doctor=[])
     node._runtime.gateway.status = lambda: {**of_gateway(), **of_doctor}
 
     def find() -> list[Check]:
-        return find_objections(node.config, node.node_id, devices, has_gate=gateway.gate is not None)
+        return watch.find_objections(node.config, node.node_id, devices, has_gate=gateway.gate is not None)
 
-    watching = asyncio.create_task(watch(find, lambda found: of_doctor.update({"doctor": found})))
+    watching = asyncio.create_task(watch.watch(find, lambda found: of_doctor.update({"doctor": found})))
     try:
         yield
     finally:

@@ -22,6 +22,7 @@ from raftstore import ClusterConfig, Node
 from raftstore.cli.main import main
 from raftstore.doctor import Check, Report, Verdict, clock, disk, examine, tcp_ports
 from raftstore.store.storage.identity import Identity, write_identity
+from raftstore.store.storage.replaced_mark import write_replaced_mark
 from raftstore.store.transport.certs import LEAF_LIFE, Issued, issue_node
 from raftstore.system.disk import OsDisk
 from raftstore.testing.files import free_ports, temporary_directory, write_cluster
@@ -230,3 +231,14 @@ def test_the_command_prints_a_line_for_each_check_and_tells_problems_by_its_exit
     [line] = [line for line in lines if line.startswith("problem")]
     assert "vpn-2.pem: there is no such file" in line and "Copy ca.pem" in line
     assert summary.startswith("Problems: 1.")
+
+
+def test_the_data_of_a_replaced_cluster_is_a_problem(directory: Path) -> None:
+    config = cluster(directory)
+    data = config.node("vpn-1").data_dir
+    data.mkdir(parents=True)
+    write_identity(OsDisk(), str(data), Identity(config.cluster, "vpn-1", 0, "shared", 7))
+    assert not problems(examine(config, "vpn-1"))
+    write_replaced_mark(OsDisk(), str(data), "vpn-2 has told so")
+    [problem] = problems(examine(config, "vpn-1"))
+    assert problem.name == "data" and "CLUSTER_REPLACED" in problem.detail

@@ -231,3 +231,36 @@ def test_the_advice_mends_the_firewall_behind_a_balancer_with_nat_and_dns(lone, 
     assert len(found) == 4
     gateway.sh("\n".join(command for finding in found for command in re.findall("`(.*?)`", finding.remedy)))
     assert gateway.host.inside(lambda: inspection.check_firewall(settings)) == []
+
+
+FIREWALLD = """table inet firewalld {
+    chain filter_INPUT {
+        type filter hook input priority filter + 10; policy accept;
+        ct state established,related accept
+        ct status dnat accept
+        reject with icmpx admin-prohibited
+    }
+    chain filter_FORWARD { type filter hook forward priority filter + 10; ct status dnat accept; reject; }
+}"""
+REDIRECT = "table ip n { chain p { type nat hook prerouting priority dstnat; udp dport 53 redirect to :51820; }; }"
+
+
+def test_firewalld_is_judged_and_gets_its_own_commands(lone):
+    gateway = lone.first
+    settings = replace(gateway.settings, clients=("10.20.128.0/17",))
+    gateway.host.run("nft", "-f", "-", text=FIREWALLD)
+    port, forward = gateway.host.inside(lambda: inspection.check_firewall(settings))
+    assert "UDP port 51820" in port.problem and "--add-port=51820/udp" in port.remedy
+    commands = re.findall("`(.*?)`", port.remedy + forward.remedy)
+    assert {command.split()[0] for command in commands} == {"firewall-cmd"}
+
+    gateway.host.run("nft", "-f", "-", text=REDIRECT)  # Now the port may be open to clients.
+    assert gateway.host.inside(lambda: inspection.check_firewall(settings)) == [forward]
+
+
+@pytest.mark.parametrize("has_dnat", [False, True])
+def test_a_rule_of_iptables_for_dnat_opens_the_port_only_if_there_is_dnat(has_dnat):
+    table = parse_table("iptables", 4, ":INPUT DROP [0:0]\n-A INPUT -m conntrack --ctstate DNAT -j ACCEPT")
+    table.has_dnat = has_dnat
+    found = findings_in([table], WireguardTable(address="198.51.100.10", clients=("10.8.0.0/24",)), ["eth0"])
+    assert len(found) == (not has_dnat)

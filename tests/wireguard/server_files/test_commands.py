@@ -335,6 +335,7 @@ def test_init_sees_nat_and_the_endpoint_and_tells_the_next_steps(tmp_path):
     made = config.wireguard
     assert (made.masquerade, made.outer, made.inner, made.endpoint) == (True, "ens3", "ens3", "vpn.example.org:51820")
     assert made.clients == ("192.0.2.0/24",)
+    assert "its NAT rule names ens3, so that is taken for the outer card" in result.stderr
     assert "disable --now wg-quick@vpn\n" in result.stdout
     assert result.stdout.endswith(f"raftstore wireguard import {tmp_path}/vpn.conf --config {config.source}\n")
 

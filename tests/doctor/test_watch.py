@@ -1,0 +1,114 @@
+"""What `raftstore doctor` objects to on a running gateway also shows in `raftstore status`."""
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from raftstore.doctor import Check, Verdict, examination, examine, watch
+from raftstore.doctor.host_names import ResolvedNames
+from raftstore.doctor.jobs import Job
+from raftstore.doctor.tcp_ports import OTHER_PORT, OWN_PORT
+from raftstore.manage.gateways import about_machines, remarks_on_machines
+from tests.doctor.test_gateway_machine import config, host  # noqa: F401
+
+# A running gateway leaves these jobs out. Each has a test that shows how the status tells of its fault instead.
+SHOWN_BY = {
+    "the gateway's own listener": "tests/wireguard/test_balanced.py",
+    "the gateway's look at its links": "tests/wireguard/test_rivals.py",
+    "the gateway that answers for the virtual IP": "tests/wireguard/test_rivals.py",
+    "the gateway's look at the firewall": "tests/wireguard/test_firewalls.py",
+    OWN_PORT: "tests/wireguard/test_health_port.py",
+    OTHER_PORT: "tests/doctor/test_watch.py",
+}
+
+
+@pytest.mark.slow
+def test_a_running_gateway_makes_every_check_but_the_listed_ones(host, config, monkeypatch):  # noqa: F811
+    """Each job objects here. So a new one passes only if the gateway makes it too, or if it gets a place above."""
+    made = []
+
+    def objecting(*arguments, **options):
+        jobs = jobs_for(*arguments, **options)
+        made[:] = jobs
+        return [
+            Job(job.name, lambda n=n: [Check("any", Verdict.PROBLEM, str(n))], job.shown_by)
+            for n, job in enumerate(jobs)
+        ]
+
+    jobs_for = examination.jobs_for
+    monkeypatch.setattr(examination, "jobs_for", objecting)
+    monkeypatch.setattr(watch, "jobs_for", objecting)
+    of_doctor = host.inside(lambda: examine(config, "vpn-2", timeout_s=60)).checks
+    of_gateway = host.inside(lambda: watch.find_objections(config, "vpn-2", (), has_gate=True))
+    assert len(of_gateway) > 10
+    assert {made[int(check.detail)].shown_by for check in set(of_doctor) - set(of_gateway)} <= SHOWN_BY.keys()
+
+    own = config.node("vpn-2")
+    left_out = set()
+    for mode in ("floating", "balanced"):
+        settings = replace(config.wireguard, mode=mode, health_port=8080)
+        two = replace(config, wireguard=settings, nodes=(own, replace(own, id="vpn-3")))
+        options = {"has_gate": True, "needs_others": True, "timeout_s": 1}
+        left_out |= {job.shown_by for job in jobs_for(two, [own], ResolvedNames(two, 60), (), **options)}
+    assert left_out - {""} == SHOWN_BY.keys()
+
+
+@pytest.mark.slow
+def test_a_running_gateway_finds_faults_that_would_stop_its_next_start(host, config):  # noqa: F811
+    def problems():
+        found = host.inside(lambda: watch.find_objections(config, "vpn-2", (), has_gate=True))
+        return {check.name for check in found if check.verdict is Verdict.PROBLEM}
+
+    assert problems() == set()
+    Path(config.wireguard.key).unlink()
+    host.run("ip", "address", "del", "10.20.0.2/16", "dev", "eth1")
+    assert problems() == {"key", "address"}
+    Path(config.source).write_text("[wireguard")
+    assert problems() == {"node"}
+
+
+def test_an_objection_counts_from_the_second_look_until_it_is_mended(monkeypatch):
+    for name in ("EVERY_S", "CONFIRM_AFTER_S", "WHILE_PROBLEM_S"):
+        monkeypatch.setattr(watch, name, 0)
+    full = [Check("disk", Verdict.PROBLEM, f"{free} MiB free") for free in (3, 2, 1)]
+    rounds = [[full[0]], [], [full[0]], [full[1]], [full[2]], [], KeyError("a bug"), KeyError("a bug"), []]
+    count = len(rounds)
+
+    def find():
+        found = rounds.pop(0) if rounds else []
+        if isinstance(found, Exception):
+            raise found
+        return found
+
+    async def main():
+        told = asyncio.Queue()
+        watching = asyncio.create_task(watch.watch(find, told.put_nowait))
+        details = [" ".join(row["detail"] for row in await told.get()) for _ in range(count)]
+        watching.cancel()
+        return details
+
+    failed = "the machine cannot be examined: KeyError('a bug')"
+    assert asyncio.run(main()) == ["", "", "", "2 MiB free", "1 MiB free", "", "", failed, ""]
+
+
+def gateway(*objections, **keys):
+    rows = [{"name": "any", "verdict": verdict, "detail": detail, "remedy": "Act."} for verdict, detail in objections]
+    return {"doctor": rows, "quorum": True, "strategy": "shared", "wall_ms": 90_000, "cluster_time_ms": 1_000} | keys
+
+
+def test_all_objections_are_told_once_and_only_problems_are_an_alarm():
+    common = ("warning", "no NTP")
+    statuses = {"a": gateway(common, ("problem", "no key")), "b": gateway(common, ("warning", "x"), warnings=["x; y"])}
+    assert list(remarks_on_machines(statuses)) == ["At a, b: no NTP. Act.", "At a: no key. Act."]
+    assert list(about_machines(statuses)) == ["The machine of a has a problem: no key. Act"]
+
+
+def test_connections_and_clocks_are_judged_by_what_the_nodes_tell():
+    late = gateway(wall_ms=95_000, cluster_time_ms=6_000)  # It has only answered later.
+    assert list(remarks_on_machines({"a": gateway(peers=[{"node": "gone", "connected": False}]), "b": late})) == []
+    witness = {key: value for key, value in gateway(wall_ms=97_000).items() if key != "doctor"}
+    unlinked, ahead = remarks_on_machines({"a": gateway(peers=[{"node": "w", "connected": False}]), "w": witness})
+    assert unlinked.startswith("At a: there is no connection to w.")
+    assert ahead.startswith("At a: the clock of w is 7 s ahead.")
