@@ -33,8 +33,8 @@ os.environ["SSL_CERT_FILE"] = os.environ["SSL_CERT_DIR"] = os.devnull
 calm_collector()  # This makes the imports of all tests faster.
 
 TESTS = Path(__file__).parent
-# The tests of what was released take minutes and need the git history. They run only if they are named.
-collect_ignore = ["released"]
+# These run only if they are named. Those of what was released take minutes, and the others need tests/systemd/run.
+collect_ignore = ["released", "systemd"]
 PROCESSES_MAX = 12  # More would not help, because the slowest file then decides how long all tests take.
 # These files and folders take long, so they come first. Files that mostly wait for real nodes take turns with files
 # that only compute. If all processes waited at the same time, the processors would have nothing to do.

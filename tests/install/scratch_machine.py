@@ -1,4 +1,7 @@
-"""A desk with the files of a cluster, and a machine below a scratch root with a stand-in for systemd."""
+"""A desk with the files of a cluster, and a machine below a scratch root, which gets files and starts nothing.
+
+tests/systemd/ has the tests in which a service runs.
+"""
 
 from __future__ import annotations
 
@@ -14,35 +17,10 @@ from raftstore.manage.new_cluster import create_cluster
 from raftstore.testing.files import free_ports
 
 
-class Systemd:
-    """Answers as `systemctl` does, and records what changes something."""
-
-    def __init__(self, units: Path):
-        self.calls = []
-        self.state = {"ActiveState": "inactive", "SubState": "dead", "NRestarts": "0", "InvocationID": ""}
-        self.after_start = {"ActiveState": "active", "SubState": "running"}
-        self.journal = ""
-        self._units = units
-
-    def __call__(self, program, verb, *words):
-        if program == "journalctl":
-            return self.journal
-        link = self._units / "multi-user.target.wants" / f"{words[-1] if words else ''}.service"
-        if verb == "show":
-            values = self.state | {"UnitFileState": "enabled" if link.is_symlink() else "disabled"}
-            return "".join(f"{name}={value}\n" for name, value in values.items())
-        self.calls.append(verb)
-        if verb == "enable":
-            link.parent.mkdir(exist_ok=True)
-            link.symlink_to("../raftstore@.service")
-        elif verb == "disable":
-            link.unlink()
-        elif verb == "start":
-            assert "--no-block" in words
-            self.state |= self.after_start | {"InvocationID": f"run-{len(self.calls)}"}
-        elif verb in ("stop", "reset-failed"):
-            self.state |= {"ActiveState": "inactive", "SubState": "dead"}
-        return ""
+def no_service(program, verb, *words):
+    """Keep this machine's `systemctl` out of it. An empty answer says that there is no such service."""
+    assert (program, verb) in {("systemctl", "show"), ("systemctl", "daemon-reload")}, "This needs a real systemd."
+    return ""
 
 
 class Desk:
@@ -79,15 +57,14 @@ class Host:
             (root / name).mkdir(parents=True)
         self.root = root
         self.etc = root / "etc/raftstore"
-        self.systemd = Systemd(root / "etc/systemd/system")
         python = root / "opt/raftstore/bin/python"
-        self.machine = Machine(root, os.geteuid(), python, (), str(root / "sys/fs/bpf"), self.systemd)
+        self.machine = Machine(root, os.geteuid(), python, (), str(root / "sys/fs/bpf"), no_service)
 
     def change(self, **fields):
         self.machine = replace(self.machine, **fields)
 
-    def install(self, bundle, **arguments):
-        return install(bundle, self.machine, **arguments)
+    def install(self, bundle, start=False, **arguments):
+        return install(bundle, self.machine, start=start, **arguments)
 
     def uninstall(self, **arguments):
         return uninstall(self.machine, **arguments)
@@ -98,9 +75,7 @@ class Host:
     def everything(self):
         """Return what tells whether anything was changed, or only written again."""
         paths = {path: path.lstat() for path in self.root.rglob("*")}
-        return {path: (about.st_ino, about.st_mode, about.st_mtime_ns) for path, about in paths.items()}, [
-            *self.systemd.calls
-        ]
+        return {path: (about.st_ino, about.st_mode, about.st_mtime_ns) for path, about in paths.items()}
 
     def contents(self):
         return {path.relative_to(self.root): path.read_bytes() for path in self.root.rglob("*") if path.is_file()}

@@ -1,4 +1,4 @@
-"""`install` and `uninstall` below a scratch root."""
+"""The files that `install` and `uninstall` write, keep and refuse, below a scratch root."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import itertools
 import os
 import socket
 import stat
-import sys
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -29,11 +28,9 @@ from raftstore.manage.members.node_files import forget
 from raftstore.store.storage.identity import Identity, write_identity
 from raftstore.store.transport.certs import create_ca, issue_node
 from raftstore.system.disk import OsDisk
-from raftstore.testing.child import python_environment
 from raftstore.wireguard.clients.keys import new_key
 from tests.install.scratch_machine import Desk, Host
 from tests.support.fake_cluster import cli
-from tests.support.prepared import PreparedProcess
 
 pytestmark = pytest.mark.slow
 
@@ -68,7 +65,6 @@ def test_a_node_is_installed_once(desk, host):
     for name in ("cluster.conf", "ca.pem", "vpn-2.pem", "vpn-2.key"):
         assert (host.etc / name).read_bytes() == (desk.directory / name).read_bytes()
     assert f"\nExecStart={host.machine.python} -I -m raftstore run --node %i --log-format json\n" in host.unit()
-    assert host.systemd.calls == ["daemon-reload", "enable", "start"]
     before = host.everything()
     assert host.install(desk.bundle()).steps == () and host.everything() == before
 
@@ -81,7 +77,7 @@ def test_only_root_may_read_the_key_of_the_gateways(tmp_path, host, was_copied_b
         host.etc.mkdir()
         key.write_bytes((desk.directory / "server.key").read_bytes())
         key.chmod(0o644)
-    host.install(desk.bundle(), start=False)
+    host.install(desk.bundle())
     assert stat.S_IMODE(key.stat().st_mode) == 0o600
 
 
@@ -98,11 +94,12 @@ def test_only_root_may_read_a_certificate_that_shares_its_file_with_the_key(desk
 def test_a_dry_run_shows_the_same_steps_and_needs_no_root(desk, host):
     before = host.everything()
     host.change(owner=os.geteuid() + 1)
-    planned = host.install(desk.bundle(), dry_run=True).steps
+    *planned, enable, start = host.install(desk.bundle(), start=True, dry_run=True).steps
+    assert (enable, start) == ("enable raftstore@vpn-2", "start raftstore@vpn-2")
     assert host.everything() == before
     refused(host, desk.bundle(), "needs root rights")
     host.change(owner=os.geteuid())
-    assert host.install(desk.bundle()).steps == planned
+    assert host.install(desk.bundle()).steps == tuple(planned)
 
 
 def test_a_machine_without_systemd_is_told_so(desk, host):
@@ -113,34 +110,22 @@ def test_a_machine_without_systemd_is_told_so(desk, host):
 def test_a_problem_stops_it_before_any_change_but_absent_nodes_do_not(desk, host):
     config = ClusterConfig.load(desk.path)
     desk.path.write_text(desk.path.read_text().replace("disk_free_min_bytes = 0", f"disk_free_min_bytes = {1 << 40}"))
-    refused(host, desk.bundle(), "Nothing was changed, because vpn-2 could not work here: .* MiB free")
+    refused(host, desk.bundle(), "Nothing was changed, because vpn-2 could not work here: .* MiB free", start=True)
     desk.path.write_text(desk.path.read_text().replace(str(1 << 40), "0"))
     reports = []
     with socket.create_server(("127.0.0.1", config.node("vpn-1").peer.port)):  # It never answers.
-        host.install(desk.bundle(), examined=reports.append)
+        host.install(desk.bundle(), start=True, dry_run=True, examined=reports.append)
     assert not any("vpn-3" in check.detail for check in reports[0].checks if check.verdict != "ok")
     assert any("no node of this cluster answers" in check.detail for check in reports[0].checks)
     assert any(check.detail.startswith(f"{host.etc}/vpn-2.pem is valid") for check in reports[0].checks)
 
 
-@pytest.mark.parametrize("state", [("failed", "failed"), ("activating", "auto-restart"), ("inactive", "dead")])
-def test_a_service_that_ends_at_once_is_noticed(desk, host, state):
-    host.systemd.after_start = dict(zip(("ActiveState", "SubState"), state, strict=True))
-    host.systemd.journal = (
-        "raftstore: old\nStarting raftstore@vpn-2.service...\nraftstore: the log is damaged\nFailed\n"
-    )
-    with pytest.raises(InstallError, match=r"raftstore@vpn-2 has ended: the log is damaged\."):
-        host.install(desk.bundle())
-    host.systemd.after_start = {"ActiveState": "active", "SubState": "running"}
-    assert host.install(desk.bundle()).steps == ("start raftstore@vpn-2",)
-
-
-def test_a_renewed_certificate_needs_no_restart_and_is_not_undone(desk, host):
+def test_a_renewed_certificate_is_not_undone(desk, host):
     old = desk.bundle()
     host.install(old)
     installed = host.install(desk.renew())
     assert (host.etc / "vpn-2.key").read_bytes() == (desk.directory / "vpn-2.key").read_bytes()
-    assert installed.notes == () and host.systemd.calls == ["daemon-reload", "enable", "start"]
+    assert installed.notes == ()
     refused(host, old, "older than what is installed: it was made on")
     host.install(old, allow_older=True)
     assert (host.etc / "vpn-2.key").read_bytes() == old.files["node.key"]
@@ -162,28 +147,15 @@ def test_old_certificates_in_a_new_bundle_are_noticed(desk, host):
 def test_each_step_of_a_rotation_can_be_installed_but_not_undone(desk, host, monkeypatch):
     monkeypatch.setattr(rotation._Rotation, "_check_nodes", lambda *arguments: None)  # No node runs.
     bundles = [desk.bundle()]
-    host.install(bundles[0], start=False)
+    host.install(bundles[0])
     for step in (1, 2, 3):
         assert f"Step {step} of 3" in cli("cert", "rotate-ca", "-c", str(desk.path)).stdout
         bundles.append(read_bundle(desk.directory / "vpn-2.bundle"))
-        host.install(bundles[-1], start=False)
+        host.install(bundles[-1])
         for name in ("ca.pem", "vpn-2.key"):
             assert (host.etc / name).read_bytes() == (desk.directory / name).read_bytes()
     for former in bundles[:-1]:
-        refused(host, former, "older than what is installed|no authority in common", start=False)
-
-
-def test_new_settings_wait_for_the_operators_restart(desk, host):
-    host.install(desk.bundle())
-    desk.add("[limits]\npending_ops_max = 100")
-    for _ in range(2):
-        [note] = host.install(desk.bundle()).notes
-        assert "systemctl restart raftstore@vpn-2" in note
-    assert (host.etc / "cluster.conf").read_bytes() == desk.path.read_bytes()
-    assert host.systemd.calls.count("start") == 1
-    host.systemd.state["InvocationID"] = "another"
-    again = host.install(desk.bundle())
-    assert (again.steps, again.notes) == ((), ())
+        refused(host, former, "older than what is installed|no authority in common")
 
 
 def test_the_operators_edits_stay(desk, host):
@@ -217,7 +189,7 @@ def test_another_cluster_or_node_is_refused(tmp_path, desk, host, has_record):
 @pytest.mark.parametrize(("name", "cluster", "node_id"), [("vpn-2", "old", "vpn-2"), ("gone", "vpn", "gone")])
 def test_foreign_data_is_refused(desk, host, name, cluster, node_id):
     leave_data(host.etc / "data" / name, cluster, node_id)
-    refused(host, desk.bundle(), f"has the data of {node_id} of the cluster {cluster}", start=False)
+    refused(host, desk.bundle(), f"has the data of {node_id} of the cluster {cluster}")
 
 
 def test_a_node_does_not_leave_its_data_behind(desk, host):
@@ -242,7 +214,7 @@ def test_a_node_does_not_leave_its_data_behind(desk, host):
 def test_files_of_others_are_not_overwritten(tmp_path, host, path, why):
     (host.root / path).parent.mkdir(parents=True, exist_ok=True)
     (host.root / path).write_text(new_key())
-    refused(host, Desk(tmp_path / "gateways", wireguard=GATEWAYS).bundle(), why, start=False)
+    refused(host, Desk(tmp_path / "gateways", wireguard=GATEWAYS).bundle(), why)
 
 
 def test_a_bundle_cannot_put_its_key_over_another_one(desk, host):
@@ -256,7 +228,7 @@ def test_a_bundle_cannot_put_its_key_over_another_one(desk, host):
 def test_a_node_that_has_removed_itself_can_be_uninstalled(desk, host):
     host.install(desk.bundle())
     forget(Cluster(host.machine.config_path), "vpn-2")
-    assert "stop raftstore@vpn-2" in host.uninstall().steps
+    assert host.uninstall().node_id == "vpn-2" and not host.machine.unit_path.exists()
 
 
 def test_a_node_that_was_set_up_by_hand_is_taken_over(desk, host):
@@ -298,7 +270,7 @@ def test_a_bundle_with_wrong_keys_changes_nothing(desk, host):
         ({"ca.pem": with_ca_key}, "holds more than it should"),
         ({"server.key": f"{new_key()}\n".encode()}, "must not have"),
     ]:
-        refused(host, with_files(bundle, files), why, BundleError, start=False)
+        refused(host, with_files(bundle, files), why, BundleError)
 
 
 def test_an_own_data_directory_is_opened_in_the_sandbox(desk, host):
@@ -322,13 +294,13 @@ def test_programs_that_the_sandbox_hides_are_refused(desk, host, place):
 def test_options_are_quoted_and_stay(desk, host):
     host.change(python=host.root / "opt/my 100%/python")
     options = RunOptions('/opt/a "$b"', (GatedPlace("tun0"), GatedPlace("eth0", 1194)), drain=True)
-    host.install(desk.bundle(), options=options, start=False)
-    host.install(desk.renew(), start=False)
+    host.install(desk.bundle(), options=options)
+    host.install(desk.renew())
     assert f'ExecStart="{host.root}/opt/my 100%%/python" -I' in host.unit()
     assert ' json --hook "/opt/a \\"$$b\\"" --gate tun0 --gate eth0:1194/udp --drain\n' in host.unit()
     refused(host, desk.bundle(), "--gate needs --hook", ConfigError, options=replace(options, hook=None))
-    host.install(desk.bundle(), options=RunOptions(), start=False)
-    assert " json\n" in host.unit() and "start" not in host.systemd.calls
+    host.install(desk.bundle(), options=RunOptions())
+    assert " json\n" in host.unit()
 
 
 def test_an_edited_unit_stays(desk, host):
@@ -348,7 +320,7 @@ def test_an_interruption_at_any_step_is_mended_by_typing_it_again(tmp_path):
     (desk.directory / "revoked").write_text("alice\n")
     second = desk.renew()
     whole = Host(tmp_path / "whole")
-    count = sum(len(whole.install(bundle, start=False).steps) for bundle in (first, second))
+    count = sum(len(whole.install(bundle).steps) for bundle in (first, second))
     for stop_at in range(count):
         host = Host(tmp_path / str(stop_at))
         host.change(python=whole.machine.python)
@@ -360,9 +332,9 @@ def test_an_interruption_at_any_step_is_mended_by_typing_it_again(tmp_path):
 
         for bundle in (first, second):
             try:
-                host.install(bundle, start=False, progress=interrupt)
+                host.install(bundle, progress=interrupt)
             except KeyboardInterrupt:
-                host.install(bundle, start=False)
+                host.install(bundle)
         assert host.contents() == whole.contents()
 
 
@@ -376,7 +348,7 @@ def test_uninstall_keeps_the_data_and_install_brings_the_node_back(desk, host):
     assert host.everything() == before
     removed = host.uninstall()
     assert removed.steps == planned and f"The data stays in {host.etc}/data/vpn-2." in removed.notes[0]
-    assert host.systemd.calls[3:] == ["disable", "stop", "daemon-reload"] and not host.machine.unit_path.exists()
+    assert not host.machine.unit_path.exists()
     before = host.everything()
     assert host.uninstall().steps == () and host.everything() == before
     host.install(desk.bundle())
@@ -384,11 +356,11 @@ def test_uninstall_keeps_the_data_and_install_brings_the_node_back(desk, host):
 
 
 def test_a_node_that_runs_outside_of_its_service_is_left_alone(desk, host):
-    host.install(desk.bundle(), start=False)
+    host.install(desk.bundle())
     leave_data(host.etc / "data/vpn-2", "vpn", "vpn-2")
     with (host.etc / "data/vpn-2/lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        refused(host, desk.bundle(), "runs outside of its service")
+        refused(host, desk.bundle(), "runs outside of its service", start=True)
         with pytest.raises(InstallError, match="runs outside of its service"):
             host.uninstall()
 
@@ -398,24 +370,9 @@ def test_the_commands_take_standard_input_and_say_what_they_do(desk, host, monke
         monkeypatch.setattr(module, "Machine", lambda: host.machine)
     typed = partial(CliRunner().invoke, main, input=pack(desk.bundle()), catch_exceptions=False)
     assert f"would write {host.etc}/vpn-2.key" in typed("install - --dry-run").stdout
-    assert "vpn-2 of the cluster vpn is installed.\n" in typed("install - --drain").stdout
-    assert "is installed already" in typed("install -").stdout and "--drain" in host.unit()
-    assert "systemctl restart" in typed("install - --no-options").stdout and " json\n" in host.unit()
+    assert "vpn-2 of the cluster vpn is installed.\n" in typed("install - --no-start --drain").stdout
+    assert "is installed already" in typed("install - --no-start").stdout and "--drain" in host.unit()
+    assert typed("install - --no-start --no-options").exit_code == 0 and " json\n" in host.unit()
     assert "vpn-2 is uninstalled.\n" in typed("uninstall").stdout
     result = typed(f"install {desk.path}")
     assert result.exit_code == 1 and "this is no bundle" in result.stderr
-
-
-def test_root_reads_the_status_with_the_nodes_certificate_and_is_told_where_to_bootstrap(desk, host):
-    host.install(desk.bundle(), start=False)
-    option = ["--config", str(host.machine.config_path)]
-    command = [sys.executable, "-m", "raftstore", "run", *option, "--node", "vpn-2"]
-    node = PreparedProcess(command, log=host.root / "log", env=python_environment())
-    try:
-        host.systemd.state |= {"ActiveState": "activating", "SubState": "start"}
-        assert "where you ran `raftstore init`:\n  raftstore bootstrap" in host.install(desk.bundle()).next_steps
-        assert "raftstore bootstrap" in cli("status", *option).output
-        result = cli("bootstrap", *option)
-        assert result.exit_code == 1 and "Type this where you ran `raftstore init`" in result.stderr
-    finally:
-        node.kill()

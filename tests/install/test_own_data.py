@@ -39,7 +39,7 @@ def desk(tmp_path):
 def data(desk, host, monkeypatch):
     """The data directory of vpn-2, which is installed. Alice is in its snapshot and bob only in the log behind it."""
     monkeypatch.setattr(lookup, "Machine", lambda: host.machine)
-    host.install(desk.bundle(), start=False)
+    host.install(desk.bundle())
     directory = ClusterConfig.load(host.machine.config_path).node("vpn-2").data_dir
     store = opened(directory)
     store.set_hard_state(HardState(1, None))

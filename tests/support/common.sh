@@ -1,7 +1,7 @@
-# What the scripts of this folder share. They read it with `source`.
+# What the scripts of tests/kernel and tests/systemd share. They read it with `source`.
 set -euo pipefail
 PATH=$PATH:/usr/sbin:/sbin
-here=$(dirname "$(realpath "${BASH_SOURCE[0]}")")
+here=$(dirname "$(realpath "$0")")
 project=$(realpath "$here/../..")
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/raftstore
 work=$(mktemp -d)

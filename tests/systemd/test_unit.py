@@ -1,0 +1,186 @@
+"""One gateway as the unit raftstore@vpn-1, which is installed by hand, under faults.
+
+The tests know raftstore as an operator does, by its commands. Each one begins and ends with a client that is served.
+"""
+
+import contextlib
+import json
+import subprocess
+
+import pytest
+
+from raftstore.testing.devices import uses_kernel
+from tests.systemd.machines import until
+from tests.systemd.two_cards import CLIENT_ENDPOINT, GATEWAY_OPTIONS, INSIDE, VIRTUAL_IP, TwoCards
+
+UNIT = "raftstore@vpn-1"
+
+
+class Journal:
+    """What the node and systemd have said about the unit since this was made."""
+
+    def __init__(self, machine):
+        self._machine = machine
+        self._start = len(machine.journal())
+
+    def text(self):
+        return self._machine.journal()[self._start :]
+
+    def wait_for(self, words):
+        until(lambda: words in self.text(), f"the journal says '{words}'")
+
+
+def wait_served(site):
+    site["vpn-1"].wait_state("active")
+    site.wait_for_packets()
+
+
+def clients_of(machine):
+    """Return the lines of those peers that have a client's address."""
+    return [line for line in machine.type("wg show all allowed-ips").splitlines() if "10.0.0." in line]
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    with contextlib.ExitStack() as stack:
+        site = TwoCards(stack, tmp_path_factory.mktemp("unit"), gateways=1)
+        site.power_on()
+        machine = site["vpn-1"]
+        machine.type(f"""
+            raftstore init made --nodes 1 --host 10.0.0.1 {GATEWAY_OPTIONS}
+            mkdir /etc/raftstore
+            (cd made; cp cluster.conf ca.pem vpn-1.* operator.* server.key /etc/raftstore)
+            raftstore example raftstore@.service >/etc/systemd/system/raftstore@.service
+            systemctl enable --now --no-block {UNIT}
+        """)
+        until(lambda: "raftstore bootstrap" in machine.attempt("raftstore status").stdout, "the node answers")
+        assert machine.of_unit("ActiveState") == "activating", "A node without a cluster must not say that it is ready."
+        machine.type("raftstore bootstrap")
+        machine.wait_state("active")
+        machine.type("raftstore wireguard add alice >alice.conf")
+        site.client.start_wg_quick(machine.type("cat alice.conf"))
+        yield site
+
+
+@pytest.fixture
+def machine(site):
+    wait_served(site)
+    return site["vpn-1"]
+
+
+@pytest.fixture
+def journal(machine):
+    return Journal(machine)
+
+
+def test_the_hardened_unit_makes_a_device_and_loads_the_gate(machine):
+    [device] = json.loads(machine.type("ip -json -details link show wg0"))
+    assert device["linkinfo"]["info_kind"] == ("wireguard" if uses_kernel() else "tun")
+    assert "raftstore-vpn-1" in machine.type("tc filter show dev wg0 ingress")
+    assert machine.of_unit("NRestarts") == "0"
+    status = machine.type(f"cat /proc/{machine.of_unit('MainPID')}/status").splitlines()
+    assert {"NoNewPrivs:\t1", "CapEff:\t0000008000003400"} <= set(status), "the hardening is not in force"
+
+
+def test_the_client_is_served_after_a_stop_and_a_start(site, machine, journal):
+    """The signal must not reach the commands with which the gateway removes its client."""
+    machine.type(f"systemctl stop {UNIT}")
+    assert machine.of_unit("Result") == "success"
+    assert '"level": "error"' not in journal.text()
+    assert clients_of(machine) == [] and machine.type("ip neigh show proxy") == ""
+    machine.type(f"systemctl start {UNIT}")
+    assert machine.of_unit("ActiveState") == "active"
+    wait_served(site)
+
+
+def test_the_watchdog_is_fed_and_replaces_a_process_that_hangs(site, machine, journal):
+    pid, fed = machine.of_unit("MainPID"), machine.of_unit("WatchdogTimestampMonotonic")
+    until(lambda: machine.of_unit("WatchdogTimestampMonotonic") != fed, "the node feeds the watchdog")
+    assert machine.of_unit("MainPID") == pid
+    machine.type(f"kill -STOP {pid}")
+    until(lambda: not site.reaches(site.client.host, INSIDE[0]), "the gate shuts")
+    assert machine.of_unit("MainPID") == pid
+    journal.wait_for("Watchdog timeout")
+    until(lambda: machine.of_unit("MainPID") not in (pid, "0"), "systemd starts another process")
+    wait_served(site)
+
+
+@pytest.mark.parametrize("command", ["systemctl restart systemd-networkd", "networkctl reconfigure eth0 eth1"])
+def test_what_networkd_resets_is_restored(site, machine, command, tmp_path):
+    """It switches proxy_ndp off, and removes proxy entries, routes and rules that it does not know."""
+    pid = machine.of_unit("MainPID")
+    changes = tmp_path / "changes"
+    watch = [*machine.host.enter, "ip", "monitor", "netconf"]
+
+    def is_watched():
+        machine.type("for value in 1 0; do echo $value >/proc/sys/net/ipv6/conf/lo/proxy_ndp; done")
+        return "lo proxy_neigh" in changes.read_text()
+
+    with changes.open("w") as file, subprocess.Popen(watch, stdout=file) as monitor:
+        try:
+            until(is_watched, "the monitor starts")
+            machine.type(command)
+            until(lambda: "eth1 proxy_neigh off" in changes.read_text(), "networkd resets the device")
+        finally:
+            monitor.kill()
+    machine.wait_configured()
+    until(lambda: machine.type("sysctl -n net.ipv6.conf.eth1.proxy_ndp") == "1", "the gateway switches it on again")
+    wait_served(site)
+    route = f"ip route get {CLIENT_ENDPOINT} ipproto 17 sport 51820"
+    until(lambda: f" src {VIRTUAL_IP} " in machine.attempt(route).stdout, "handshakes leave from the virtual IP")
+    assert machine.of_unit("MainPID") == pid
+
+
+def test_devices_and_an_address_that_come_late_are_waited_for(site, machine, journal):
+    """As after a boot, there is no device at all. Then eth1 is there, but has not yet got the node's address."""
+    machine.type(f"systemctl stop {UNIT}; test ! -e /sys/class/net/wg0 || ip link delete wg0")
+    machine.unplug()
+    machine.type(f"mv /etc/systemd/network/eth1.network /root; networkctl reload; systemctl start --no-block {UNIT}")
+    journal.wait_for("there is no network device eth0")
+    journal.wait_for("there is no such address on this machine")
+    pid = machine.of_unit("MainPID")
+    assert machine.of_unit("ActiveState") == "activating"
+
+    machine.plug_in()
+    machine.type("ip link set eth1 up")
+    until(lambda: machine.succeeds("ip link show wg0"), "the gateway makes its device")
+    machine.type("mv /root/eth1.network /etc/systemd/network; networkctl reload")
+    until(lambda: "10.0.0.1:7400" in machine.type("ss --listening --tcp --numeric"), "the node listens for its peers")
+    wait_served(site)
+    assert machine.of_unit("MainPID") == pid
+
+
+def test_a_gateway_that_has_given_up_keeps_trying(site, machine, journal):
+    """For a while `wg` removes no peer. So the gateway cannot get rid of a client that was removed."""
+    machine.type("raftstore wireguard add bob")
+    until(lambda: len(clients_of(machine)) == 2, "the gateway serves both clients")
+    pid = machine.of_unit("MainPID")
+    refusal = f'case "$INVOCATION_ID $*" in {machine.of_unit("InvocationID")}*remove*) exit 1 ;; esac'
+    machine.write("/usr/local/bin/wg.new", f'#!/bin/sh\n{refusal}\nexec /usr/bin/wg "$@"\n', 0o755)
+    machine.type("mv /usr/local/bin/wg.new /usr/local/bin/wg")
+    try:
+        machine.attempt("raftstore wireguard remove bob")  # The node may lose its lease before it answers.
+        journal.wait_for("gives up its lease")
+    finally:
+        machine.type("rm /usr/local/bin/wg")
+    until(lambda: len(clients_of(machine)) < 2, "the gateway gets rid of the client")
+    wait_served(site)
+    assert len(clients_of(machine)) == 1
+    assert machine.of_unit("MainPID") == pid
+
+
+def test_a_node_with_damaged_data_stays_down(site, machine, journal):
+    """A service that is going to be restarted is "activating", and never "failed"."""
+    machine.type(f"systemctl stop {UNIT}")
+    votes = machine.path("/etc/raftstore/data/vpn-1/hard_state")
+    whole = votes.read_bytes()
+    votes.write_bytes(bytes(len(whole)))
+    try:
+        assert not machine.succeeds(f"systemctl start {UNIT}")
+        journal.wait_for("damaged")
+        names = ("ActiveState", "ExecMainStatus", "NRestarts")
+        assert [machine.of_unit(name) for name in names] == ["failed", "1", "0"]
+    finally:
+        votes.write_bytes(whole)
+        machine.type(f"systemctl start {UNIT}")
+    wait_served(site)
