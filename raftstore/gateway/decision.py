@@ -6,7 +6,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from raftstore.gateway.installed import InstalledClient
-from raftstore.gateway_names import ASLEEP, NOWHERE
+from raftstore.gateway_names import ASLEEP, NOWHERE, UNANSWERED
 from raftstore.types import Binding, Session, SessionState
 
 ASLEEP_NS = 180 * 10**9  # A client that does not answer for so long sleeps, and says nothing about the gateway.
@@ -22,6 +22,7 @@ class Action(Enum):
     TERMINATE = auto()
     RESUME = auto()  # after a move to this node
     BIND_AGAIN = auto()  # after a restart or an outage, so that the node acts for the session again
+    MARK_UNANSWERED = auto()  # before silence moves the session, so that it does not move it again
     MIGRATE = auto()
     RECORD_ENDPOINT = auto()  # so that the next owner knows where to send its handshake initiation
     RENEW = auto()
@@ -51,6 +52,8 @@ class Facts(NamedTuple):
     left_at: Binding = NOWHERE  # where it was when it last left this data path
     fetch_with: Binding | None = None  # where it is, if this gateway should fetch it from its owner
     refuge: str | None = None  # who should get it, because that gateway is fitter
+    leaves_in_silence: bool = False  # That one is fitter only because no client answers here.
+    is_answered: bool = False  # It is a session of the mode, and a client was heard here since it came.
     renew_before_ms: int = 0  # A session that ends before this cluster time is renewed.
     now_ns: int = 0
 
@@ -108,10 +111,14 @@ def next_step(facts: Facts) -> NextAction | None:
         return NextAction(Action.RENEW)
     if facts.installed is not None and facts.installed.is_half_done:
         return NextAction(Action.RELEASE)
+    if facts.refuge is not None and facts.leaves_in_silence and last.proto != UNANSWERED:
+        return NextAction(Action.MARK_UNANSWERED, last._replace(proto=UNANSWERED))
     if facts.refuge is not None:
         return NextAction(Action.MIGRATE, to=facts.refuge)
     if facts.installed is None and facts.may_install:
         return NextAction(Action.INSTALL)
+    if facts.is_answered and last.proto == UNANSWERED:
+        return NextAction(Action.RECORD_ENDPOINT, last._replace(proto=NOWHERE.proto))
     binding = last if facts.installed is None else _present_binding(facts.installed, last, facts.now_ns)
     return None if binding == last else NextAction(Action.RECORD_ENDPOINT, binding)
 

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 
 from raftstore.gateway.client_table import ClientTable
 from raftstore.gateway.deadline import GateChoice, GateDeadline, Look
+from raftstore.gateway.evidence import ClientEvidence
 from raftstore.gateway.health import DATA_PATH, STALLED_POLLS_MAX, DataPathHealth
 from raftstore.gateway.installed import DataPath, InstalledClients
 from raftstore.gateway.lifecycle import Lifecycle
@@ -47,7 +48,8 @@ class Engine:
         self.mode = mode = make_mode(self._mode_context())
         self.table = ClientTable(store, mode.own_entries)
         self.installed = InstalledClients(node, data_path, mode, sessions, lifecycle)
-        self.health = DataPathHealth(store, data_path, mode, loops, deadline, lifecycle, self.installed)
+        evidence = ClientEvidence(mode, sessions, self.installed, deadline)
+        self.health = DataPathHealth(store, data_path, mode, loops, deadline, lifecycle, self.installed, evidence)
         self.reconciler = Reconciler(
             store, data_path, mode, loops, sessions, deadline, lifecycle, self.table, self.installed, self.health
         )
@@ -73,6 +75,7 @@ class Engine:
             is_heard=lambda session_id: self.installed.is_heard(session_id),
             takes_clients=lambda: self.health.takes_clients(),
             is_leaving=lambda: self.lifecycle.is_stopping or self.store.why_drained() is not None,
+            note_heard=lambda: self.health.note_heard(),
             look_at=lambda session_id: self.reconciler.enqueue(session_id),
             look_at_all=lambda: self.reconciler.enqueue_all(),
             pass_on=lambda session: self.sessions.pass_on(session),

@@ -11,18 +11,19 @@ path hangs never answers.
 
 **A probe is no client.** A failed probe makes a gateway a doubtful place for further clients. But it may have failed
 for a reason that no client meets. So it counts against the clients that are here only while none of them is heard.
+`evidence.py` says what else follows from real clients.
 """
 
 from __future__ import annotations
 
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
 from functools import partial
 from typing import NamedTuple
 
 from raftstore.gateway.deadline import GateDeadline
-from raftstore.gateway.installed import DataPath, Doubt, InstalledClient, InstalledClients
+from raftstore.gateway.evidence import ClientEvidence
+from raftstore.gateway.installed import DataPath, Doubt, InstalledClients
 from raftstore.gateway.lifecycle import Lifecycle
 from raftstore.gateway.loops import COMPARE_S, Loops, Work
 from raftstore.gateway.modes.mode import Mode
@@ -31,10 +32,6 @@ from raftstore.status import GatewayStatus
 from raftstore.store.gateway_api import Fitness, GatewayApi
 from raftstore.system.clock import SystemClock
 
-HEARD_NS = 30 * 10**9  # For so long a client counts as heard. An idle one sends a keepalive every 25 s, if any.
-SILENT_CLIENTS = 10  # So many clients that do not answer mean that the gateway is cut off from them ...
-SILENT_NS = 5 * 10**9  # ... after this time.
-UNREACHABLE_HOLD_NS = 600 * 10**9  # for how long it takes itself for cut off then, unless a client answers
 # A data path that fails or is silent for so many checks, or 10 s, is given up if another gateway is fitter.
 STALLED_POLLS_MAX = 100
 FAILED_POLLS = 2  # So many failures in a row are a trouble. One alone may come from a change by another program.
@@ -56,6 +53,7 @@ class Trouble(NamedTuple):
     serves: Fitness  # how good a place it is for the clients that it has
     can_change: bool = True  # whether it can install and release clients
     fails_probe: bool = False
+    is_silence: bool = False  # whether nothing but the silence of its clients speaks for that rank
 
     @classmethod
     def of(cls, problem: str) -> Trouble:
@@ -212,21 +210,21 @@ class DataPathHealth(GatewayHealth):
         deadline: GateDeadline,
         lifecycle: Lifecycle,
         installed: InstalledClients,
+        evidence: ClientEvidence,
     ) -> None:
         super().__init__(store, loops, deadline, lifecycle)
         self._data_path = data_path
         self._mode = mode
         self._installed = installed
+        self.evidence = evidence
         self.warnings: list[str] = []
         self.run_checks: Work = partial(loops.once_more, DATA_PATH)  # A data path with slow checks replaces this.
         self.failed_probe: str | None = None  # A data path sets this to a sentence that names the step.
-        self._heard_until_ns = 0
         self._ready_ns = NEVER_NS  # from when on this gateway could serve every client. Before, it waits for a lease.
         self._stalled_polls = 0  # how many checks have passed since the data path last answered
         self._failed_polls = 0  # in a row
         self._changes = 0  # how many the data path had finished at the last check
-        self._answer_ns = 0  # when a client last answered a handshake initiation
-        self._unreachable_until_ns = 0
+        self._had_cause = False  # whether the last check has found something that can silence clients
 
     def why_waiting(self) -> str | None:
         """Tell of a gateway that has just started."""
@@ -249,19 +247,21 @@ class DataPathHealth(GatewayHealth):
         return not self._failed_polls
 
     def find_trouble(self) -> Trouble | None:
-        """Look at all that is known.
+        """Look at all that is known. Of troubles with the same rank the first one counts, so silence comes last.
 
         The clients in a data path that cannot be changed most likely still pass. So they leave for a doubtful gateway
         only if a check fails here too.
         """
         problem = self._data_path.problem()
         found = [Trouble.of(problem)] if problem else []
-        found += [Trouble(why, Fitness.DOUBTFUL) for why in (self._mode.problem(), self._why_cut_off()) if why]
+        if why := self._mode.problem():
+            found.append(Trouble(why, Fitness.DOUBTFUL))
         if disk := self._store.disk_problem():
             found.append(Trouble(disk, Fitness.STRAINED))
         if self.failed_probe is not None:
-            is_heard = SystemClock.now_ns() < self._heard_until_ns
-            found.append(Trouble(self.failed_probe, Fitness.HEALTHY if is_heard else Fitness.DOUBTFUL))
+            found.append(Trouble(self.failed_probe, Fitness.HEALTHY if self.evidence.is_heard() else Fitness.DOUBTFUL))
+        if silence := self.evidence.why_cut_off():
+            found.append(Trouble(silence, Fitness.DOUBTFUL, is_silence=True))
         if failure := self._why_unchangeable():
             may_pass = self._installed.clients and not problem
             found.insert(0, Trouble(failure, Fitness.DOUBTFUL if may_pass else Fitness.UNABLE))
@@ -270,8 +270,12 @@ class DataPathHealth(GatewayHealth):
             return None
         return worst._replace(can_change=failure is None, fails_probe=self.failed_probe is not None)
 
-    def _why_cut_off(self) -> str | None:
-        return "no client answers" if SystemClock.now_ns() < self._unreachable_until_ns else None
+    def _excuse_silence_if_mended(self) -> None:
+        """A trouble that has ended may have been the cause of a silence, and the clients may have left meanwhile."""
+        has_cause = bool(self._data_path.problem() or self.failed_probe)
+        if self._had_cause and not has_cause:
+            self.evidence.excuse()
+        self._had_cause = has_cause
 
     def _why_unchangeable(self) -> str | None:
         error = self._loops.last_errors.get(DATA_PATH)
@@ -285,6 +289,7 @@ class DataPathHealth(GatewayHealth):
         if self._changes != self._installed.changes:
             self._changes = self._installed.changes
             self.note_progress()
+        self._excuse_silence_if_mended()
         has_changed = super().check()
         if (why := self.why_give_up()) is not None:
             self._lifecycle.give_up(why)
@@ -310,31 +315,22 @@ class DataPathHealth(GatewayHealth):
 
     def note_heard(self) -> None:
         """Take note that authentic packets of a real client have arrived."""
-        self._heard_until_ns = SystemClock.now_ns() + HEARD_NS
+        self.evidence.note_heard()
 
     def note_failed_poll(self) -> None:
         """Take note that the data path could not be prepared or asked."""
         self._failed_polls += 1
 
-    def note_poll(self, clients: Iterable[InstalledClient]) -> None:
-        """Take note that the data path has answered, and see whether the clients answer their handshake initiations."""
-        now_ns = SystemClock.now_ns()
+    def note_poll(self, begun_ns: int) -> None:
+        """Take note that the data path has answered a poll that began at this time."""
         self._failed_polls = self._stalled_polls = 0
-        awaited = [client for client in clients if client.handshake_started_ns]
-        for client in awaited:
-            if client.remote is not None:
-                client.notes["silent_s"] = (now_ns - client.silent_ns) // 10**9
-                client.handshake_started_ns = 0
-                self._unreachable_until_ns = 0
-                self._answer_ns = now_ns
-        silent = [client for client in awaited if self._answer_ns < client.handshake_started_ns <= now_ns - SILENT_NS]
-        if len(silent) >= SILENT_CLIENTS and self._mode.reaches_all:
-            self._unreachable_until_ns = now_ns + UNREACHABLE_HOLD_NS
+        self.evidence.note_poll(begun_ns)
 
     async def note_warnings(self) -> None:
-        """Ask the data path for its warnings, and log those that have come or gone."""
+        """Judge the clients' answers, gather all warnings, and log those that have come or gone."""
+        await self.evidence.review()
         former = self.warnings
-        self.warnings = [*self._data_path.warnings(), *self._mode.warnings()]
+        self.warnings = [*self._data_path.warnings(), *self._mode.warnings(), *self.evidence.warnings()]
         for warning in self.warnings:
             if warning not in former:
                 log.warning("%s: %s", self._node_id, warning)

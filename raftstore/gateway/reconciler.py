@@ -36,7 +36,7 @@ from raftstore.gateway.client_table import ClientTable
 from raftstore.gateway.deadline import GateDeadline
 from raftstore.gateway.decision import Action, Facts, NextAction, is_at_rest, may_stay, next_step
 from raftstore.gateway.health import DATA_PATH, DataPathHealth
-from raftstore.gateway.installed import DataPath, InstalledClients
+from raftstore.gateway.installed import DataPath, InstalledClient, InstalledClients
 from raftstore.gateway.lifecycle import Lifecycle
 from raftstore.gateway.loops import COMPARE_S, GUARD_S, Loops, log
 from raftstore.gateway.modes.mode import Mode
@@ -242,8 +242,9 @@ class Reconciler:
         # entries they came, and others may serve them under other names. So they must leave first.
         gate = self._deadline.gate
         is_same_table = gate is not None and gate.version == self._table.version
+        begun_ns = SystemClock.now_ns()
         self._agenda.open(await self._installed.poll(self._table.entries if is_same_table else {}))
-        self._health.note_poll(self._installed.clients.values())
+        self._health.note_poll(begun_ns)
 
     # --- what is known about one client -------------------------------------------------------------------------------
     def must_leave(self, session_id: str, session: Session | None) -> bool:
@@ -268,6 +269,7 @@ class Reconciler:
         needs_session = is_wanted and (session is None or session.state is SessionState.TERMINATED)
         needs_install = is_wanted and is_owned and installed is None
         has_fitter = bool(self._health.fitter.weights)
+        trouble = self._health.trouble
         return Facts(
             node_id=self._node.node_id,
             session=session,
@@ -281,20 +283,28 @@ class Reconciler:
             creator=self._creator(session_id, session) if needs_session else None,
             left_at=self._installed.left_at(session_id),
             fetch_with=self._fetch_with(session) if session is not None and is_wanted and not is_owned else None,
-            refuge=self._refuge(session_id) if is_owned and has_fitter else None,
+            refuge=self._refuge(session) if session is not None and is_owned and has_fitter else None,
+            leaves_in_silence=trouble is not None and trouble.is_silence,
+            is_answered=installed is not None and self._is_answered(session_id, installed),
             renew_before_ms=self._cluster_time_ms + self._sessions.renew_margin_ms,
             now_ns=SystemClock.now_ns(),
         )
 
-    def _refuge(self, session_id: str) -> str | None:
+    def _refuge(self, session: Session) -> str | None:
         """Return the fitter gateway that gets a client. If the data path cannot release it, it stays and is served.
 
         The mode's own sessions stay too then, because the clients could not follow them.
         """
+        session_id = session.session_id
         trouble = self._health.trouble
         if trouble is not None and not trouble.can_change and session_id in self._installed.clients:
             return None
+        if trouble is not None and trouble.is_silence and not self._health.evidence.may_move(session):
+            return None
         return self._mode.refuge(self._health.fitter, session_id)
+
+    def _is_answered(self, session_id: str, installed: InstalledClient) -> bool:
+        return session_id in self._mode.own_entries and self._health.evidence.has_heard_since(installed.silent_ns)
 
     def _may_install(self, session_id: str) -> bool:
         return self._table.is_settled(session_id) and self._health.is_reported() and self._mode.may_install(session_id)
@@ -373,6 +383,9 @@ class Reconciler:
                 await take_up(node, session, step.binding)
             case Action.BIND_AGAIN:
                 await self._bind_again(session, step.binding)
+            case Action.MARK_UNANSWERED:
+                self._health.evidence.note_mark(session)
+                await node.reattach(session_id, expected_version=version, binding=step.binding)
             case Action.MIGRATE:
                 await node.migrate(session_id, expected_version=version, to=step.to)
             case Action.RECORD_ENDPOINT:

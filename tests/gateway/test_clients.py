@@ -206,29 +206,6 @@ def test_a_gateway_keeps_its_clients_if_no_other_one_is_well(others: str, monkey
     asyncio.run(main())
 
 
-def test_a_gateway_that_hears_no_client_hands_them_over(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its links are up, but something on the way to the clients is broken."""
-    monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 0)
-    monkeypatch.setattr(health, "SILENT_NS", 10**8)
-
-    async def main() -> None:
-        async with gateways(3) as paths:
-            names = names_for(paths, "vpn-1", health.SILENT_CLIENTS)
-            await serve(paths, *names)
-            first, deaf, _ = paths
-            deaf.hears = False
-
-            async def move(name: str) -> None:
-                session = await until_session(first, name, lambda session: session.binding != NOWHERE)
-                await first.node.migrate(name, expected_version=session.state_version, to="vpn-2")
-
-            await asyncio.gather(*map(move, names))
-            await until(lambda: set(deaf.calls) == set(names))
-            await until(lambda: not deaf.kernel and all(carrier(paths, name) for name in names))
-
-    asyncio.run(main())
-
-
 def test_the_silence_of_a_sleeping_client_says_nothing_about_a_gateway() -> None:
     """Its last gateway has heard nothing of it for long, and tells the next one."""
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftstore.gateway import health
+from raftstore.gateway import evidence, health
 from raftstore.gateway.installed import Doubt
 from raftstore.manage.health import Condition, verdict
 from raftstore.store import gateway_api
@@ -18,7 +18,7 @@ FAILED = "its probe fails at the handshake"
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
     monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 0)
-    monkeypatch.setattr(health, "HEARD_NS", 600 * 10**9)
+    monkeypatch.setattr(evidence, "HEARD_NS", 600 * 10**9)
     monkeypatch.setattr(health, "COMPARE_S", 0.1)
 
 
@@ -39,7 +39,7 @@ async def fail_probe_while_heard(paths):
 
 
 def fall_silent(path, monkeypatch):
-    monkeypatch.setattr(health, "HEARD_NS", 0)
+    monkeypatch.setattr(evidence, "HEARD_NS", 0)
     path.engine.health.note_heard()
 
 

@@ -25,6 +25,7 @@ async def balanced_with_proof():
         lease_ns=lambda: 3_600 * 10**9,
         clients=lambda: {"alice": b"key"},
         is_installed=lambda session_id: False,
+        note_heard=lambda: None,
         look_at=lambda session_id: None,
         repeat=lambda name, work, pause_s: loops.append(work),
     )

@@ -10,6 +10,8 @@
 4. **A gateway neither calls nor fetches** while it is drained, or is unhealthy and knows of a fitter one.
 5. **The automatic takeover stays.** It may choose a gateway that hears nothing of the client. But its handshake
    initiation makes a silent client answer, and that answer is a hint for the right one.
+6. **Silence proves little,** because the balancer may still send the answers to a gateway that is lost. So it only
+   warns at first. It counts if the gateway hears no client at all, and no other one fetches them within `DETOUR_NS`.
 
 A call holds the session's lock, as `carry` and `release` do. So it never gives back what a release has taken away.
 """
@@ -36,6 +38,7 @@ PROOF_NS = 10 * 10**9
 # Between two rounds of handshake initiations that hints cause. A client that gets no answer begins a handshake itself
 # after this time.
 CALL_PAUSE_NS = 15 * 10**9
+DETOUR_NS = 45 * 10**9  # for a balancer to notice a lost gateway, and for a client to begin a handshake then
 LISTENING = "listening for clients"  # what it is called in the log
 CALLS = "handshake initiations"
 
@@ -79,6 +82,7 @@ class Balanced(FetchingMode):
     """The rules of the mode."""
 
     name = BALANCED
+    detour_ns = DETOUR_NS
 
     def __init__(self, context: ModeContext, listener: ListeningPath) -> None:
         super().__init__(context)
@@ -111,6 +115,7 @@ class Balanced(FetchingMode):
         for session_id, remote in proofs.items():
             if session_id in self._context.clients() and not self._context.is_installed(session_id):
                 self._proofs[session_id] = Proof(remote, until_ns)
+                self._context.note_heard()
                 self._context.look_at(session_id)
 
     def _proven_at(self, session_id: str) -> str | None:

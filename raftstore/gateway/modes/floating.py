@@ -138,6 +138,10 @@ class Floating(FetchingMode):
         """Let only the holder begin to serve clients."""
         return self.why_forbidden() is None if session_id == ADDRESS else self._is_announced()
 
+    def expects_answers(self) -> bool:
+        """Only the holder hears clients."""
+        return self._is_announced()
+
     def creator(self, able: Placement, session_id: str) -> str | None:
         """Let new clients begin where the address is, or will be."""
         holder = self._context.owner_of(ADDRESS)

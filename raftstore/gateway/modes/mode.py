@@ -57,6 +57,9 @@ class ModeContext:
     takes_clients: Callable[[], bool]  # whether it is healthy, or none is known to be fitter
     is_leaving: Callable[[], bool]  # whether it is drained or stops, so that the network is about to leave it
 
+    # What the mode has seen
+    note_heard: Callable[[], None]  # A real client has reached this gateway.
+
     # Wishes. The last two are ordinary operations, as in `GatewaySessions`.
     look_at: Callable[[str], None]  # The reconciler asks the mode about this client now, and not in its next round.
     look_at_all: Callable[[], None]
@@ -77,9 +80,9 @@ class Mode:
     """The mode `shared`, from which the others derive. A mode may use its context as soon as the gateway starts."""
 
     name: ClassVar[str] = SHARED
-    # Whether every gateway hears every client. Only then can another one stand in for a client that is refused here,
-    # and only then do silent clients mean that this gateway is cut off.
+    # Whether every gateway hears every client. Only then can another one stand in for a client that is refused here.
     reaches_all: ClassVar[bool] = True
+    detour_ns: ClassVar[int] = 0  # for how long the answers of clients may go elsewhere without a fault of this gateway
     own_entries: ClassVar[Mapping[str, bytes]] = MappingProxyType({})  # sessions beside those of the table's clients
 
     def __init__(self, context: ModeContext) -> None:
@@ -120,6 +123,10 @@ class Mode:
     def install_with(self, session_id: str) -> Binding | None:
         """Take note that a client is put into the data path. Returns its endpoint, if the mode knows a newer one."""
         return None
+
+    def expects_answers(self) -> bool:
+        """Return whether the answers to this gateway's handshake initiations can arrive here now."""
+        return True
 
     def creator(self, able: Placement, session_id: str) -> str | None:
         """Return which of these gateways should create the session of a new client."""
@@ -164,7 +171,7 @@ class FetchingMode(Mode):
     - **That gateway fetches the client.** It asks the owner for the session as `Node.attach` does. So the owner
       releases the client first, or its lease has ended. The owner may not insist on its first five seconds, because the
       one who asks knows where the packets arrive.
-    - **Silence says nothing.** A gateway that the network has not chosen hears nobody, and is healthy all the same.
+    - **A gateway that the network has not chosen hears nobody,** and is healthy all the same.
     - **The network leaves first** at a drain. The gateway goes on to serve each client until another one fetches it.
     """
 

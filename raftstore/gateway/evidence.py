@@ -1,0 +1,161 @@
+"""What real clients show of a gateway: they are heard there, or they leave its handshakes unanswered.
+
+A gateway takes itself for cut off if it hears no client, and
+
+- `SILENT_CLIENTS` that were awake do not answer its handshake initiations, or
+- `STUCK_CLIENTS` repeat their own initiations and complete no handshake, so that its responses seem to get lost.
+
+Both are called *silence* here. One client that is heard ends it, so the trouble of some clients stays with them.
+
+**Silence moves clients at most once,** because they may simply have gone. A session that leaves for this reason gets
+the mark `UNANSWERED` in its binding first. Silence moves no session that has arrived with the mark, and the silence of
+such clients only warns. The mark goes when the client is heard. It is in the cluster's log, so it outlasts restarts. If
+all clients follow a session of the mode, such as the virtual IP, that one bears the mark for them all.
+
+**A gateway without clients learns nothing more from them.** So it stays doubtful for `CUT_OFF_NS`, unless it hears a
+client, or another of its troubles ends that would explain the silence, or the next gateway meets the same silence.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from itertools import islice
+
+from raftstore.gateway.deadline import GateDeadline
+from raftstore.gateway.installed import DialledEndpoint, InstalledClient, InstalledClients
+from raftstore.gateway.modes.mode import Mode
+from raftstore.gateway.sessions import GatewaySessions
+from raftstore.gateway_names import has_no_answer
+from raftstore.system.clock import SystemClock
+from raftstore.types import Session
+
+HEARD_NS = 30 * 10**9  # For so long a client counts as heard. An idle one sends a keepalive every 25 s, if any.
+SILENT_CLIENTS = 10  # So many clients that do not answer mean that the gateway is cut off from them ...
+SILENT_NS = 5 * 10**9  # ... after this time.
+STUCK_CLIENTS = 3  # Fewer will do here, because these clients are known to be there.
+CUT_OFF_NS = 600 * 10**9
+ANSWER_ELSEWHERE_NS = 15 * 10**9  # how long the clients that have left may take to answer the next gateway
+SESSIONS_READ_MAX = 1_000  # for their marks, in one review
+
+
+class ClientEvidence:
+    """What one gateway concludes from its clients."""
+
+    def __init__(
+        self, mode: Mode, sessions: GatewaySessions, installed: InstalledClients, deadline: GateDeadline
+    ) -> None:
+        self._mode = mode
+        self._sessions = sessions
+        self._installed = installed
+        self._deadline = deadline
+        self._heard_ns = 0  # when a client was last heard, or 0
+        self._excused_ns = 0  # Handshake initiations from before this time say nothing about the gateway.
+        self._silent: dict[str, int] = {}  # the clients that owe an answer, with the times of their initiations
+        self._stuck: Collection[str] = ()
+        self._polled_ns = 0
+        self._silence: str | None = None  # what the last review has found
+        self._cut_off: str | None = None  # the silence because of which the gateway is doubtful
+        self._cut_off_ns = 0  # when that was last found
+        self._marked: dict[str, int] = {}  # the sessions that have got the mark here, with their epochs
+        self._marked_ns = 0  # when the last one has got it, until it is known what has become of them
+
+    # --- what the gateway has seen ------------------------------------------------------------------------------------
+    def note_heard(self) -> None:
+        """Take note that authentic packets of a real client have arrived."""
+        self._heard_ns = SystemClock.now_ns()
+        self.excuse()
+
+    def note_stuck(self, session_ids: Collection[str]) -> None:
+        """Take note of the clients that keep repeating their initiations. There are none while others get through."""
+        self._stuck = session_ids
+
+    def excuse(self) -> None:
+        """Hold no silence up to now against the gateway."""
+        self._excused_ns = SystemClock.now_ns()
+        self._silence = self._cut_off = None
+        self._silent = {}
+        self._stuck = ()
+
+    def note_poll(self, begun_ns: int) -> None:
+        """See which clients have answered their handshake initiations, by a poll of the data path that began then."""
+        now_ns = SystemClock.now_ns()
+        awaited = {s: client for s, client in self._installed.clients.items() if client.handshake_started_ns}
+        for client in filter(_has_answered, awaited.values()):
+            client.notes["silent_s"] = (now_ns - client.silent_ns) // 10**9
+            client.handshake_started_ns = 0
+            self.note_heard()
+        if self._deadline.why_shut() is not None or not self._mode.expects_answers():
+            self._excused_ns = now_ns
+        self._polled_ns = begun_ns
+        started = ((s, client.handshake_started_ns) for s, client in awaited.items())
+        self._silent = {s: at_ns for s, at_ns in started if self._excused_ns < at_ns <= begun_ns - SILENT_NS}
+
+    # --- what follows from it -----------------------------------------------------------------------------------------
+    async def review(self) -> None:
+        """Judge the last poll. This reads sessions, and never waits."""
+        due_ns = self._polled_ns - SILENT_NS - self._mode.detour_ns
+        overdue = [session_id for session_id, at_ns in self._silent.items() if at_ns <= due_ns]
+        if len(self._stuck) >= STUCK_CLIENTS:
+            self._silence = "its clients repeat their handshake initiations, and none gets its response"
+            may_move = await self._count_movable(self._stuck) >= STUCK_CLIENTS
+        elif len(self._silent) >= SILENT_CLIENTS:
+            self._silence = "no client answers its handshake initiations"
+            may_move = await self._count_movable(overdue) >= SILENT_CLIENTS
+        else:
+            self._silence, may_move = None, False
+        now_ns = SystemClock.now_ns()
+        if may_move:
+            self._cut_off, self._cut_off_ns = self._silence, now_ns
+        elif now_ns > self._cut_off_ns + CUT_OFF_NS or await self._is_silent_elsewhere():
+            self._cut_off = None
+        if self._cut_off is None:
+            self._marked = {}
+
+    async def _count_movable(self, session_ids: Iterable[str]) -> int:
+        """Return how many of these clients silence may still move."""
+        if not all(map(self.may_move, await self._read(self._mode.own_entries))):
+            return 0
+        return sum(map(self.may_move, await self._read(session_ids)))
+
+    async def _is_silent_elsewhere(self) -> bool:
+        """Return whether the sessions that have left still have the mark. This is asked once, when they had time."""
+        if not self._marked_ns or SystemClock.now_ns() < self._marked_ns + ANSWER_ELSEWHERE_NS:
+            return False
+        self._marked_ns = 0
+        return all(has_no_answer(session.last_binding) for session in await self._read(self._marked))
+
+    async def _read(self, session_ids: Iterable[str]) -> list[Session]:
+        found = [await self._sessions.get(session_id) for session_id in islice(session_ids, SESSIONS_READ_MAX)]
+        return [session for session in found if session is not None]
+
+    def is_heard(self) -> bool:
+        """Return whether a client was heard lately."""
+        return self._heard_ns > 0 and SystemClock.now_ns() < self._heard_ns + HEARD_NS
+
+    def has_heard_since(self, since_ns: int) -> bool:
+        """Return whether a client was heard after that time."""
+        return self._heard_ns > since_ns
+
+    def why_cut_off(self) -> str | None:
+        """Return the silence that makes this gateway doubtful, or None."""
+        return self._cut_off
+
+    def warnings(self) -> list[str]:
+        """Tell of a silence that moves nobody."""
+        if self._silence is None or self._cut_off is not None:
+            return []
+        return [f"{self._silence}; they may have gone, or else check the way between them and the gateways"]
+
+    # --- the mark -----------------------------------------------------------------------------------------------------
+    def may_move(self, session: Session) -> bool:
+        """Return whether silence may move a session of this gateway."""
+        return not has_no_answer(session.last_binding) or self._marked.get(session.session_id) == session.epoch
+
+    def note_mark(self, session: Session) -> None:
+        """Take note that a session is about to get the mark here."""
+        self._marked[session.session_id] = session.epoch
+        self._marked_ns = SystemClock.now_ns()
+
+
+def _has_answered(client: InstalledClient) -> bool:
+    return client.remote is not None and not isinstance(client.remote, DialledEndpoint)
