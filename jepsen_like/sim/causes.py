@@ -3,7 +3,8 @@
 Each audit event is judged at the instant at which the first node applies it.
 
 - A session is handed over only for an operator, for a client that has arrived elsewhere, in a drain, or because the
-  kernel or the disk of its gateway has had a trouble. The mode `floating` has one more cause for its address.
+  kernel or the disk of its gateway has had a trouble, or its clients were silent (`evidence.py`). The mode `floating`
+  has one more cause for its address.
 - Nobody gets a client that a gateway without a gate still serves. An operator stops that VPN before the order.
 - A session that was being moved to a lost node waits there like its neighbours.
 
@@ -57,7 +58,7 @@ class Causes:
 
     def _look(self) -> None:
         world, now = self._world, self._world.scheduler.now
-        self._troubled |= world.kernels.troubled
+        self._troubled |= world.kernels.troubled | world.kernels.met_silence
         for machine in world.machine_list:
             if machine.disk.has_had_trouble:
                 self._troubled.add(machine.node_id)

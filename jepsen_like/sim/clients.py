@@ -112,8 +112,9 @@ class Clients(SimLoad):
             if self._rng.random() < 0.05:
                 self._places[address] = f"198.51.100.{self._rng.randrange(250)}:4500"
         for kernel in self.world.kernels.all:
-            if kernel.passes:
-                kernel.heard = {s: self._places.get(address_of(entry), HOME) for s, entry in kernel.peers.items()}
+            if kernel.passes and not self.world.kernels.are_clients_away:
+                for session_id, entry in kernel.peers.items():
+                    kernel.hear(session_id, self._places.get(address_of(entry), HOME))
         if not self.world.is_over:
             self.world.later(TALK_EVERY_MS * MS, self._talk)
 

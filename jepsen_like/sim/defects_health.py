@@ -6,9 +6,12 @@ from typing import Any
 
 from jepsen_like.sim.defects import Defect, attribute
 from raftstore.config.tables import BALANCED, FLOATING, SHARED
+from raftstore.gateway import evidence
+from raftstore.gateway.evidence import ClientEvidence
 from raftstore.gateway.health import DATA_PATH, DataPathHealth, GatewayHealth, Trouble
 from raftstore.gateway.lifecycle import Lifecycle
-from raftstore.gateway.modes.floating import Announcement
+from raftstore.gateway.modes.balanced import Balanced
+from raftstore.gateway.modes.floating import Announcement, Floating
 from raftstore.gateway.reconciler import Reconciler
 from raftstore.store.gateway_api import Fitness
 
@@ -47,7 +50,27 @@ def _counts_half_as_foreign(original: Any) -> Any:
     return install
 
 
+def _overlooks_the_probe(original: Any) -> Any:
+    """A gateway that hears its clients offers itself for further ones, although its probe fails."""
+    return lambda self: (trouble := original(self)) and trouble._replace(fails_probe=False)
+
+
 _OF_SHARED: dict[str, Defect] = {
+    "silence-moves-again": Defect(
+        "Silence moves clients that it has moved before.",
+        "back_and_forth",
+        attribute(evidence, "has_no_answer", lambda _: lambda binding: False),
+    ),
+    "heard-for-ever": Defect(
+        "Clients that were heard once stay at a gateway whose probe fails.",
+        "unserved",
+        attribute(ClientEvidence, "is_heard", lambda _: lambda self: True),
+    ),
+    "failed-probe-keeps-the-rank": Defect(
+        "A gateway whose probe fails is as good a place for further clients as the others.",
+        "probe",
+        attribute(DataPathHealth, "find_trouble", _overlooks_the_probe),
+    ),
     "old-report-believed": Defect(
         "A gateway says that it is fitter, and has not checked itself anew.",
         "needless_move",
@@ -85,6 +108,16 @@ _OF_SHARED: dict[str, Defect] = {
     ),
 }
 _OF_BALANCED: dict[str, Defect] = {
+    "probe-outweighs-clients": Defect(
+        "A failed probe takes clients from a gateway that hears them.",
+        "probe",
+        attribute(ClientEvidence, "is_heard", lambda _: lambda self: False),
+    ),
+    "silence-is-unhealthy": Defect(
+        "A gateway takes itself for cut off, although the balancer may still send the answers elsewhere.",
+        "unhealthy",
+        attribute(Balanced, "detour_ns", lambda _: 0),
+    ),
     "last-gateway-takes-nobody": Defect(
         "An unhealthy gateway fetches nobody, although none is fitter.",
         "unserved",
@@ -99,6 +132,16 @@ _OF_BALANCED: dict[str, Defect] = {
     ),
 }
 _OF_FLOATING: dict[str, Defect] = {
+    "deaf-holder-is-healthy": Defect(
+        "The holder keeps the virtual IP, although no client answers.",
+        "unserved",
+        attribute(Floating, "expects_answers", lambda _: lambda self: False),
+    ),
+    "mark-of-the-address-ignored": Defect(
+        "Silence moves the virtual IP again, although no client has answered since.",
+        "back_and_forth",
+        attribute(ClientEvidence, "may_move", lambda _: lambda self, session: True),
+    ),
     "outage-forgets-the-announcement": Defect(
         "After an outage the holder needs the cloud again before it takes a client.",
         "unserved",

@@ -14,7 +14,6 @@ from raftstore.gateway.installed import InstalledClients
 from raftstore.gateway.modes import balanced, floating
 from raftstore.gateway.modes.balanced import Balanced
 from raftstore.gateway.modes.floating import Announcement, Floating
-from raftstore.gateway.modes.mode import FetchingMode
 from raftstore.gateway.reconciler import Reconciler
 from raftstore.gateway_names import ADDRESS
 from raftstore.store import gateway_api
@@ -125,11 +124,6 @@ _OF_FLOATING: dict[str, Defect] = {
         "A fetched client is installed, released and installed again.",
         "needless_end",
         attribute(InstalledClients, "note_takeover", _comes_anew),
-    ),
-    "silence-is-unhealthy": Defect(
-        "A gateway whose clients do not answer takes itself for cut off.",
-        "unhealthy or needless_move",
-        attribute(FetchingMode, "reaches_all", lambda _: True),
     ),
     "drain-releases-at-once": Defect(
         "A drained gateway stops serving its clients before they are fetched.",

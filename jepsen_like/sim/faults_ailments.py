@@ -2,22 +2,31 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
 from random import Random
 
 from jepsen_like.sim.faults_gateway import NEWCOMERS
 from jepsen_like.sim.faults_machine import SHORT_BYTES
 from jepsen_like.sim.faults_modes import ModeFaults
 from jepsen_like.sim.kernel import Ailment
-from jepsen_like.sim.process import SimMachine
-from jepsen_like.sim.service import BOUNDS_MS
+from jepsen_like.sim.process import Process, SimMachine
+from jepsen_like.sim.service import BOUNDS_MS, HEARD_MS
+from jepsen_like.sim.tunnels import Habit
 from jepsen_like.sim.virtual_time import MS
+from raftstore.config.tables import FLOATING
+from raftstore.errors import RaftstoreError
 
 BRIEF_MS = (4_000, 25_000)
 BRIEF = 0.4  # The other ailments outlast the last scene by more than the bound within which clients must be served.
 LAST_SCENE_MS = 27_000  # All scenes and their repairs have begun by then.
 BUSY_MS = 14_000
 TRICKLE_MS = 400  # how often a client comes while a kernel is busy
+MOVE_AFTER_MS = 1_500  # A gateway that has heard a client since their arrival takes the silent ones for gone.
+MOVE_TRIES = 5  # A gateway may renew the session just when an operator moves it.
+MOVE_AGAIN_S = 0.2
 
 
 class AilmentFaults(ModeFaults):
@@ -101,3 +110,45 @@ class AilmentFaults(ModeFaults):
         """New clients come."""
         self._clients.add(NEWCOMERS)
         return f"{NEWCOMERS} clients"
+
+    # --- what clients and probes show ------------------------------------------------------------------------
+    def _deaf_holder(self, rng: Random, target: SimMachine) -> str | None:
+        """An operator moves all clients to a gateway that no packet reaches."""
+        deaf = self._busiest()[-1]
+        self.world.later(MOVE_AFTER_MS * MS, self._unless_ending, self._move_all, rng, deaf)
+        return self._ail(rng, "deaf_holder", [deaf.machine], Ailment.DEAF, self._lasts_ms(rng))
+
+    def _clients_leave(self, rng: Random, target: SimMachine) -> str | None:
+        """All clients are switched off, and an operator moves them to one gateway."""
+        kernels, lasts_ms = self.world.kernels, self._lasts_ms(rng)
+        kernels.are_clients_away = True
+        if self._mode is not None:
+            self._change_habit(rng, target, self._some_clients(rng, 1.0), Habit.IS_OFF, lasts_ms)
+        self.world.later(MOVE_AFTER_MS * MS, self._unless_ending, self._move_all, rng, self._busiest()[-1])
+        return self._until(rng, "clients_leave", target, partial(setattr, kernels, "are_clients_away", False), lasts_ms)
+
+    def _move_all(self, rng: Random, to: Process) -> None:
+        if self.world.plan.mode == FLOATING:
+            self._move_address(rng, to.node_id)
+            return
+        for owner in self.world.serving():
+            for session_id in owner.machine.kernel.peers if owner is not to else ():
+                self.world.steer(owner, partial(_move, owner, session_id, to.node_id))
+
+    def _closed_port(self, rng: Random, target: SimMachine) -> str | None:
+        """A security group closes the port of the busiest gateway."""
+        busiest = self._busiest()[0].machine
+        return self._ail(rng, "closed_port", [busiest], Ailment.PORT_CLOSED, self._lasts_ms(rng) + HEARD_MS)
+
+    def _false_probe(self, rng: Random, target: SimMachine) -> str | None:
+        """A filter drops the probes of the busiest gateway, and none of the clients' packets."""
+        return self._ail_busiest(rng, "false_probe", Ailment.FALSE_PROBE)
+
+
+async def _move(owner: Process, session_id: str, to: str) -> None:
+    node = owner.node.asked_by("operator")
+    for _ in range(MOVE_TRIES):
+        with suppress(RaftstoreError):
+            await node.migrate(session_id, expected_version=(await node.get(session_id)).state_version, to=to)
+            return
+        await asyncio.sleep(MOVE_AGAIN_S)

@@ -45,6 +45,12 @@ class Ailment(Enum):
     FAILS = auto()  # Each call of the data path does. The clients in the kernel go on.
     HANGS = auto()  # the same, but only after a while
     BUSY = auto()  # Changes are made, and questions wait behind them.
+    DEAF = auto()  # The way from the clients ends before the machine, and no check shows that.
+    PORT_CLOSED = auto()  # the same, but its probe fails
+    FALSE_PROBE = auto()  # Its probe fails, and the clients' packets pass.
+
+
+STOPS_PACKETS = frozenset((Ailment.NO_LINK, Ailment.DEAF, Ailment.PORT_CLOSED))
 
 
 def address_of(entry: bytes) -> bytes:
@@ -59,6 +65,7 @@ class Kernel:
         self.node_id = node_id
         self.peers: dict[str, bytes] = {}  # sessions, with the entries of their clients
         self.heard: dict[str, str] = {}  # from where each client has sent last
+        self.heard_at = 0  # when the last of them has, in the time of the world
         self.has_hung = False
         self.ailments: set[Ailment] = set()
         self.ever_ailed: set[Ailment] = set()
@@ -79,7 +86,11 @@ class Kernel:
     @property
     def passes(self) -> bool:
         """Whether the packets of the clients in this kernel pass."""
-        return self.is_open and Ailment.NO_LINK not in self.ailments
+        return self.is_open and not self.ailments & STOPS_PACKETS
+
+    @property
+    def fails_probe(self) -> bool:
+        return bool(self.ailments & {Ailment.PORT_CLOSED, Ailment.FALSE_PROBE})
 
     @property
     def can_change(self) -> bool:
@@ -146,6 +157,11 @@ class Kernel:
         self.peers[session_id] = entry
         self._kernels.check(self, [entry])
 
+    def hear(self, session_id: str, place: str) -> None:
+        """An authentic packet of a client that is served here arrives."""
+        self.heard[session_id] = place
+        self.heard_at = self.now()
+
     def remove(self, session_id: str) -> None:
         self.peers.pop(session_id, None)
         self.heard.pop(session_id, None)
@@ -184,6 +200,8 @@ class Kernels:
         self.may_ail = False
         self.steady_s = 0.0  # how long each change takes, or 0 if that varies
         self.troubled: set[str] = set()  # the nodes at which a change has ever failed or hung
+        self.met_silence: set[str] = set()  # those that have ever heard nobody, with many clients
+        self.are_clients_away = False  # whether all of them have left for a while
         self.never = "", b""  # a node whose kernel can never serve the client with this address
         self.without_gate = ""  # a node whose kernel goes on for ever when the node is lost
         self._violation = violation
@@ -224,6 +242,7 @@ class SimGateway(gateway.Gateway):
         self._kernel = kernel
         self._has_alarm = False
         self._has_prepared = False
+        self._heard_at = 0 if kernel.heard else kernel.heard_at  # as the last poll has found it
         if kernel.may_ail:
             engine_of(self).health.run_checks = self._run_checks
 
@@ -235,6 +254,7 @@ class SimGateway(gateway.Gateway):
     async def _inspect(self) -> None:
         await asyncio.sleep(INSPECTION_S)
         self._has_alarm = Ailment.FALSE_ALARM in self._kernel.ailments
+        engine_of(self).health.failed_probe = "its probe fails" if self._kernel.fails_probe else None
 
     async def _run_checks(self) -> None:
         await asyncio.gather(self._inspect(), engine_of(self).loops.once_more(DATA_PATH))
@@ -266,6 +286,9 @@ class SimGateway(gateway.Gateway):
         while Ailment.BUSY in self._kernel.ailments:  # noqa: ASYNC110 - a kernel has no events to wait for
             await asyncio.sleep(HANG_LOOK_S)
         await self._kernel.work()
+        if self._heard_at != self._kernel.heard_at:
+            self._heard_at = self._kernel.heard_at
+            engine_of(self).health.note_heard()
         return {session_id: self._kernel.heard.get(session_id) for session_id in self._kernel.peers}
 
 

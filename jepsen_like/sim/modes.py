@@ -4,7 +4,7 @@ The checks watch what a gateway asks of its node and of its data path. Each mode
 
 - A fetch counts as a call of `attach`, so one that was refused has no effect (`attaches`).
 - A gateway that the network has not chosen does not fetch one client twice, unless the network has changed since.
-- A gateway is unhealthy only if its kernel or its disk has had a trouble. Silent clients are no cause.
+- A gateway is unhealthy only if its kernel or its disk has had a trouble, or for a silence that `evidence.py` saw.
 - In calm runs, a gateway that should fetch a client does so within `FETCH_MAX_NS`, while all nodes have their leases
   and no program has failed.
 - In calm runs, a gateway releases no client that it still owns, not even in a drain, unless a program has failed.
@@ -146,7 +146,8 @@ class ModeWatch(ABC):
 
     def _judge_health(self, gateway: FetchingGateway) -> None:
         trouble = gateway.engine.health.trouble
-        if trouble is not None and gateway.process.node_id not in self._troubled | self.world.kernels.troubled:
+        troubled = self._troubled | self.world.kernels.troubled | self.world.kernels.met_silence
+        if trouble is not None and gateway.process.node_id not in troubled:
             gateway.violation("unhealthy", f'says "{trouble.why}", although neither its kernel nor its disk has failed')
 
     def _judge_delays(self, gateway: FetchingGateway, due_since: dict[tuple[str, str], int]) -> None:

@@ -44,6 +44,15 @@ AILMENTS = {
     "busy": (),
     "cloud_down": ("restarts", *BESIDE),
 }
+# Such scenes about what clients and probes show. In `balanced`, the other gateways fetch too many of the clients that
+# are moved to a deaf one.
+OF_EVIDENCE = {
+    "deaf_holder": ("newcomers",),
+    "clients_leave": ("restarts", "outage"),
+    "closed_port": ("restarts", *BESIDE),
+    "false_probe": ("restarts", *BESIDE),
+}
+ABOUT_EVIDENCE = 0.35  # their share of the seeds with ailments
 AILMENTS_AT_MS = (16_000, 19_000, 23_000)  # By then the gateways have been healthy for long enough to get clients.
 AILING_CLIENTS = 20
 MODE_FAULT_EVERY_MS = (3_000, 6_000, 15_000)  # on average, in three kinds of runs with all faults
@@ -99,7 +108,7 @@ def _with_kind(plan: Plan, mode: str | None) -> Plan:
         plan = replace(plan, mode=mode or Random(f"{MODE_STREAM}:{plan.seed}").choice(MODES))
         ailing = Random(f"{AILMENT_STREAM}:{plan.seed}")
         if ailing.random() < AILING:
-            return with_ailments(plan, rng, _ailing_scenes(ailing, plan.mode))
+            return with_ailments(plan, rng, _ailing_scenes(ailing, plan))
         plan = replace(plan, keeps_votes=ailing.random() < KEEPS_VOTES)
     if is_calm:
         scenes = rng.sample(SCENES_OF_HOOK if has_hooks else SCENES_OF_TABLE + OF_MODE[plan.mode], len(SCENES_AT_MS))
@@ -111,9 +120,12 @@ def _with_kind(plan: Plan, mode: str | None) -> Plan:
     return _with_faults_of_mode(plan) if plan.has_fetching else plan
 
 
-def _ailing_scenes(rng: Random, mode: str) -> list[str]:
-    first = rng.choice([scene for scene in AILMENTS if scene != "cloud_down" or mode == FLOATING])
-    others = AILMENTS[first] + (("rehash",) if mode == BALANCED else ())
+def _ailing_scenes(rng: Random, plan: Plan) -> list[str]:
+    if Random(f"scenes of evidence:{plan.seed}").random() < ABOUT_EVIDENCE:
+        first = rng.choice([scene for scene in OF_EVIDENCE if scene != "deaf_holder" or plan.mode != BALANCED])
+    else:
+        first = rng.choice([scene for scene in AILMENTS if scene != "cloud_down" or plan.mode == FLOATING])
+    others = (AILMENTS | OF_EVIDENCE)[first] + (("rehash",) if plan.mode == BALANCED else ())
     return [first, *rng.sample(others, min(len(others), len(AILMENTS_AT_MS) - 1))]
 
 

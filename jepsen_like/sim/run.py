@@ -28,6 +28,7 @@ from jepsen_like.sim.causes import Causes
 from jepsen_like.sim.clients import Clients
 from jepsen_like.sim.crowd import Crowd
 from jepsen_like.sim.ending import Ending
+from jepsen_like.sim.evidence import Evidence
 from jepsen_like.sim.faults import Faults
 from jepsen_like.sim.gates import Gates
 from jepsen_like.sim.hooks import virtual_programs
@@ -69,6 +70,7 @@ def _watched_clients(world: World) -> SimLoad:
     if world.plan.has_hooks:
         return Visitors(world, attaches)
     Service(world, mode)
+    Evidence(world)
     return Crowd(world, mode) if world.plan.is_calm else Clients(world, mode)
 
 

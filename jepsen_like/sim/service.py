@@ -1,7 +1,7 @@
 """Checks all the time that each client is served within a bound, if a gateway could serve it.
 
 The promise holds while a majority can commit, takeover is automatic, and all gateways have gates. Its time counts from
-the last fault or repair. A gateway could serve a client if its machine runs and has a link, and if it either has the
+the last fault or repair. A gateway could serve a client if its machine runs and gets packets, and if it either has the
 client in its kernel or has programs that work. What the gateways themselves believe plays no part.
 
 Two more rules say that health costs nothing when it cannot help:
@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from jepsen_like.sim.kernel import Ailment, Kernel, address_of
+from jepsen_like.sim.kernel import STOPS_PACKETS, Ailment, Kernel, address_of
 from jepsen_like.sim.modes import ModeWatch
 from jepsen_like.sim.process import Process
 from jepsen_like.sim.tunnels import Habit, clients_in
@@ -29,6 +29,7 @@ LOOK_NS = 500 * MS
 # A check may take 5 s, a gateway must keep its fitness for 10 s, and a lease must end. Where the network chooses the
 # gateway, a client may take 20 s to begin a handshake, and a late request may keep the virtual IP away for 30 s.
 BOUNDS_MS = {SHARED: 25_000, BALANCED: 45_000, FLOATING: 55_000}
+HEARD_MS = 30_000  # So much longer clients stay at a gateway of which only a probe says that it is deaf.
 
 
 class Service:
@@ -37,7 +38,8 @@ class Service:
     def __init__(self, world: World, mode: ModeWatch | None) -> None:
         self._world = world
         self._mode = mode
-        self._bound_ns = BOUNDS_MS[world.plan.mode] * MS
+        closes_port = any(fault.kind == "closed_port" for fault in world.plan.faults)
+        self._bound_ns = (BOUNDS_MS[world.plan.mode] + (HEARD_MS if closes_port else 0)) * MS
         self._unserved_since: dict[bytes, int] = {}  # by entry
         self._events_seen = 0
         world.on_events.append(self._judge_hand_overs)
@@ -88,7 +90,7 @@ class Service:
         return client is None or client.habit is Habit.IS_OFF or self._mode.tunnels.is_served(client)
 
     def _could_serve(self, kernel: Kernel, session_id: str, entry: bytes) -> bool:
-        if Ailment.NO_LINK in kernel.ailments or kernel.refuses(address_of(entry)):
+        if kernel.ailments & STOPS_PACKETS or kernel.refuses(address_of(entry)):
             return False
         if self._mode is not None and not self._mode.can_reach(kernel.node_id):
             return False

@@ -153,7 +153,7 @@ class Tunnels:
         if device is not None and device.can_read(client):
             device.peers[client.entry].endpoint = client.place
             if device.serves(client):
-                device.kernel.heard[client.session_id] = client.place
+                device.kernel.hear(client.session_id, client.place)
                 client.unanswered_since = None
                 client.served_since = client.served_since or now
                 return
@@ -188,7 +188,7 @@ class Tunnels:
         client.unanswered_since = None
         peer = device.peers[client.entry] = Peer(client.place, client.keys)
         if device.serves(client):
-            device.kernel.heard[client.session_id] = client.place
+            device.kernel.hear(client.session_id, client.place)
         else:
             device.shaken[client] = client.place
             self._world.later(UNUSED_KEYS_NS, self._drop_if_unused, device, client, peer)

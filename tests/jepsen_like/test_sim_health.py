@@ -24,13 +24,22 @@ SCENES = {  # with the check that notices the defect, and words that it says
     "last-gateway-takes-nobody": ("false_alarms rehash", "unserved", "could"),
     "last-gateway-fails-the-check": ("false_alarms cut_cable", "unserved", "could"),
     "outage-forgets-the-announcement": ("cloud_down outage newcomers", "unserved", "could"),
+    "deaf-holder-is-healthy": ("deaf_holder", "unserved", "could"),
+    "silence-moves-again": ("clients_leave", "back_and_forth", "moved it before"),
+    "mark-of-the-address-ignored": ("clients_leave", "back_and_forth", "moved it before"),
+    "silence-is-unhealthy": ("clients_leave", "unhealthy", "no client answers"),
+    "heard-for-ever": ("closed_port", "unserved", "could"),
+    "failed-probe-keeps-the-rank": ("false_probe", "probe", "offers itself"),
+    "probe-outweighs-clients": ("false_probe", "probe", "hears them"),
 }
+WITH_MANY_CLIENTS = ("deaf_holder", "clients_leave")  # Silence needs ten at one gateway.
 
 
 def scene_plan(mode, names, seed):
     usual = replace(draw(seed, time_limit_s=25, workload="gateway"), mode=mode)
     plan = with_ailments(usual, Random(seed), names.split())
-    return replace(plan, clients=6, change_ms=20, timing=plan.timing | {"lease_ttl_ms": 3_000})
+    clients = plan.clients if names in WITH_MANY_CLIENTS else 6
+    return replace(plan, clients=clients, change_ms=20, timing=plan.timing | {"lease_ttl_ms": 3_000})
 
 
 @pytest.mark.plain

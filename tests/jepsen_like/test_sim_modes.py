@@ -32,7 +32,6 @@ class Scene(NamedTuple):
 SCENES = {
     "owner-insists-on-a-client": Scene("moves", "not_fetched"),
     "fetched-client-installed-twice": Scene("moves", "needless_end"),
-    "silence-is-unhealthy": Scene("silence", "unhealthy", seconds=17),
     "drain-releases-at-once": Scene("drains", "needless_end"),
     "clients-leave-with-the-address": Scene("drains", "drain"),
     "address-not-taken-over": Scene("blackout", "detour"),

@@ -1,0 +1,103 @@
+"""Checks what gateways conclude from their clients and from probes, against what their kernels have really heard.
+
+- Silence is a cause for a trouble or a move only at a gateway that has heard nobody, with ten clients that it called.
+- While all clients are away, no session is handed over twice, unless somebody asks for it.
+- A gateway whose probe fails is at best doubtful.
+- A probe that fails without a reason costs a gateway that hears its clients neither these nor the balancer's check.
+
+`service.py` checks that clients do leave a gateway which is deaf.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from jepsen_like.sim.kernel import Ailment
+from jepsen_like.sim.process import Process
+from jepsen_like.sim.virtual_time import MS
+from jepsen_like.sim.world import World
+from raftstore.config.tables import BALANCED
+from raftstore.gateway import Gateway
+from raftstore.gateway.api import engine_of
+from raftstore.store.gateway_api import Fitness
+from raftstore.store.ownership.events import Event, event_as_dict
+
+LOOK_NS = 250 * MS
+SILENT_CLIENTS = 10
+# The next three are less than the gateways' own values, because their clocks drift and they look only now and then.
+SILENT_NS = 4_000 * MS
+SILENT_IF_BALANCED_NS = 40_000 * MS
+HEARD_NS = 25_000 * MS
+NOTICED_NS = 7_000 * MS  # After so long a gateway knows of its failed probe, or of a client that it hears.
+
+
+@dataclass(slots=True)
+class _Seen:
+    """What has become of one process. These are times of the world."""
+
+    silent_since: int  # since when its kernel has had many clients, and has heard none
+    hears_since: int  # since when it has always heard one within `HEARD_NS`
+    probe_fails_since: int
+
+
+class Evidence:
+    """The judge. It looks from its creation until the run ends."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._silent_ns = SILENT_IF_BALANCED_NS if world.plan.mode == BALANCED else SILENT_NS
+        self._seen: dict[str, _Seen] = {}  # by the name of the process
+        self._moves: dict[str, int] = {}  # the epoch under which each session has left, since all clients have
+        world.on_events.append(self._judge_hand_overs)
+        world.later(LOOK_NS, self._look)
+
+    def _look(self) -> None:
+        world = self._world
+        if world.is_ending:
+            return
+        for process in world.serving():
+            seen = self._follow(process)
+            if world.plan.has_ailments and isinstance(process.served, Gateway):
+                process.loop.run(self._judge_probe, process, process.served, seen)
+        world.later(LOOK_NS, self._look)
+
+    def _follow(self, process: Process) -> _Seen:
+        kernel, now = process.machine.kernel, self._world.scheduler.now
+        seen = self._seen.setdefault(process.name, _Seen(now, now, now))
+        has_many = len(kernel.peers.keys() - kernel.heard.keys()) >= SILENT_CLIENTS
+        seen.silent_since = max(seen.silent_since, kernel.heard_at) if has_many else now
+        if now > seen.silent_since + self._silent_ns:
+            self._world.kernels.met_silence.add(process.node_id)
+        if not kernel.heard_at or kernel.heard_at < max(now - HEARD_NS, seen.hears_since - LOOK_NS):
+            seen.hears_since = now
+        if not kernel.fails_probe:
+            seen.probe_fails_since = now
+        return seen
+
+    def _has_only_false_probe(self, process: Process) -> bool:
+        """Return whether nothing else has ever been wrong with that gateway, and it knows that it hears clients."""
+        kernel = process.machine.kernel
+        seen = self._seen.get(process.name)
+        is_sound = not process.machine.disk.has_had_trouble and process.node_id not in self._world.kernels.met_silence
+        hears = seen is not None and self._world.scheduler.now > seen.hears_since + NOTICED_NS
+        return kernel.ever_ailed == {Ailment.FALSE_PROBE} and is_sound and hears
+
+    def _judge_probe(self, process: Process, gateway: Gateway, seen: _Seen) -> None:
+        health, now = engine_of(gateway).health, self._world.scheduler.now
+        if now > seen.probe_fails_since + NOTICED_NS and health.fitness() > Fitness.DOUBTFUL:
+            self._world.violation("probe", f"{process.name} offers itself as fit at {now}, but its probe fails")
+        if self._has_only_false_probe(process) and health.fitter.weights:
+            self._world.violation("probe", f"{process.name} turns clients away at {now}, but it hears them")
+
+    def _judge_hand_overs(self, process: Process, events: Sequence[Event]) -> None:
+        world = self._world
+        if not world.kernels.are_clients_away:
+            return
+        for event in map(event_as_dict, events):
+            is_own_idea = event["event"] == "Frozen" and event["asked_by"] is None and event["reason"] != "DRAIN"
+            if is_own_idea and process.node_id == event["owner"]:
+                session_id = event["session_id"]
+                if self._moves.setdefault(session_id, event["epoch"]) != event["epoch"]:
+                    what = f"{process.name} hands {session_id} on at {world.scheduler.now}"
+                    world.violation("back_and_forth", f"{what}, but silence has moved it before")
