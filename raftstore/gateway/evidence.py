@@ -33,9 +33,9 @@ HEARD_NS = 30 * 10**9  # For so long a client counts as heard. An idle one sends
 SILENT_CLIENTS = 10  # So many clients that do not answer mean that the gateway is cut off from them ...
 SILENT_NS = 5 * 10**9  # ... after this time.
 STUCK_CLIENTS = 3  # Fewer will do here, because these clients are known to be there.
-CUT_OFF_NS = 600 * 10**9
+CUT_OFF_NS = 600 * 10**9  # for how long a gateway stays doubtful after its silent clients have left
 ANSWER_ELSEWHERE_NS = 15 * 10**9  # how long the clients that have left may take to answer the next gateway
-SESSIONS_READ_MAX = 1_000  # for their marks, in one review
+SESSIONS_READ_MAX = 1_000  # The marks of so many sessions are read in one review. The others play no part.
 
 
 class ClientEvidence:

@@ -128,9 +128,9 @@ class GatewayHealth(ABC):
 
     def fitness(self) -> Fitness:
         """Return how good a place for further clients this gateway is."""
-        return self._rank()[0]
+        return self.rank()[0]
 
-    def _rank(self) -> tuple[Fitness, str | None]:
+    def rank(self) -> tuple[Fitness, str | None]:
         """Return the fitness, and why it is not the highest."""
         trouble = self.trouble
         if why := self._lifecycle.why_resigned() or self.why_waiting():
@@ -185,7 +185,7 @@ class GatewayHealth(ABC):
 
     def status(self) -> GatewayStatus:
         """Return what the node's status tells of the fitness. Any thread may ask."""
-        fitness, why = self._rank()
+        fitness, why = self.rank()
         return {"fitness": fitness.name.lower(), "trouble": why}
 
     def own_warnings(self) -> list[str]:
@@ -224,7 +224,7 @@ class DataPathHealth(GatewayHealth):
         self._stalled_polls = 0  # how many checks have passed since the data path last answered
         self._failed_polls = 0  # in a row
         self._changes = 0  # how many the data path had finished at the last check
-        self._had_cause = False  # whether the last check has found something that can silence clients
+        self._causes: tuple[str | None, ...] = (None, None)  # what can silence clients, as of the last check
 
     def why_waiting(self) -> str | None:
         """Tell of a gateway that has just started."""
@@ -236,10 +236,10 @@ class DataPathHealth(GatewayHealth):
         """Ask the mode."""
         return self._mode.why_not_serving()
 
-    def _rank(self) -> tuple[Fitness, str | None]:
+    def rank(self) -> tuple[Fitness, str | None]:
         """Let no client come to a gateway whose mode is forbidden."""
         why = self._mode.why_forbidden()
-        return (Fitness.UNABLE, why) if why else super()._rank()
+        return (Fitness.UNABLE, why) if why else super().rank()
 
     async def examine(self) -> bool:
         """Ask the data path anew."""
@@ -272,10 +272,9 @@ class DataPathHealth(GatewayHealth):
 
     def _excuse_silence_if_mended(self) -> None:
         """A trouble that has ended may have been the cause of a silence, and the clients may have left meanwhile."""
-        has_cause = bool(self._data_path.problem() or self.failed_probe)
-        if self._had_cause and not has_cause:
+        former, self._causes = self._causes, (self._data_path.problem(), self.failed_probe)
+        if any(before and not now for before, now in zip(former, self._causes, strict=True)):
             self.evidence.excuse()
-        self._had_cause = has_cause
 
     def _why_unchangeable(self) -> str | None:
         error = self._loops.last_errors.get(DATA_PATH)
