@@ -6,7 +6,8 @@ import pytest
 
 from raftstore.gateway import evidence, health
 from raftstore.gateway.installed import Doubt
-from raftstore.manage.health import Condition, verdict
+from raftstore.manage.causes import Condition
+from raftstore.manage.verdict import verdict
 from raftstore.store import gateway_api
 from raftstore.store.gateway_api import Fitness, GatewayReport
 from raftstore.testing.waiting import until
