@@ -8,14 +8,15 @@ from raftstore import Binding, Session, SessionState
 from raftstore.gateway import ASLEEP, NOWHERE
 from raftstore.gateway.decision import ASLEEP_NS, Action, Facts, NextAction, may_stay, next_step
 from raftstore.gateway.installed import DialledEndpoint, InstalledClient
-from raftstore.gateway_names import DIALLED
+from raftstore.gateway_names import DIALLED, UNANSWERED
 
 ME, OTHER = "vpn-1", "vpn-2"
 ENTRY = b"key"
 HOME = NOWHERE._replace(remote="198.51.100.7:1")
 AWAY = NOWHERE._replace(remote="198.51.100.8:1")
 SLEEPING = Binding(ASLEEP, "udp", HOME.remote)
-UNANSWERED = HOME._replace(proto=DIALLED)
+ONLY_DIALLED = HOME._replace(proto=DIALLED)
+MARKED = HOME._replace(proto=UNANSWERED)
 
 ATTACHED = Session("alice", SessionState.ATTACHED, ME, 1, 1, HOME, 0, expires_at_ms=60_000, last_binding=HOME)
 ELSEWHERE = ATTACHED._replace(owner=OTHER)
@@ -26,6 +27,7 @@ NEVER_HEARD = ATTACHED._replace(binding=NOWHERE, last_binding=NOWHERE)
 
 SERVED = Facts(ME, ATTACHED, ENTRY, InstalledClient(ENTRY, remote=HOME.remote), is_owned=True, renew_before_ms=30_000)
 SILENT = SERVED._replace(installed=InstalledClient(ENTRY, handshake_started_ns=1))
+WITH_MARK = SILENT._replace(session=ATTACHED._replace(binding=MARKED, last_binding=MARKED))
 ARRIVED = SERVED._replace(installed=None)
 NEW = Facts(ME, None, ENTRY)
 
@@ -59,14 +61,27 @@ STEPS = {
     ),
     "dialled": (
         SERVED._replace(session=NEVER_HEARD, installed=InstalledClient(ENTRY, remote=DialledEndpoint(HOME.remote))),
-        NextAction(Action.RECORD_ENDPOINT, UNANSWERED),
+        NextAction(Action.RECORD_ENDPOINT, ONLY_DIALLED),
     ),
     "has answered where it was dialled": (
-        SERVED._replace(session=ATTACHED._replace(binding=UNANSWERED, last_binding=UNANSWERED)),
+        SERVED._replace(session=ATTACHED._replace(binding=ONLY_DIALLED, last_binding=ONLY_DIALLED)),
         NextAction(Action.RECORD_ENDPOINT, HOME),
     ),
     "silent for a while": (SILENT._replace(now_ns=1 + ASLEEP_NS), None),
     "silent for long": (SILENT._replace(now_ns=2 + ASLEEP_NS), NextAction(Action.RECORD_ENDPOINT, SLEEPING)),
+    "leaves in silence": (
+        SILENT._replace(refuge=OTHER, leaves_in_silence=True),
+        NextAction(Action.MARK_UNANSWERED, MARKED),
+    ),
+    "leaves with the mark": (
+        WITH_MARK._replace(refuge=OTHER, leaves_in_silence=True),
+        NextAction(Action.MIGRATE, to=OTHER),
+    ),
+    "falls asleep with the mark": (
+        WITH_MARK._replace(now_ns=2 + ASLEEP_NS),
+        NextAction(Action.RECORD_ENDPOINT, SLEEPING._replace(proto=UNANSWERED)),
+    ),
+    "answered for by a client": (WITH_MARK._replace(is_answered=True), NextAction(Action.RECORD_ENDPOINT, HOME)),
     "never heard": (SILENT._replace(session=NEVER_HEARD, now_ns=2 + ASLEEP_NS), None),
     "not yet due": (SERVED._replace(renew_before_ms=60_000), None),
     "due": (SERVED._replace(renew_before_ms=60_001), NextAction(Action.RENEW)),
