@@ -172,12 +172,12 @@ class AddressSocket:
         else:
             self.socket.sendto(advertisement(self._address, mac, OVERRIDE), ("ff02::1", 0))
 
-    def ask(self, *, spare_gateways: bool = False) -> None:
-        """Ask all hosts who has the address. This claims nothing."""
+    def ask(self, *, spare_gateways: bool = False, source: bytes = _NOBODY) -> None:
+        """Ask all hosts who has the address. This claims nothing but the `source` of an ARP request."""
         mac = mac_of(self._device)
         mark = _NOT_FOR_GATEWAYS if spare_gateways else 0
         if self._address.version == 4:
-            self._send_arp(arp(ASKS, mac, _NOBODY, mark.to_bytes(6), self._address.packed), BROADCAST)
+            self._send_arp(arp(ASKS, mac, source, mark.to_bytes(6), self._address.packed), BROADCAST)
         else:
             packet = struct.pack(
                 _NDP_LAYOUT, _SOLICITATION, 0, 0, mark, self._address.packed, _SOURCE_MAC_OPTION, 1, mac
