@@ -31,6 +31,7 @@ GATEWAY = {
     "client_counts": {"connected": 0, "refused": 0},
     "warnings": [],
     "mode": "floating",
+    "settings": {"port": "51820"},
     "fitness": "healthy",
     "trouble": None,
     "probed": PASSING,
@@ -44,6 +45,7 @@ UNABLE = {"fitness": "unable", "trouble": "it is broken", "warnings": ["it goes 
 FAILS_PROBE = UNABLE | {"fitness": "doubtful", "probed": PASSING | {"forwarding": "fails"}}
 LEAVES_CLIENTS = {"ready": False, "not_ready": "it is broken", "warnings": []}
 REFUSES = {"clients": {"alice": {"problem": "wrong key"}}, "client_counts": {"connected": 0, "refused": 1}}
+FULL_DISK = {"name": "disk", "verdict": "problem", "detail": "it is full", "remedy": ""}
 
 
 def address(state, epoch=1):
@@ -118,6 +120,11 @@ def test_every_metric_in_the_rules_exists():
     assert METRICS_IN_RULES - known == {"up"}
 
 
+def test_the_metrics_tell_the_release(real):
+    status = real["vpn-1"]
+    assert f'raftstore_release_info{{release="{status["release"]}"}} 1.0' in pages_of(real)["vpn-1"]
+
+
 def test_ordinary_events_wake_nobody_up():
     """`raftstore status` leaves them out, too."""
     assert f'raftstore:new_events{{kind!~"{"|".join(sorted(ORDINARY))}",' in RULES.read_text()
@@ -148,6 +155,9 @@ def test_an_outage_or_a_broken_promise_pages_soon(tmp_path, gateways, cause, cha
     [
         (Cause.NOT_BOOTSTRAPPED, (NEW, NEW, NEW)),
         (Cause.GATEWAYS_DIFFER, ({}, {}, {"mode": "shared"})),
+        (Cause.GATEWAYS_DIFFER, ({}, {}, {"settings": {"port": "51821"}})),
+        (Cause.CLIENTS_REFUSED, ({}, {}, REFUSES)),
+        (Cause.DOCTOR_OBJECTS, ({}, {}, {"doctor": [FULL_DISK]})),
         (Cause.NODE_AWAY, (without("vpn-3", 0), without("vpn-3", 0), AWAY)),
         (Cause.GATEWAY_UNFIT, ({}, UNABLE | LEAVES_CLIENTS, UNABLE | LEAVES_CLIENTS)),
         (Cause.GATEWAY_UNFIT, ({}, {}, FAILS_PROBE | LEAVES_CLIENTS)),
