@@ -13,7 +13,7 @@ class Severity(enum.Enum):
     WAITS = "waits"  # It cannot start yet, but that may pass by itself.
     UNHEALTHY = "unhealthy"  # It runs, but no client's packets pass. So its clients leave.
     WARNS = "warns"  # It serves clients, but something fails for some of them, or at a failover.
-    NOTE = "note"  # This machine cannot tell whether it is a fault. A running gateway says nothing about it.
+    NOTE = "note"  # This machine cannot tell whether it is a fault. A running gateway raises no alarm for it.
 
 
 class Finding(NamedTuple):

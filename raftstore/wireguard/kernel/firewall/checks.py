@@ -254,7 +254,8 @@ def _forward_rules(drop: Drop, settings: WireguardTable) -> str:
         to_tunnel = (
             f"--new-policy={_POLICY}",
             f"{policy} --set-target=ACCEPT",
-            f"{policy} --add-ingress-zone={_zone_of(inner)} --add-egress-zone=trusted",
+            f"{policy} --add-ingress-zone={_zone_of(inner)}",
+            f"{policy} --add-egress-zone=trusted",
         )
         return _firewall_cmd(f"--zone=trusted --change-interface={tunnel}", *(to_tunnel if needs_inwards else ()))
     if _is_ufw(table):
