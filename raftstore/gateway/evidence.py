@@ -32,6 +32,7 @@ from raftstore.types import Session
 HEARD_NS = 30 * 10**9  # For so long a client counts as heard. An idle one sends a keepalive every 25 s, if any.
 SILENT_CLIENTS = 10  # So many clients that do not answer mean that the gateway is cut off from them ...
 SILENT_NS = 5 * 10**9  # ... after this time.
+REPEATED_NS = 5 * 10**9  # WireGuard repeats an initiation after so long. The gate may have dropped the former answer.
 STUCK_CLIENTS = 3  # Fewer will do here, because these clients are known to be there.
 CUT_OFF_NS = 600 * 10**9  # for how long a gateway stays doubtful after its silent clients have left
 ANSWER_ELSEWHERE_NS = 15 * 10**9  # how long the clients that have left may take to answer the next gateway
@@ -50,6 +51,7 @@ class ClientEvidence:
         self._deadline = deadline
         self._heard_ns = 0  # when a client was last heard, or 0
         self._excused_ns = 0  # Handshake initiations from before this time say nothing about the gateway.
+        self._shut_ns = 0  # when a poll last found that the awaited answers could not arrive
         self._silent: dict[str, int] = {}  # the clients that owe an answer, with the times of their initiations
         self._stuck: Collection[str] = ()
         self._polled_ns = 0
@@ -84,10 +86,11 @@ class ClientEvidence:
             client.notes["silent_s"] = (now_ns - client.silent_ns) // 10**9
             client.handshake_started_ns = 0
             self.note_heard()
-        if self._deadline.why_shut() is not None or not self._mode.expects_answers():
-            self._excused_ns = now_ns
+        if awaited and (self._deadline.why_shut() is not None or not self._mode.expects_answers()):
+            self._shut_ns = now_ns
         self._polled_ns = begun_ns
-        started = ((s, client.handshake_started_ns) for s, client in awaited.items())
+        is_open = begun_ns >= self._shut_ns + REPEATED_NS + SILENT_NS
+        started = ((s, client.handshake_started_ns) for s, client in awaited.items() if is_open)
         self._silent = {s: at_ns for s, at_ns in started if self._excused_ns < at_ns <= begun_ns - SILENT_NS}
 
     # --- what follows from it -----------------------------------------------------------------------------------------
