@@ -137,6 +137,7 @@ class WireguardTable:
     dns: tuple[str, ...] = ()  # servers and search domains for the configurations of clients
     masquerade: bool = False
     health_port: int = _num(0, 0, 65_535)  # for `/readyz` by plain HTTP. With 0 there is none.
+    probe: bool = True  # whether this gateway probes the others, and lets them probe it
 
     @property
     def public_endpoint(self) -> str:

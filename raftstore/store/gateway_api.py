@@ -48,6 +48,7 @@ from raftstore.store.ownership.ungated import UNGATED_LEVEL
 from raftstore.types import Binding, Session
 
 __all__ = [
+    "FITNESS_LEVEL",
     "GATEWAYS",
     "HAND_OVERS_MAX",
     "LEASE_LAPSED",
@@ -317,6 +318,7 @@ class Reporter:
         self._outdated_ms = 0  # the `ill_since_ms` of a report whose answers count no more
         self.addresses = ""  # for the next report. See `GatewayReport.addresses`.
         self.terms = ""  # the same for `GatewayReport.terms`
+        self.probes = ""  # and for `GatewayReport.probes`
         self.why_unpublished = ""  # why the last report did not reach the others, to be appended to a sentence
 
     def note_clean(self, until_ns: int, clients_sum: str) -> None:
@@ -376,7 +378,7 @@ class Reporter:
             return report
         if is_ill:
             report = report._replace(rank=int(fitness), ill_since_ms=since_ms)
-        return report._replace(checked_ms=checked_ms, addresses=self.addresses, terms=self.terms)
+        return report._replace(checked_ms=checked_ms, addresses=self.addresses, terms=self.terms, probes=self.probes)
 
     async def publish(self, *, has_gate: bool, fitness: Fitness, is_ill: bool = False, checked_ms: int = 0) -> None:
         """Write the report, unless the others know it. A gateway that has just started is unable, but not ill."""
@@ -386,6 +388,7 @@ class Reporter:
             report = self._report(fitness, has_gate=has_gate, is_ill=is_ill, checked_ms=checked_ms)
             if not has_gate:
                 report = report._replace(clients=self._clients_sum, released_ms=self._released_ms(former))
+            report = report.fitted()
             if report == former:
                 return
             try:

@@ -32,6 +32,7 @@ from raftstore.wireguard.kernel.client_setup import Prefixes, prefixes_of
 from raftstore.wireguard.kernel.data_path import KernelPath
 from raftstore.wireguard.kernel.device import Batches, Device, Peer
 from raftstore.wireguard.kernel.fallback_routes import remove_fallback_routes
+from raftstore.wireguard.kernel.probe_peer import candidates, one_of_each
 from raftstore.wireguard.kernel.silent_neighbours import SilentNeighbours
 from raftstore.wireguard.kernel.state import Address
 from raftstore.wireguard.kernel.surroundings import Surroundings, Topology
@@ -79,6 +80,8 @@ class EntryGuard:
         self._prefixes: dict[bytes, Prefixes] = {}  # by entry, so that each is read once
         self._silent: list[str] = []  # the clients of other gateways that cannot be reached from here
         self._failures: dict[str, str] = {}  # by what could not be done
+        self._unused: tuple[Table | None, list[Address]] = (None, [])  # the probe's candidates that no client has
+        self.probe_addresses: tuple[Address, ...] | None = None  # that nobody uses, or None while that is not known
 
     async def check(self, peer: Peer) -> None:
         """Raise CommandError if this gateway must not serve the client."""
@@ -146,6 +149,17 @@ class EntryGuard:
         self._surroundings = Surroundings(self._settings, machine, named, machine.routers if table is None else sites)
         if read is not None and table is not None:
             self._plan = plan_absences(self._settings, self._clients, self._surroundings)
+            self.probe_addresses = one_of_each(self._free_for_probes(read, table))
+
+    def _free_for_probes(self, machine: Topology, table: Table) -> Iterator[Address]:
+        if self._unused[0] is not table:
+            used = {prefix for client in self._clients.values() for prefix in (*client.addresses, *client.networks)}
+            self._unused = table, [each for each in candidates(self._settings) if ip_network(each) not in used]
+        of_lans = {lan.network_address for lan in machine.lans}  # An older kernel takes it for a broadcast.
+        for address in self._unused[1]:
+            is_taken = address in self._surroundings.hosts or str(address) in self._settings.tunnel_addresses
+            if not is_taken and address not in of_lans and (address.version == 4 or machine.has_ipv6):
+                yield address
 
     async def _restore(self) -> None:
         device = self._open_device()

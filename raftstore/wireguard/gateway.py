@@ -34,15 +34,15 @@ from raftstore.wireguard.counters import CounterWatch
 from raftstore.wireguard.dialler import Dialler
 from raftstore.wireguard.entry_guard import FOLLOW_EVERY_S, REVIEW_EVERY_S, EntryGuard
 from raftstore.wireguard.fellows import FellowWatch
-from raftstore.wireguard.kernel import inspection
+from raftstore.wireguard.firewall_watch import FirewallWatch
 from raftstore.wireguard.kernel.device import AGAIN_AFTER_S, AT_ONCE, Batches, Peer, usable_endpoint
-from raftstore.wireguard.kernel.findings import Finding, Severity
+from raftstore.wireguard.kernel.findings import Severity
 from raftstore.wireguard.kernel.state import has_link
 from raftstore.wireguard.modes.sides import side_of
+from raftstore.wireguard.probe.mutual import MutualProbes
 
 RESTORE_EVERY_S = 5  # between two comparisons of the kernel's network set-up
 INSPECT_EVERY_S = 5  # between two inspections of the firewall
-CONFIRM_AFTER_S = 1.0  # A firewall that is being loaded may drop everything for a moment.
 WATCH_EVERY_S = 0.2  # how often the device is asked whether a client has connected or roamed
 # With many clients the device is asked for their endpoints less often, so that it costs the same.
 WATCH_CLIENTS_PER_S = 2_500
@@ -83,11 +83,11 @@ class WireguardGateway(Gateway):
         self._side = side
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="wireguard")
         self._path = side.make_data_path(node.node_id, self._thread)
+        self._path.has_announce_program = announce is not None
         self._restore_at_s = 0.0  # when to compare the kernel next with what it should be
         self._note_at_s = 0.0  # when to bring the status up to date next, if there are many clients
         self._restore_error: str | None = None  # why the last comparison has failed
         self._broken: str | None = None  # why the data path cannot be set up
-        self._findings: list[Finding] = []  # of the last inspection
         # Which peers belong to a session, as they were when they came. There are two while a client changes its key.
         self._peers: dict[str, dict[str, Peer]] = {}
         self._dialler = Dialler(settings.address)
@@ -95,6 +95,8 @@ class WireguardGateway(Gateway):
         self._fellows = FellowWatch(self._engine.store)
         self._comparison = Comparison(self._engine.store, settings)
         self._guard = EntryGuard(node, settings, self._path, self._do, self._known_clients)
+        self._probes = MutualProbes(self._engine, settings, self._path, self._do, lambda: self._guard.probe_addresses)
+        self._firewall = FirewallWatch(settings, self._probes.passed_packets)
         self._heard_from: dict[str, str | None] = {}  # by key, as `_watch_endpoints` has seen it last
         self._is_hurried = False  # whether the next round comes early because of that
         self._retrying: Future[None] | None = None  # the last repetition of calls
@@ -119,6 +121,8 @@ class WireguardGateway(Gateway):
         self._loops.repeat("the endpoints of its clients", self._watch_endpoints, WATCH_EVERY_S)
         self._loops.repeat("the review of its clients", self._guard.review, REVIEW_EVERY_S)
         self._loops.repeat("the clients of other gateways", self._guard.follow, FOLLOW_EVERY_S)
+        if self._settings.probe:
+            self._loops.repeat("the probes", self._probes.run, COMPARE_S)
         if self._settings.health_address:
             self._loops.repeat(PINGS, self._ping, PING_EVERY_S)
 
@@ -258,6 +262,7 @@ class WireguardGateway(Gateway):
             "client_counts": self._count(served),
             "routers": self._guard.routers(),
             **self._comparison.status,
+            **self._probes.status,
         }
 
     def _count(self, served: Mapping[str, Peer]) -> dict[str, int]:
@@ -324,11 +329,8 @@ class WireguardGateway(Gateway):
 
     async def _inspect(self) -> None:
         """Look at what others decide and the gateway cannot restore, such as the firewall."""
-        findings = await asyncio.to_thread(inspection.check_firewall, self._settings)
-        if any(finding not in self._findings for finding in findings if finding.severity is Severity.UNHEALTHY):
-            await asyncio.sleep(CONFIRM_AFTER_S)
-            findings = await asyncio.to_thread(inspection.check_firewall, self._settings)
-        self._findings = findings
+        await self._firewall.inspect()
+        self._probes.explanation = next(map(str, self._firewall.findings), "")
 
     def problem(self) -> str | None:
         """Look at the links, the set-up, the firewall and the key, and whether the last pings were answered."""
@@ -337,7 +339,7 @@ class WireguardGateway(Gateway):
                 return f"{device} has no link"
         if self._broken is not None and not has_link(self._settings.device):
             return self._broken
-        if unhealthy := [finding for finding in self._findings if finding.severity is Severity.UNHEALTHY]:
+        if unhealthy := [finding for finding in self._firewall.findings if finding.severity is Severity.UNHEALTHY]:
             return str(unhealthy[0])
         if self._comparison.problem is not None:
             return self._comparison.problem
@@ -353,6 +355,8 @@ class WireguardGateway(Gateway):
         if self._settings.health_address and PINGS not in self._loops.last_errors:
             checks.append(self._loops.once_more(PINGS))
         await asyncio.gather(*checks)
+        if self._settings.probe:
+            self._probes.follow()
 
     async def _compare_twice_if_unsure(self) -> None:
         self._restore_at_s = 0.0
@@ -362,7 +366,7 @@ class WireguardGateway(Gateway):
 
     def warnings(self) -> Sequence[str]:
         """Tell of rules and routes that are missing for some of the clients' packets, and of unknown names."""
-        findings = (*self._findings, *self._path.findings())
+        findings = (*self._firewall.findings, *self._path.findings())
         warnings = [str(finding) for finding in findings if finding.severity is Severity.WARNS]
         return warnings + self._dialler.warnings() + self._guard.warnings() + self._comparison.warnings
 

@@ -15,6 +15,7 @@ import socket
 import struct
 import termios
 from pathlib import Path
+from typing import Any
 
 from jepsen_like.tunnel.user import ARRIVES_S, SERVER
 from raftstore.gateway.api import engine_of
@@ -67,18 +68,28 @@ class ExampleNetwork:
         sh(host, "sysctl -q net.ipv6.conf.all.accept_dad=0 net.ipv6.conf.default.accept_dad=0")
         return host
 
-    def _gateway(self, number: int, directory: Path) -> Gateway:
+    def machine(self, name: str, number: int) -> Namespace:
+        """Make a host in the LAN. Its port in the switch has this name."""
         host = self._host()
-        sh(self.router, f"ip link add vpn-{number} up master eth0 type veth peer name eth0 netns {host.pid}")
+        sh(self.router, f"ip link add {name} up master eth0 type veth peer name eth0 netns {host.pid}")
         sh(
             host,
             f"""sysctl -q net.ipv4.ip_forward=0 net.ipv6.conf.all.forwarding=0 net.ipv4.conf.all.rp_filter=1
             ip link set eth0 up; ip address add 10.0.0.{number}/24 dev eth0; ip address add fd00::{number}/64 dev eth0
             ip route add default via 10.0.0.254; ip route add default via fd00::254""",
         )
-        gateway = Gateway(host, directory)
+        return host
+
+    def _gateway(self, number: int, directory: Path) -> Gateway:
+        gateway = Gateway(self.machine(f"vpn-{number}", number), directory)
         self._stack.callback(gateway.close)
         return gateway
+
+    def start(self, **keys: Any) -> None:
+        """Start the gateways with these keys of [wireguard]."""
+        for gateway in self.gateways:
+            gateway.start(**keys)
+            assert (gateway.problem(), gateway.path.warnings()) == (None, [])
 
     def number(self, gateway: Gateway) -> int:
         return self.gateways.index(gateway) + 1

@@ -13,8 +13,9 @@ from jepsen_like.tunnel.user import received, udp, why_no_laboratory
 from raftstore.system.programs import which
 from raftstore.testing.child import ChildProcess
 from raftstore.testing.waiting import wait_until
-from tests.wireguard.example_network import CLIENT, SITE_HOST, VIRTUAL_IP, ExampleNetwork
+from tests.wireguard.example_network import CLIENT, SERVERS, SITE_HOST, VIRTUAL_IP, ExampleNetwork
 from tests.wireguard.rig import sh
+from tests.wireguard.running_network import RunningNetwork
 
 pytestmark = pytest.mark.slow
 
@@ -45,7 +46,7 @@ def network(tmp_path):
     if why := why_no_laboratory():
         pytest.skip(why)
     with contextlib.ExitStack() as stack:
-        yield lambda gateways: ExampleNetwork(stack, tmp_path, gateways)
+        yield lambda gateways, kind=ExampleNetwork: kind(stack, tmp_path, gateways)
 
 
 def start(net, mode, *headings):
@@ -55,9 +56,7 @@ def start(net, mode, *headings):
     for example in examples:
         table = tomllib.loads(example)
         keys |= table.get("wireguard", table)
-    for gateway in net.gateways:
-        gateway.start(**keys | {"mode": mode, "clients": tuple(keys["clients"])})
-        assert (gateway.problem(), gateway.path.warnings()) == (None, [])
+    net.start(**keys | {"mode": mode, "clients": tuple(keys["clients"])})
 
 
 def move(net, gateway):
@@ -116,17 +115,21 @@ def route_via_virtual_ip(net, mode):
 def route_that_moves(net, mode):
     """No gateway answers ARP for the virtual IP here, as in a routed network."""
     start(net, mode)
-    [variables] = blocks("A route that the program moves", "sh")
 
     def announce_and_serve(net, gateway):
         number = net.number(gateway)
-        own_variables = re.sub(r"(?<=10\.0\.0\.)1\b|(?<=fd00::)1\b", str(number), variables)
-        without_ssh = f"ON_ROUTER='{' '.join(net.router.enter)}'"
-        program = shlex.join([str(ROOT / "examples" / "announce-route"), VIRTUAL_IP, f"vpn-{number}", str(number)])
-        gateway.sh(f"set -a\n{own_variables}{without_ssh}\n{program}")
+        gateway.sh(f"{announce_script(net, gateway)} {VIRTUAL_IP} vpn-{number} {number}")
         net.serve_at(gateway)
 
     return announce_and_serve
+
+
+def announce_script(net, gateway):
+    """Return a script that ends with the name of the example program, which has the environment of the page."""
+    [variables] = blocks("A route that the program moves", "sh")
+    own_variables = re.sub(r"(?<=10\.0\.0\.)1\b|(?<=fd00::)1\b", str(net.number(gateway)), variables)
+    without_ssh = f"ON_ROUTER='{' '.join(net.router.enter)}'"
+    return f"set -a\n{own_variables}{without_ssh}\n{shlex.quote(str(ROOT / 'examples' / 'announce-route'))}"
 
 
 def vxlan(net, mode):
@@ -198,6 +201,27 @@ def test_a_power_off_leaves_what_the_table_says(network, way, mode):
     for download in downloads:
         with pytest.raises(ConnectionResetError) if promise == "tunnel" else contextlib.nullcontext():
             download.go_on()
+
+
+@pytest.mark.parametrize(("way", "mode"), promises())
+def test_probes_prove_the_recipe_without_a_false_alarm(network, tmp_path, way, mode):
+    recipe, gateways, _ = WAYS[way]
+    net = network(gateways, RunningNetwork)
+    net.more_keys = {"health_address": SERVERS[4]}
+    for name, gateway in net.machines.items() if recipe is route_that_moves else ():
+        program = tmp_path / f"announce-{name}"
+        program.write_text(f'#!/bin/sh\n{announce_script(net, gateway)} "$@"\n')
+        program.chmod(0o755)
+        net.options[name] = ["--announce", str(program)]
+    recipe(net, mode)
+    net.wait_until_proven()
+    if mode == "floating":
+        holder, standby = net.holder_and_standby()
+        net.wait_for_steps(holder, virtual_ip="passes", return_path="passes")
+        assert net.command("wireguard", "move", "--address", "--to", standby).exit_code == 0
+        net.wait_for_steps(standby, virtual_ip="passes", return_path="passes")
+        net.wait_until_proven()
+    assert net.alarms() == []
 
 
 def test_conntrackd_keeps_a_download_through_moves_and_a_reboot_in_a_cloud(network):

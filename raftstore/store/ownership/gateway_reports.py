@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import orjson
 
 from raftstore.errors import InvalidArgument
+from raftstore.ops import TABLE_VALUE_BYTES_MAX
 from raftstore.types import Table
 
 if TYPE_CHECKING:
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
 
 GATEWAYS = "gateway/"  # Each gateway reports about itself in the entry of the shared table with this and its node's id.
 _OF_FITNESS = ("rank", "ill_since_ms", "checked_ms")
-_TEXTS = ("addresses", "terms")
+_TEXTS = ("addresses", "terms", "probes")
 _LATER = ("released_ms", *_OF_FITNESS, *_TEXTS)  # the fields that an entry has only if they are not 0 or empty
 PARSED_MAX = 256  # how many entries are kept in parsed form
 FITNESS_LEVEL = 3  # From this protocol level on, reports have the fields of `GatewayReport` from `rank` on.
@@ -49,6 +50,7 @@ class GatewayReport(NamedTuple):
     checked_ms: int = 0  # It has run all its checks anew after it saw this `ill_since_ms` in another report.
     addresses: str = ""  # those of its machine that the other gateways must know, with spaces between them
     terms: str = ""  # a short form of the settings in which all gateways must agree
+    probes: str = ""  # where the others can probe it, and what its own probes of them have found
 
     @property
     def fitness(self) -> Fitness:
@@ -91,6 +93,13 @@ class GatewayReport(NamedTuple):
     def is_from(self, incarnation: int) -> bool:
         """Return whether that process of the node has written the report."""
         return self.run == self.run_of(incarnation)
+
+    def fitted(self) -> GatewayReport:
+        """Return a report for which an entry has room. If all its texts are very long, the last addresses must go."""
+        report = self
+        while report.addresses and len(report.encode()) > TABLE_VALUE_BYTES_MAX:
+            report = report._replace(addresses=report.addresses.rpartition(" ")[0])
+        return report
 
     def encode(self) -> bytes:
         """Return the entry for the shared table. Without the later fields it has the form of protocol level 1."""

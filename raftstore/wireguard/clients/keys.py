@@ -14,6 +14,8 @@ from pathlib import Path
 from typing import IO, Literal
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 import raftstore.sealing
 from raftstore.errors import ConfigError, InvalidArgument
@@ -21,6 +23,7 @@ from raftstore.system.programs import CommandError
 from raftstore.system.text_files import QUOTES, read_named, with_plain_spaces
 
 PURPOSE = b"raftstore preshared keys 1"  # Another way to seal needs another text here.
+PROBE_PURPOSE = b"raftstore probe of "
 
 KEY_LENGTH = 44  # characters of base64
 KEY_FILE_BYTES_MAX = 65_536  # room for comments beside the key
@@ -113,6 +116,19 @@ class PresharedKeySeal:
         except (raftstore.sealing.SealError, ValueError):
             advice = "use the key file with which the client was added, or add it again"
             raise CommandError(f"the client's preshared key cannot be decrypted; {advice}") from None
+
+
+class ProbeKeys:
+    """The keys with which gateways probe each other. They follow from the gateways' key, so none has to be shared."""
+
+    def __init__(self, server_private_key: str) -> None:
+        self._secret = _clamped(b64decode(server_private_key))
+        self.gateway_key = public_key(server_private_key)
+
+    def private_key(self, node_id: str) -> str:
+        """Return the key of the peer that only this gateway has. So no other one can answer in its place."""
+        derivation = HKDF(SHA256(), length=32, salt=None, info=PROBE_PURPOSE + node_id.encode())
+        return b64encode(derivation.derive(self._secret)).decode()
 
 
 def _clamped(key: bytes) -> bytes:

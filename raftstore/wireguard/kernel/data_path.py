@@ -34,6 +34,7 @@ from raftstore.wireguard.kernel.forwarding import FurtherLan, further_lans, remo
 from raftstore.wireguard.kernel.gating import Gating
 from raftstore.wireguard.kernel.leftovers import remove_former_devices, remove_leftovers
 from raftstore.wireguard.kernel.masquerade import addresses_to_spare, check_masquerade, restore_masquerade
+from raftstore.wireguard.kernel.probe_peer import Admission, Places, ProbePeer
 from raftstore.wireguard.kernel.return_path import AnswerWatch
 from raftstore.wireguard.kernel.source_routes import source_routes_of
 from raftstore.wireguard.kernel.state import Address
@@ -60,7 +61,12 @@ class KernelPath:
         self._make_virtual_ip = make_virtual_ip
         self._node_id = node_id
         self.is_lenient = False  # whether `open` goes on without what may be there already, or needed by few packets
+        self.has_announce_program = (
+            False  # Then the network may accept the virtual IP as a source only from its holder.
+        )
         self.device: Device
+        self.probe_peer = ProbePeer(settings, node_id)
+        self.places = Places()  # Any thread may read this.
         self.entries: EntryReader
         self.addresses: ClientAddresses
         self._networks = ClientNetworks(settings.device)
@@ -110,7 +116,9 @@ class KernelPath:
         self.entries = EntryReader(settings, key)
         self._gating = Gating(settings, self._node_id, gate)
         self._gating.attach()  # before the device gets its first peer
+        self.probe_peer.use_key(key)
         has_peers = self._clear_up()
+        self.probe_peer.begin(self.device, self.addresses, has_gate=gate is not None)
         self.virtual_ip = self._make_virtual_ip()
         self.sockets += self.virtual_ip.readers
         numbers = _device_numbers(settings)
@@ -131,6 +139,7 @@ class KernelPath:
         """Remove the clients that an earlier process has left half done, and return whether others stay.
 
         Peers without allowed IPs go too. The mode `balanced` has left them, and only its own device hides them.
+        So does the peer for probes, which is set anew when the cluster is known.
         """
         is_unmarked = not kernel.links()[self.device.name].alias and self.device.has_key()
         is_of_former_release = is_unmarked or self._source_routes.is_of_former_release()
@@ -141,7 +150,7 @@ class KernelPath:
         self.sockets.append(addresses.socket)
         claimed = addresses.adopt(of_peers, self._ranges if is_of_former_release else ())
         self.addresses = addresses  # Until now, only the former object knew what it may release.
-        served = (peer for peer in peers.values() if peer.allowed_ips)
+        served = (peer for peer in peers.values() if peer.allowed_ips and peer.key != self.probe_peer.key)
         whole = [peer for peer in served if claimed >= peer.addresses and routed >= peer.networks]
         self.device.remove(peers.keys() - {peer.key for peer in whole})
         self.addresses.release((claimed | of_peers) - _addresses_of(whole))
@@ -167,6 +176,13 @@ class KernelPath:
                     self.check_devices()
                     step()
 
+    def admit_probes(self, admission: Admission | None) -> None:
+        """Let the other gateways probe this one in this way, or not at all."""
+        self.check_devices()
+        self.probe_peer.admit(admission)
+        if self._settings.masquerade:
+            self._restore_masquerade()
+
     def check_devices(self) -> None:
         """Raise NotReadyYet if a device was made anew since `open`. It has no gate, and may be somebody else's."""
         now = _device_numbers(self._settings)
@@ -189,6 +205,7 @@ class KernelPath:
     def add_peers(self, peers: list[Peer]) -> None:
         """Set the peers, which calls them, and then announce their addresses and route their networks."""
         self.check_devices()
+        self.probe_peer.make_way(peers)
         addresses = _addresses_of(peers)
         self._gating.cover(addresses)
         if self._widen_ranges(addresses):
@@ -260,7 +277,7 @@ class KernelPath:
         self._address_findings = self.virtual_ip.findings()
         self.addresses.watch()
         if self._answers is not None:
-            self._answers.look(self._networks.ours.values())
+            self._answers.look(self._networks.ours.values(), self.probe_peer.addresses)
         return self.peers()
 
     def findings(self) -> list[Finding]:
@@ -303,7 +320,8 @@ class KernelPath:
         return []
 
     def _restore_masquerade(self) -> list[str]:
-        return restore_masquerade(self._settings, self._fellows.addresses)
+        probes = () if self.has_announce_program else self.probe_peer.addresses
+        return restore_masquerade(self._settings, self._fellows.addresses, probes)
 
     def _restore_virtual_ip(self) -> list[str]:
         """A node that has just started may not know its cluster yet. So an address that is there stays."""
@@ -316,6 +334,7 @@ class KernelPath:
             raise NotReadyYet(f"{settings.device} or {settings.outer} has gone")
         self.own_addresses = addresses_to_spare(settings, links)
         self.lans = further_lans(settings, links.values())
+        self.places = Places.of(settings, links)
         link = links[settings.device]
         mtu = tunnel_mtu(settings, links[settings.outer].mtu)
         changed = self.device.restore_link(link, alias=inspection.ALIAS + self._node_id, mtu=mtu)
@@ -348,7 +367,8 @@ class KernelPath:
         altered = [replace(peer, endpoint=None) for peer in wanted if not peer.is_set_like(there[peer.key])]
         self.device.update(altered)
         routed = self.addresses.routed()
-        lost = _addresses_of(wanted) - (routed & self.addresses.claimed())
+        claimed = self.addresses.claimed()
+        lost = _addresses_of(wanted) - (routed & claimed)
         if lost:
             self.addresses.claim(lost)
         lost_networks = _networks_of(wanted)
@@ -361,7 +381,10 @@ class KernelPath:
             self._have_sessions_ended = False
             self._miscalled = set()
         counts = {"peers": len(altered), "addresses": len(lost), "networks": len(lost_networks)}
-        return [f"{count} of the clients' {what}" for what, count in counts.items() if count], to_call
+        changed = [f"{count} of the clients' {what}" for what, count in counts.items() if count]
+        with contextlib.suppress(CommandError):  # The probes fail then, and say so.
+            changed += self.probe_peer.restore(self.device.probe_peer, routed, claimed)
+        return changed, to_call
 
 
 def _addresses_of(peers: Iterable[Peer]) -> set[str]:

@@ -103,6 +103,8 @@ class Device:
         self._key = key
         self._port = port
         self.public_key = public_key(key)
+        self.probe_key: str | None = None  # of the peer by which other gateways probe this one
+        self.probe_peer: Peer | None = None  # as the last dump has shown it
         self._read: dict[str, Peer] = {}  # by their lines in the last dump, most of which stay the same
         if name not in (known for _, known in socket.if_nameindex()):
             try:
@@ -153,11 +155,13 @@ class Device:
         return changed
 
     def peers(self) -> dict[str, Peer]:
-        """Ask the device for its peers, and return them by key. The placeholder is left out."""
+        """Ask the device for its peers, and return them by key. The placeholder and the probe are left out."""
         lines = run("wg", "show", self.name, "dump").splitlines()[1:]  # The first one is about the device itself.
         known = self._read
         self._read = {line: known.get(line) or _read_peer(line) for line in lines}
-        return {peer.key: peer for peer in self._read.values() if peer.key not in PLACEHOLDER_KEYS}
+        peers = {peer.key: peer for peer in self._read.values() if peer.key not in PLACEHOLDER_KEYS}
+        self.probe_peer = None if self.probe_key is None else peers.pop(self.probe_key, None)
+        return peers
 
     def set(self, peers: Collection[Peer]) -> None:
         """Let these clients in, and call those that have an endpoint. Other peers stay as they are.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from ipaddress import ip_address, ip_network
 from typing import Literal
 
@@ -22,6 +22,7 @@ from raftstore.wireguard.clients.keys import public_key, read_key
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.findings import Finding, Severity
 from raftstore.wireguard.kernel.firewall import firewall_findings
+from raftstore.wireguard.kernel.firewall.model import Packet
 from raftstore.wireguard.kernel.routes import machine_routes
 from raftstore.wireguard.kernel.senders import SenderWatch, without_senders
 from raftstore.wireguard.kernel.source_routes import source_routes_of
@@ -189,9 +190,12 @@ def check_filters(settings: WireguardTable) -> list[Finding]:
     return found
 
 
-def check_firewall(settings: WireguardTable) -> list[Finding]:
-    """Look whether the firewall drops the clients' packets, or the connections that move here."""
-    return firewall_findings(settings, exits(settings))
+def check_firewall(settings: WireguardTable, passed: Collection[Packet] = ()) -> list[Finding]:
+    """Look whether the firewall drops the clients' packets, or the connections that move here.
+
+    `passed` are kinds of packets that are known to get through.
+    """
+    return firewall_findings(settings, exits(settings), passed)
 
 
 def check_forwarding(settings: WireguardTable) -> list[Finding]:

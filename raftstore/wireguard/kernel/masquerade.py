@@ -8,6 +8,7 @@ gateways, so nothing has to be changed at a takeover. A cloud may drop such pack
 clients. Its own address would not help there, because it would break each of these connections for good.
 
 Packets for another gateway are the exception. That one has the virtual IP too, so it would drop them, or answer itself.
+A probe does not mind that. It gets the virtual IP as a client's packet would, to learn whether the network accepts it.
 """
 
 from __future__ import annotations
@@ -36,16 +37,18 @@ def check_masquerade(settings: WireguardTable) -> list[Finding]:
     return [Finding(Severity.REFUSES, problem, "run `apt install nftables`")]
 
 
-def restore_masquerade(settings: WireguardTable, gateways: Collection[Address]) -> list[str]:
+def restore_masquerade(
+    settings: WireguardTable, gateways: Collection[Address], probes: Collection[Address] = ()
+) -> list[str]:
     """Make the table what it should be, or remove it if `masquerade` is false. Return what had to be changed.
 
     The table is replaced in one transaction, so no packet finds it half made, and tracked connections stay.
-    `gateways` are the addresses of the cluster's gateways.
+    `gateways` are the addresses of the cluster's gateways. What comes from `probes` gets the virtual IP even there.
     """
     if missing := check_masquerade(settings):
         raise CommandError(str(missing[0]))
     table = _table_of(settings.device)
-    wanted = _definition(table, settings, gateways) if settings.masquerade else ""
+    wanted = _definition(table, settings, gateways, probes) if settings.masquerade else ""
     present = _listing(table)
     if present.split() == wanted.split():
         return []
@@ -97,9 +100,12 @@ def _listing(table: str) -> str:
         return ""
 
 
-def _definition(table: str, settings: WireguardTable, gateways: Collection[Address]) -> str:
+def _definition(
+    table: str, settings: WireguardTable, gateways: Collection[Address], probes: Collection[Address]
+) -> str:
     """Return the table in the words in which `nft` prints it."""
-    chains = [_chain("postrouting", "type nat hook postrouting priority srcnat", _translations(settings, gateways))]
+    translations = _translations(settings, gateways, probes)
+    chains = [_chain("postrouting", "type nat hook postrouting priority srcnat", translations)]
     if settings.mode == FLOATING:
         chains.append(_chain("input", "type filter hook input priority filter", [_no_resets(settings)]))
         chains.append(_chain("prerouting", "type filter hook prerouting priority raw", [_between_clients(settings)]))
@@ -110,7 +116,7 @@ def _chain(name: str, kind: str, rules: list[str]) -> str:
     return "\n".join([f"chain {name} {{", f"{kind}; policy accept;", *rules, "}"])
 
 
-def _translations(settings: WireguardTable, gateways: Collection[Address]) -> list[str]:
+def _translations(settings: WireguardTable, gateways: Collection[Address], probes: Collection[Address]) -> list[str]:
     rules = [
         f'iifname != "{settings.device}" return',
         f'oifname "{settings.device}" return',
@@ -123,10 +129,13 @@ def _translations(settings: WireguardTable, gateways: Collection[Address]) -> li
     to_own_address = [f"{from_our_port} masquerade to :{other_ports}", "masquerade"]
     if settings.mode == FLOATING:
         address = ip_address(settings.address)
-        for gateway in sorted(str(each) for each in gateways if each.version == address.version):
-            rules += [f"{_FAMILIES[address.version]} daddr {gateway} {rule}" for rule in to_own_address]
+        family = _FAMILIES[address.version]
         outwards = f'oifname "{settings.outer}"'
-        snat = f"snat {_FAMILIES[address.version]} to"
+        snat = f"snat {family} to"
+        for probe in (each for each in probes if each.version == address.version):
+            rules.append(f"{outwards} {family} saddr {probe} {snat} {address}")
+        for gateway in sorted(str(each) for each in gateways if each.version == address.version):
+            rules += [f"{family} daddr {gateway} {rule}" for rule in to_own_address]
         host = f"[{address}]" if address.version == 6 else address
         rules.append(f"{outwards} meta nfproto ipv{address.version} {from_our_port} {snat} {host}:{other_ports}")
         rules.append(f"{outwards} meta nfproto ipv{address.version} {snat} {address}")

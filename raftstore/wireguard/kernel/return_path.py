@@ -45,13 +45,18 @@ class AnswerWatch:
             self._socket = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
             self._socket.bind((settings.device, _ALL_PROTOCOLS))
 
-    def look(self, behind_clients: Collection[Network]) -> None:
-        """Read what has passed the tunnel since the last look. Hosts in `behind_clients` are no inside hosts."""
+    def look(self, behind_clients: Collection[Network], probes: Collection[Address] = ()) -> None:
+        """Read what has passed the tunnel since the last look. Hosts in `behind_clients` are no inside hosts.
+
+        An answer to one of `probes` proves the route. Their silence proves nothing, because most need no answer.
+        """
         if self._socket is None:
             return
         asking: set[Network] = set()
         answered: set[Network] = set()
         for is_to_client, client, host in _packets(self._socket):
+            if client in probes and not is_to_client:
+                continue
             if self._is_inside_host(host) and not any(host in network for network in behind_clients):
                 (answered if is_to_client else asking).update(n for n in self._unanswered if client in n)
         _, missed = struct.unpack("II", self._socket.getsockopt(_SOL_PACKET, _PACKET_STATISTICS, 8))

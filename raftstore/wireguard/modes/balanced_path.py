@@ -76,6 +76,7 @@ class BalancedPath(KernelPath):
     def listen(self, clients: Mapping[str, bytes]) -> Heard:
         """Keep the standby peers in step with these entries, and return the new handshakes and the strangers."""
         senders = set() if self._watch is None else self._watch.senders()
+        senders = {sender for sender in senders if not self.probe_peer.is_prober(sender)}
         if senders.difference(self.device.connected_from):
             self._ask_at_s = 0.0
             self._expect_until_s = time.monotonic() + EXPECT_S

@@ -32,8 +32,13 @@ class Drop(NamedTuple):
         return f"the firewall (chain {self.chain} of {self.table.program})"
 
 
-def firewall_findings(settings: WireguardTable, exits: Collection[str]) -> list[Finding]:
-    """Return what the firewall certainly drops. `exits` are the devices by which clients' packets may leave."""
+def firewall_findings(
+    settings: WireguardTable, exits: Collection[str], passed: Collection[Packet] = ()
+) -> list[Finding]:
+    """Return what the firewall certainly drops. `exits` are the devices by which clients' packets may leave.
+
+    A table that seems to drop one of the packets that have `passed` is misread, and is left out.
+    """
     tables: list[RuleTable] = []
     unread: list[Finding] = []
     # iptables comes first. `nft` also lists its tables, but does not understand all of them and must not change them.
@@ -44,6 +49,7 @@ def firewall_findings(settings: WireguardTable, exits: Collection[str]) -> list[
         except _UNREADABLE as problem:
             unread = [_unread(problem)]
     try:
+        tables = [table for table in tables if not any(map(table.dropping_chain, passed))]
         return findings_in(tables, settings, exits, _own_addresses(settings)) + unread
     except _UNREADABLE as problem:  # Values in rules are read only when a packet reaches them.
         return [_unread(problem)]

@@ -1,0 +1,87 @@
+"""Compiles a list of rules about the bytes of a packet into classic BPF, which needs no right to load eBPF.
+
+A program of this kind ends with 0 if it reads behind the end of a packet. So each rule looks at the length first.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import socket
+import struct
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+_LOAD = {4: 0x20, 2: 0x28, 1: 0x30}  # by the number of bytes
+_LOAD_LENGTH = 0x80
+_AND = 0x54
+_IF_EQUAL = 0x15
+_IF_AT_LEAST = 0x35
+_RETURN = 0x06
+_SO_ATTACH_FILTER = 26
+
+
+class Bytes(NamedTuple):
+    """A test: the packet has `value` at `offset`. With a mask, `value` has one or two bytes."""
+
+    offset: int
+    value: bytes
+    mask: int | None = None
+
+
+class Rule(NamedTuple):
+    """The verdict for the packets that pass all these tests."""
+
+    tests: Sequence[Bytes]
+    verdict: int
+
+
+class Instruction(NamedTuple):
+    """The kernel's `sock_filter`."""
+
+    code: int
+    skip_if_true: int
+    skip_if_false: int
+    operand: int
+
+
+def compile_rules(rules: Iterable[Rule], otherwise: int) -> list[Instruction]:
+    """Return a program that ends with the verdict of the first rule that fits."""
+    return [*(instruction for rule in rules for instruction in _compile(rule)), _return(otherwise)]
+
+
+def _compile(rule: Rule) -> list[Instruction]:
+    steps = [(_LOAD_LENGTH, 0), (_IF_AT_LEAST, max(test.offset + len(test.value) for test in rule.tests))]
+    for test in rule.tests:
+        for offset, piece in _pieces(test):
+            steps.append((_LOAD[len(piece)], offset))
+            if test.mask is not None:
+                steps.append((_AND, test.mask))
+            steps.append((_IF_EQUAL, int.from_bytes(piece)))
+    instructions = []
+    for number, (code, operand) in enumerate(steps):
+        to_next_rule = len(steps) - number if code in (_IF_EQUAL, _IF_AT_LEAST) else 0
+        instructions.append(Instruction(code, 0, to_next_rule, operand))
+    return [*instructions, _return(rule.verdict)]
+
+
+def _pieces(test: Bytes) -> Iterator[tuple[int, bytes]]:
+    start = 0
+    while start < len(test.value):
+        size = max(size for size in _LOAD if start + size <= len(test.value))
+        yield test.offset + start, test.value[start : start + size]
+        start += size
+
+
+def _return(verdict: int) -> Instruction:
+    return Instruction(_RETURN, 0, 0, verdict & 0xFFFF_FFFF)
+
+
+def as_bytecode(program: Sequence[Instruction]) -> str:
+    """Return the program as `tc` reads and prints it."""
+    return ",".join([str(len(program)), *(" ".join(map(str, instruction)) for instruction in program)])
+
+
+def filter_socket(receiver: socket.socket, program: Sequence[Instruction]) -> None:
+    """Replace the socket's filter. A verdict is the number of bytes that the socket gets of the packet."""
+    code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *instruction) for instruction in program))
+    receiver.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", len(program), ctypes.addressof(code)))

@@ -1,0 +1,47 @@
+"""Reads a running gateway's firewall, which it cannot restore, and holds that against the packets that have passed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection
+
+from raftstore.config import WireguardTable
+from raftstore.wireguard.kernel import inspection
+from raftstore.wireguard.kernel.findings import Finding, Severity
+from raftstore.wireguard.kernel.firewall.model import Packet
+
+CONFIRM_AFTER_S = 1.0  # A firewall that is being loaded may drop everything for a moment.
+# A probe may have passed just before a rule was made. After so many further looks, a later one has met the rule.
+REFUTING_LOOKS = 6
+
+
+class FirewallWatch:
+    """`passed` returns the kinds of packets that the last probes have got through. Use this in the event loop."""
+
+    def __init__(self, settings: WireguardTable, passed: Callable[[], Collection[Packet]]) -> None:
+        self._settings = settings
+        self._passed = passed
+        self._refuted: set[Finding] = set()
+        self.findings: list[Finding] = []  # without those that packets have refuted
+
+    async def inspect(self) -> None:
+        """Return when `findings` tells of all that was wrong when this was called."""
+        findings, refuted = await self._look()
+        if any(finding not in self.findings for finding in findings if finding.severity is Severity.UNHEALTHY):
+            await asyncio.sleep(CONFIRM_AFTER_S)
+            findings, refuted = await self._look()
+        for _ in range(REFUTING_LOOKS):
+            if refuted <= self._refuted:
+                break
+            await asyncio.sleep(CONFIRM_AFTER_S)
+            findings, refuted = await self._look()
+        self.findings = findings
+        self._refuted = refuted
+
+    async def _look(self) -> tuple[list[Finding], set[Finding]]:
+        read = await asyncio.to_thread(inspection.check_firewall, self._settings)
+        alarms = {finding for finding in read if finding.severity is not Severity.NOTE}
+        if not alarms or not (passed := self._passed()):
+            return read, set()
+        findings = await asyncio.to_thread(inspection.check_firewall, self._settings, passed)
+        return findings, alarms.difference(findings)

@@ -1,0 +1,244 @@
+"""The peer by which the other gateways probe this one, and the filter that lets it do nothing else.
+
+All probers share this one peer, so it needs only one address of each IP version. That is an address of the clients'
+range which `wireguard add` does not choose, so its packets meet the same firewall rules and routes as those of clients.
+A client that has it all the same comes first.
+
+The filter stands behind the gate on the tunnel, and looks only at packets from the probe's addresses. The peer has
+these addresses only while the filter is there. Without them it can still make a handshake.
+"""
+
+from __future__ import annotations
+
+import logging
+import socket
+import time
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from ipaddress import ip_address, ip_network
+from typing import NamedTuple
+
+from raftstore.config import WireguardTable
+from raftstore.system import error_texts
+from raftstore.system.classic_bpf import Bytes, Rule, as_bytecode, compile_rules
+from raftstore.system.programs import CommandError, run, which
+from raftstore.wireguard.clients.keys import ProbeKeys, public_key
+from raftstore.wireguard.kernel.client_addresses import ClientAddresses
+from raftstore.wireguard.kernel.device import Device, Peer, host_network
+from raftstore.wireguard.kernel.state import MARK, Address, Link
+
+CHECK_FILTER_EVERY_S = 30.0
+MAGIC = b"raftstore probe "  # begins the datagram that a prober sends itself. To WireGuard it is no message.
+TOKEN_BYTES = 8  # follow it
+
+_GO_ON = -1  # with the device's next filter
+_DROP = 2
+_FILTER = ("ingress", "prio", "2", "handle", str(MARK), "protocol", "all", "bpf")
+_UDP_HEADER_BYTES = 8
+
+log = logging.getLogger("raftstore.gateway")
+
+
+class Layout(NamedTuple):
+    """Where the fields of an IP packet are, if it has no options and no extension headers."""
+
+    is_version: Bytes
+    is_plain: tuple[Bytes, ...]  # A fragment is not.
+    protocol: int
+    source: int
+    destination: int
+    body: int
+    icmp: int  # the number of that protocol
+    echo_request: int  # its type
+
+    def carries(self, protocol: int) -> list[Bytes]:
+        """Return the tests for a plain packet of this protocol."""
+        return [self.is_version, Bytes(self.protocol, bytes([protocol])), *self.is_plain]
+
+    def is_probe_datagram(self, port: int) -> list[Bytes]:
+        """Return the tests for the datagram that a prober sends itself."""
+        length = _UDP_HEADER_BYTES + len(MAGIC) + TOKEN_BYTES
+        port_and_length = Bytes(self.body + 2, port.to_bytes(2) + length.to_bytes(2))
+        return [*self.carries(socket.IPPROTO_UDP), port_and_length, Bytes(self.body + _UDP_HEADER_BYTES, MAGIC)]
+
+
+LAYOUTS = {
+    4: Layout(Bytes(0, b"\x40", 0xF0), (Bytes(0, b"\x45"), Bytes(6, b"\0\0", 0x3FFF)), 9, 12, 16, 20, 1, 8),
+    6: Layout(Bytes(0, b"\x60", 0xF0), (), 6, 8, 24, 40, 58, 128),
+}
+
+
+class Places(NamedTuple):
+    """The addresses of a gateway's machine that probes use."""
+
+    outer: Address | None = None  # in the IP version of the virtual IP, if it has such an address
+    inner: tuple[Address, ...] = ()  # the first of each IP version. Those of `outer` stand in for missing ones.
+
+    @classmethod
+    def of(cls, settings: WireguardTable, links: Mapping[str, Link]) -> Places:
+        """Choose them among the addresses of these devices."""
+        virtual_ip = ip_address(settings.address) if settings.address else None
+        outer, inner = (
+            [own.ip for own in links[name].addresses if own.ip != virtual_ip] if name in links else []
+            for name in (settings.outer, settings.inner)
+        )
+        version = 4 if virtual_ip is None else virtual_ip.version
+        return cls(min(outer, key=lambda own: own.version != version, default=None), one_of_each(inner + outer))
+
+
+class Admission(NamedTuple):
+    """What the probe's peer may do."""
+
+    addresses: tuple[Address, ...] = ()  # its own, at most one of each IP version
+    pinged: frozenset[Address] = frozenset()
+    probers: frozenset[Address] = frozenset()  # the gateways' addresses. It may send its datagram to these.
+    claimed: tuple[Address, ...] = ()  # those of its own for which the gateway answers ARP or NDP on `inner`
+
+
+def candidates(settings: WireguardTable) -> list[Address]:
+    """Return an address of each range that the probe can have, unless it is in use.
+
+    No client gets the first address of an IPv4 range. In IPv6 that one is the routers', so the last one is taken.
+    """
+    ranges = map(ip_network, settings.clients)
+    return [clients.network_address if clients.version == 4 else clients.broadcast_address for clients in ranges]
+
+
+def one_of_each(addresses: Iterable[Address]) -> tuple[Address, ...]:
+    """Return the first address of each IP version."""
+    found: dict[int, Address] = {}
+    for address in addresses:
+        found.setdefault(address.version, address)
+    return tuple(found.values())
+
+
+class ProbePeer:
+    """The peer, its routes and its filter. All methods block, and belong into the thread of the data path."""
+
+    def __init__(self, settings: WireguardTable, node_id: str) -> None:
+        self._tunnel = settings.device
+        self._port = settings.port
+        self._node_id = node_id
+        self.keys: ProbeKeys
+        self.key: str  # the public one of this peer
+        self._addresses: ClientAddresses
+        self._has_gate = True
+        self._senders: set[str] = set()
+        self._check_filter_at_s = 0.0
+        self._told: str | None = None  # why the filter could not be set, as the log has it
+        # Any thread may read these two. None means that there is no peer.
+        self.wanted: Admission | None = None
+        self.admitted: Admission | None = None
+
+    def use_key(self, server_key: str) -> None:
+        """Derive the keys from that of the gateways."""
+        self.keys = ProbeKeys(server_key)
+        self.key = public_key(self.keys.private_key(self._node_id))
+
+    def begin(self, device: Device, addresses: ClientAddresses, *, has_gate: bool) -> None:
+        """Begin without a peer and a filter. The caller has removed the routes of a former one."""
+        device.probe_key = self.key
+        device.remove([self.key])
+        self._addresses = addresses
+        self._has_gate = has_gate
+        self.wanted = self.admitted = None
+        self._remove_filter()
+
+    def admit(self, wanted: Admission | None) -> None:
+        """Set the peer anew. If this fails, `restore` tries again."""
+        self.wanted = wanted
+        self._senders = set() if wanted is None else set(map(str, (*wanted.addresses, *wanted.probers)))
+        self._remove()
+        if wanted is not None:
+            self._add(wanted if wanted.addresses and self._set_filter(wanted) else Admission())
+
+    def make_way(self, clients: Iterable[Peer]) -> None:
+        """Leave if one of these clients, which are about to come, has an address of the probe."""
+        ours = {host_network(str(address)) for address in self.addresses}
+        if ours and any(not ours.isdisjoint(client.allowed_ips) for client in clients):
+            self.admit(None)
+
+    @property
+    def addresses(self) -> tuple[Address, ...]:
+        """The addresses that the peer has now."""
+        admitted = self.admitted
+        return () if admitted is None else admitted.addresses
+
+    def is_prober(self, sender: str) -> bool:
+        """Return whether a packet for WireGuard's port from this "host:port" belongs to a probe."""
+        return sender.rpartition(":")[0].strip("[]") in self._senders
+
+    def restore(self, peer: Peer | None, routed: Collection[str], claimed: Collection[str]) -> list[str]:
+        """Mend what differs from the kernel's state, which the caller has read. Returns what had to be changed."""
+        admitted = self.admitted
+        if admitted is not None and not self._is_in_kernel(admitted, peer, routed, claimed):
+            self.admit(self.wanted)
+            return ["the peer for probes"]
+        if admitted != self.wanted and (admitted is None or time.monotonic() >= self._check_filter_at_s):
+            self.admit(self.wanted)
+        return []
+
+    def _is_in_kernel(
+        self, admitted: Admission, peer: Peer | None, routed: Collection[str], claimed: Collection[str]
+    ) -> bool:
+        own = set(map(str, admitted.addresses))
+        if peer is None or not peer.is_set_like(Peer(self.key, frozenset(own))):
+            return False
+        if not own.issubset(routed) or any(str(address) not in claimed for address in admitted.claimed):
+            return False
+        if not own or time.monotonic() < self._check_filter_at_s:
+            return True
+        self._check_filter_at_s = time.monotonic() + CHECK_FILTER_EVERY_S
+        return self._bytecode(admitted) in run("tc", "filter", "show", "dev", self._tunnel, "ingress")
+
+    def _add(self, admission: Admission) -> None:
+        self.admitted = admission  # From here on there is something to remove.
+        allowed = ",".join(host_network(str(address)) for address in admission.addresses)
+        run("wg", "set", self._tunnel, "peer", self.key, "allowed-ips", allowed)
+        self._change_routes("prepend", admission, ignore=error_texts.ENTRY_EXISTS)
+        if admission.claimed:
+            self._addresses.claim([str(address) for address in admission.claimed])
+
+    def _remove(self) -> None:
+        if (admitted := self.admitted) is not None:
+            run("wg", "set", self._tunnel, "peer", self.key, "remove")
+            if admitted.claimed:
+                self._addresses.release(map(str, admitted.claimed))
+            self._change_routes("del", admitted, ignore=error_texts.ENTRY_IS_GONE)
+            self._remove_filter()
+            self.admitted = None
+
+    def _change_routes(self, how: str, admission: Admission, *, ignore: tuple[str, ...]) -> None:
+        if lines := [f"route {how} {address} dev {self._tunnel}" for address in admission.addresses]:
+            run("ip", "-force", "-batch", "-", text="\n".join(lines), ignore=ignore)
+
+    # --- the filter ---------------------------------------------------------------------------------------------------
+    def _remove_filter(self) -> None:
+        if which("tc"):
+            run("tc", "filter", "del", "dev", self._tunnel, *_FILTER, ignore=error_texts.ANY_ERROR)
+
+    def _set_filter(self, admission: Admission) -> bool:
+        self._check_filter_at_s = time.monotonic() + CHECK_FILTER_EVERY_S
+        program = ("direct-action", "bytecode", self._bytecode(admission))
+        try:
+            if not self._has_gate:  # Otherwise the qdisc is the gate's, and whoever removes it must be noticed.
+                run("tc", "qdisc", "add", "dev", self._tunnel, "clsact", ignore=error_texts.ANY_ERROR)
+            run("tc", "filter", "replace", "dev", self._tunnel, *_FILTER, *program)
+        except CommandError as problem:
+            if self._told != str(problem):
+                log.warning("%s lets probes make only a handshake: %s", self._node_id, problem)
+            self._told = str(problem)
+            return False
+        return True
+
+    def _bytecode(self, admission: Admission) -> str:
+        rules = (rule for address in admission.addresses for rule in self._rules(address, admission))
+        return as_bytecode(compile_rules(rules, otherwise=_GO_ON))
+
+    def _rules(self, own: Address, admission: Admission) -> Iterator[Rule]:
+        layout = LAYOUTS[own.version]
+        is_ours = [layout.is_version, Bytes(layout.source, own.packed)]
+        is_ping = [*layout.carries(layout.icmp), Bytes(layout.body, bytes([layout.echo_request]))]
+        for tests, hosts in ((is_ping, admission.pinged), (layout.is_probe_datagram(self._port), admission.probers)):
+            for host in sorted(host.packed for host in hosts if host.version == own.version):
+                yield Rule([*is_ours, Bytes(layout.destination, host), *tests], _GO_ON)
+        yield Rule(is_ours, _DROP)

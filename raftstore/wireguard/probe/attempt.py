@@ -1,0 +1,116 @@
+"""One attempt of a gateway at one address of another: a handshake, and then a packet for each further check.
+
+Each attempt is a new flow, outside and inside of the tunnel. Otherwise connection tracking would go on to pass the
+probe when a firewall has been closed for new clients.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+import socket
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+from raftstore.wireguard.kernel.probe_peer import MAGIC, TOKEN_BYTES
+from raftstore.wireguard.probe import packets
+from raftstore.wireguard.probe.notice import Address, Check
+from raftstore.wireguard.probe.protocol import CookieReceived, Established, Initiator, PacketReceived
+from raftstore.wireguard.probe.tap import Tap
+
+REPEAT_AFTER_S = 0.3  # Then the packets without an answer are sent again.
+REPEATS = 3
+HANDSHAKE_REPEAT = 2  # Only at this one is the initiation repeated, because that breaks off the handshake before it.
+COOKIES_MAX = 2
+
+_SOURCE_PORTS = range(32_768, 49_152)  # for the datagram
+
+
+class Plan(NamedTuple):
+    """What an attempt tries."""
+
+    handshake: Check
+    source: Address  # on the device `outer`
+    target: Address
+    errands: Mapping[Check, tuple[Address, Address]]  # the source and the destination of a packet in the tunnel
+
+
+class Attempt:
+    """Make the attempt with `run`. `now_ns` tells the cluster time."""
+
+    def __init__(self, plan: Plan, port: int, initiator: Initiator, now_ns: Callable[[], int]) -> None:
+        self._plan = plan
+        self._port = port
+        self._initiator = initiator
+        self._now_ns = now_ns
+        self._waiting = {secrets.token_bytes(TOKEN_BYTES): check for check in plan.errands}
+        self._passed: set[Check] = set()
+        self._cookies = 0
+        self._is_complete = asyncio.Event()
+        self._socket: socket.socket
+
+    async def run(self, device: str, tap: Tap) -> set[Check]:
+        """Return the checks that have passed. Raises OSError if this machine cannot send, which proves nothing.
+
+        The socket is bound to the device, so that a packet for the virtual IP leaves the machine.
+        """
+        family = socket.AF_INET if self._plan.source.version == 4 else socket.AF_INET6
+        with socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as self._socket:
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, device.encode())
+            self._socket.bind((str(self._plan.source), 0))
+            self._socket.sendto(self._initiator.initiation(self._now_ns()), (str(self._plan.target), self._port))
+            tap.listeners.add(self._receive)
+            try:
+                await self._wait_and_repeat()
+            finally:
+                tap.listeners.remove(self._receive)
+            if self._passed:  # After an answer to which nothing follows, WireGuard would begin a handshake itself.
+                self._send(self._initiator.seal(b""))
+        return self._passed
+
+    async def _wait_and_repeat(self) -> None:
+        for repeat in range(REPEATS + 1):
+            if repeat and self._passed:
+                self._send_errands()
+            elif repeat == HANDSHAKE_REPEAT:
+                self._send(self._initiator.initiation(self._now_ns()))
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(REPEAT_AFTER_S):
+                    await self._is_complete.wait()
+                return
+
+    def _receive(self, payload: bytes) -> None:
+        if payload.startswith(MAGIC):
+            self._note(payload.removeprefix(MAGIC))
+            return
+        match self._initiator.receive(payload, self._now_ns()):
+            case Established():
+                self._passed.add(self._plan.handshake)
+                self._send_errands()
+                self._note(b"")
+            case CookieReceived() if self._cookies < COOKIES_MAX:
+                self._cookies += 1
+                self._send(self._initiator.initiation(self._now_ns()))
+            case PacketReceived(packet) if reply := packets.read_echo_reply(packet):
+                self._note(reply.token)
+
+    def _note(self, token: bytes) -> None:
+        if token in self._waiting:
+            self._passed.add(self._waiting.pop(token))
+        if self._passed and not self._waiting:
+            self._is_complete.set()
+
+    def _send_errands(self) -> None:
+        for token, check in self._waiting.items():
+            source, destination = self._plan.errands[check]
+            if check.step == "forwarding":  # to WireGuard's port, because every network lets that reach a gateway
+                source_port = secrets.choice(_SOURCE_PORTS)
+                packet = packets.datagram(source, destination, source_port, self._port, MAGIC + token)
+            else:
+                packet = packets.echo_request(source, destination, token)
+            self._send(self._initiator.seal(packet))
+
+    def _send(self, datagram: bytes) -> None:
+        with contextlib.suppress(OSError):  # It is lost, as it might be in the network.
+            self._socket.sendto(datagram, (str(self._plan.target), self._port))

@@ -1,0 +1,271 @@
+"""A gateway's part in the probes: it lets the others probe it, probes them, and judges itself by what they report.
+
+Only processes that have a lease and a notice take part. So a gateway that is down, starting or of an earlier release
+is unknown, and so is one whose probers are.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from ipaddress import ip_address, ip_network
+from typing import Any, NamedTuple
+
+from raftstore.config import Address as Place
+from raftstore.config import WireguardTable
+from raftstore.config.tables import FLOATING
+from raftstore.gateway.engine import Engine
+from raftstore.gateway.health import REPORT
+from raftstore.gateway.loops import COMPARE_S
+from raftstore.status import GatewayStatus
+from raftstore.store.gateway_api import FITNESS_LEVEL, GatewayReport
+from raftstore.system.programs import CommandError
+from raftstore.wireguard.kernel.data_path import KernelPath
+from raftstore.wireguard.kernel.firewall.model import Packet
+from raftstore.wireguard.kernel.probe_peer import Admission
+from raftstore.wireguard.kernel.state import has_link
+from raftstore.wireguard.probe.attempt import Plan
+from raftstore.wireguard.probe.judging import Failure, Judge
+from raftstore.wireguard.probe.notice import NAME_LENGTH, Address, Check, Notice, of_version, read_notice
+from raftstore.wireguard.probe.prober import Prober, Target
+
+PROBED_MAX = 4  # Of more gateways, each one probes so many that follow it in the order of their ids.
+
+_TUNNEL = {4: Check.TUNNEL_4, 6: Check.TUNNEL_6}
+_FORWARDING = {4: Check.FORWARDING_4, 6: Check.FORWARDING_6}
+
+
+class Fellow(NamedTuple):
+    """Another gateway that takes part."""
+
+    name: str  # of its process
+    notice: Notice
+
+
+class MutualProbes:
+    """Call the methods in the event loop. `do` runs a function in the thread of the data path.
+
+    `free_addresses` returns the addresses that the probe's peer may have, or None while that is not known.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        settings: WireguardTable,
+        path: KernelPath,
+        do: Callable[..., Awaitable[Any]],
+        free_addresses: Callable[[], tuple[Address, ...] | None],
+    ) -> None:
+        self._engine = engine
+        self._store = engine.store
+        self._node_id = engine.node.node_id
+        self._settings = settings
+        self._path = path
+        self._do = do
+        self._free_addresses = free_addresses
+        is_floating = settings.mode == FLOATING
+        self._virtual_ip = ip_address(settings.address) if is_floating else None
+        self._health_host = ip_address(settings.health_address) if is_floating and settings.health_address else None
+        self._tunnel_addresses = [ip_address(text) for text in settings.tunnel_addresses]
+        self._judge = Judge(self._node_id, asked=[Check.RETURN_PATH])
+        self._prober = Prober(settings, self._cluster_time_ns, self._hurry)
+        self._has_news = asyncio.Event()
+        self._clock_offset_ns = 0
+        self._has_opened = False  # whether the gate has been open in this process
+        self._prober_addresses: dict[str, tuple[Address, ...]] = {}  # of each prober, also while it is away
+        self._admitting: asyncio.Future[Any] | None = None
+        self._notice: Notice | None = None
+        self._fellows: dict[str, Fellow] = {}
+        self.status = GatewayStatus()  # Any thread may read this.
+        self.explanation = ""  # what an inspection has found that may be the cause of a failure
+
+    async def run(self) -> None:
+        """Take part until this is cancelled."""
+        try:
+            while True:
+                self._has_news.clear()
+                self.follow()
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(COMPARE_S):
+                        await self._has_news.wait()
+        finally:
+            self._prober.close()
+            self._store.report.probes = ""
+            self._engine.health.failed_probe = None
+            self.status = GatewayStatus()
+
+    def _hurry(self) -> None:
+        self._has_news.set()
+
+    def _cluster_time_ns(self) -> int:
+        """Return the time for initiations. WireGuard refuses one that seems older than that of another prober."""
+        return time.monotonic_ns() + self._clock_offset_ns
+
+    def follow(self) -> None:
+        """Bring all in step with the cluster's reports, and with the results so far. This never waits."""
+        cluster_map = self._store.node.cluster_map()
+        members = [] if cluster_map is None else [member.node_id for member in cluster_map.members if member.owns]
+        if cluster_map is None or cluster_map.level < FITNESS_LEVEL or self._node_id not in members:
+            members = [self._node_id]
+        own_place = members.index(self._node_id)
+        others = members[own_place + 1 :] + members[:own_place]
+
+        self._clock_offset_ns = self._store.leases().cluster_time_ms * 10**6 - time.monotonic_ns()
+        has_lease = self._store.node.lease_until_ns > self._store.now_ns()
+        self._fellows = dict(self._read_fellows(others)) if has_lease else {}
+        self._admit(others[-PROBED_MAX:])
+        self._prober.follow(dict(self._plans(others[:PROBED_MAX])))
+        self._publish()
+        self._judge_self()
+
+    def _read_fellows(self, node_ids: Sequence[str]) -> Iterator[tuple[str, Fellow]]:
+        for node_id, report in self._store.reports_of_others().items():
+            if node_id in node_ids and (notice := read_notice(report.probes)) is not None:
+                yield node_id, Fellow(_name_in(report), notice)
+
+    def _is_holder(self) -> bool:
+        address = self._engine.mode.status().get("address")
+        return address is not None and address["state"] == "announced"
+
+    # --- being probed -------------------------------------------------------------------------------------------------
+    def _admit(self, probers: Sequence[str]) -> None:
+        known = self._prober_addresses | {
+            n: (each.notice.outer, *each.notice.inner) for n, each in self._fellows.items()
+        }
+        self._prober_addresses = {node_id: known[node_id] for node_id in probers if node_id in known}
+        addresses = self._free_addresses()
+        if addresses is None or (self._admitting is not None and not self._admitting.done()):
+            return
+        wanted = self._admission(addresses) if probers else None
+        if wanted != self._path.probe_peer.wanted:
+            self._admitting = asyncio.ensure_future(self._apply(wanted))
+
+    def _admission(self, addresses: tuple[Address, ...]) -> Admission:
+        pinged = {self._tunnel_host(self._path.places.inner, version) for version in (4, 6)} | {self._health_host}
+        needs_claim = self._health_host is not None and not self._settings.masquerade and self._is_holder()
+        return Admission(
+            addresses,
+            pinged=frozenset(host for host in pinged if host is not None),
+            probers=frozenset(address for of_one in self._prober_addresses.values() for address in of_one),
+            claimed=addresses if needs_claim else (),
+        )
+
+    async def _apply(self, wanted: Admission | None) -> None:
+        with contextlib.suppress(CommandError):  # The next comparison with the kernel tries again, and tells.
+            await self._do(self._path.admit_probes, wanted)
+            self._hurry()
+
+    def _tunnel_host(self, inner: Sequence[Address], version: int) -> Address | None:
+        """Return the address at which a gateway is pinged through its tunnel."""
+        return of_version((*self._tunnel_addresses, *inner), version)
+
+    def _publish(self) -> None:
+        """While the peer is being set anew, the former addresses stay in the notice, so that it changes only once."""
+        self._has_opened |= self._engine.deadline.why_shut() is None
+        places = self._path.places
+        peer = self._path.probe_peer
+        if places.outer is None or not self._has_opened or (peer.admitted is None and self._notice is None):
+            self._notice = None
+        else:
+            is_changing = peer.admitted is None and peer.wanted is not None
+            addresses = self._notice.probe_addresses if is_changing and self._notice else peer.addresses
+            results = self._prober.results(self._judge.has_worked)
+            self._notice = Notice(places.outer, places.inner, addresses, self._is_holder(), results)
+        text = "" if self._notice is None else self._notice.encode()
+        if text != self._store.report.probes:
+            self._store.report.probes = text
+            self._engine.loops.hurry(REPORT)
+
+    # --- probing ------------------------------------------------------------------------------------------------------
+    def _plans(self, node_ids: Sequence[str]) -> Iterator[tuple[Target, Plan]]:
+        """A gateway that has lost a link would blame the others for it."""
+        source = None if self._notice is None else self._notice.outer
+        if source is None or not (has_link(self._settings.outer) and has_link(self._settings.inner)):
+            return
+        for node_id in node_ids:
+            if (fellow := self._fellows.get(node_id)) is None:
+                continue
+            plans = [Plan(Check.HANDSHAKE, source, fellow.notice.outer, dict(self._errands(node_id, fellow.notice)))]
+            if self._virtual_ip is not None and fellow.notice.is_holder:
+                plans.append(Plan(Check.VIRTUAL_IP, source, self._virtual_ip, {}))
+            for plan in plans:
+                if plan.target.version == source.version:
+                    yield Target(node_id, fellow.name, plan.handshake, self._path.probe_peer.keys), plan
+
+    def _errands(self, node_id: str, notice: Notice) -> Iterator[tuple[Check, tuple[Address, Address]]]:
+        for own in notice.probe_addresses:
+            if (host := self._tunnel_host(notice.inner, own.version)) is not None:
+                yield _TUNNEL[own.version], (own, host)
+            if (host := of_version(self._path.places.inner, own.version)) and not self._judge.is_unreachable:
+                yield _FORWARDING[own.version], (own, host)
+            if notice.is_holder and self._health_host is not None and self._health_host.version == own.version:
+                yield Check.RETURN_PATH, (own, self._health_host)
+
+    # --- being judged -------------------------------------------------------------------------------------------------
+    def _judge_self(self) -> None:
+        everybody = dict(self._fellows)
+        if self._notice is not None:
+            everybody[self._node_id] = Fellow(_name_in(self._store.report.published()), self._notice)
+        self._judge.judge(
+            {node_id: fellow.notice for node_id, fellow in everybody.items()},
+            {node_id: fellow.name for node_id, fellow in everybody.items()},
+            is_heard=self._engine.health.evidence.is_heard(),
+            is_unsure=self._prober.is_unsure,
+        )
+        failure = next(iter(self._judge.failures.values()), None)
+        self._engine.health.failed_probe = None if failure is None else self._sentence(failure)
+        self.status = {"probed": self._judge.steps()}
+
+    def _sentence(self, failure: Failure) -> str:
+        check = failure.check
+        what, remedy = self._what_and_remedy(failure)
+        step = check.step.replace("_", " ").replace("ip", "IP") + (f" (IPv{check.version})" if check.version else "")
+        doubt = f"; the fault may also be at {failure.prober}, which fails its handshake" if failure.is_mutual else ""
+        if self.explanation and check.step in ("forwarding", "return_path"):
+            remedy = self.explanation
+        return f"the probe from {failure.prober} fails at the step {step}: {what}{doubt}; {remedy}"
+
+    def _what_and_remedy(self, failure: Failure) -> tuple[str, str]:
+        settings = self._settings
+        version = failure.check.version
+        own = of_version(self._path.probe_peer.addresses, version) or "the clients' range"
+        match failure.check.step:
+            case "handshake":
+                place = Place(str(self._path.places.outer), settings.port)
+                remedy = "let the network and the firewall pass that UDP port, and compare the gateways' ports and keys"
+                return f"no initiation for {place} is answered", remedy
+            case "tunnel":
+                host = self._tunnel_host(self._path.places.inner, version)
+                return f"{host} answers no ping from {own}", f"let the firewall accept pings on {settings.device}"
+            case "forwarding":
+                remedy = "look at its firewall and routes, and whether the network checks its source addresses"
+                return f"a datagram from {own} through the tunnel does not reach {failure.prober}", remedy
+            case "virtual_ip":
+                remedy = "look whether the network brings that address here, and whether a filter drops its port"
+                return f"no initiation for {Place(settings.address, settings.port)} is answered here", remedy
+            case "return_path":
+                remedy = "let clients ping it, and give it a route back to them or set wireguard.masquerade"
+                return f"{settings.health_address} answers no ping through the tunnel", remedy
+
+    def passed_packets(self) -> list[Packet]:
+        """Return the kinds of packets that this machine's firewall has let pass at the last attempts."""
+        return list(self._passed_packets())
+
+    def _passed_packets(self) -> Iterator[Packet]:
+        settings = self._settings
+        passed = self._judge.just_passed
+        for notice in (fellow.notice for fellow in self._fellows.values()):
+            for check, host in ((Check.HANDSHAKE, self._path.places.outer), (Check.VIRTUAL_IP, self._virtual_ip)):
+                if check in passed and host is not None and host.version == notice.outer.version:
+                    ends = ip_network(notice.outer), ip_network(host)
+                    yield Packet("input", settings.outer, "", *ends, "udp", "new", settings.port)
+            for own in self._path.probe_peer.addresses:
+                if _FORWARDING[own.version] in passed and (host := of_version(notice.inner, own.version)):
+                    ends = ip_network(own), ip_network(host)
+                    yield Packet("forward", settings.device, settings.inner, *ends, "udp", "new", settings.port)
+
+
+def _name_in(report: GatewayReport) -> str:
+    return report.run[-NAME_LENGTH:]

@@ -1,0 +1,115 @@
+"""What a gateway tells the others about probes: where to probe it, and what its own probes of them have found.
+
+The notice is a field of its report, so it is short. It changes only when a result does.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import lru_cache
+from ipaddress import IPv4Address, IPv6Address, ip_address
+
+from raftstore.status import ProbeStep
+
+Address = IPv4Address | IPv6Address
+
+NAME_LENGTH = 6  # So many digits of a process's random name stand for it in the notices of others.
+PARSED_MAX = 64
+
+
+class Check(enum.Enum):
+    """One step of a probe, in one IP version where the tunnel has two. Notices list results in this order."""
+
+    HANDSHAKE = "handshake", 0
+    TUNNEL_4 = "tunnel", 4
+    TUNNEL_6 = "tunnel", 6
+    FORWARDING_4 = "forwarding", 4
+    FORWARDING_6 = "forwarding", 6
+    VIRTUAL_IP = "virtual_ip", 0
+    RETURN_PATH = "return_path", 0
+
+    def __init__(self, step: ProbeStep, version: int) -> None:
+        self.step = step
+        self.version = version
+
+
+OF_HOLDER = frozenset({Check.VIRTUAL_IP, Check.RETURN_PATH})  # Only the holder of the virtual IP can pass these.
+
+
+class Result(enum.Enum):
+    """What a prober knows about one check of one gateway."""
+
+    PASSES = "+"
+    WAVERS = "~"  # It has passed, but the last attempts have not. They are too few to tell.
+    UNKNOWN = "?"
+    FAILS = "-"
+    REGRESSES = "!"  # It fails, and the prober knows that it has passed at some gateway.
+
+    @property
+    def has_passed(self) -> bool:
+        """Whether the check counts as passed."""
+        return self in (Result.PASSES, Result.WAVERS)
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the check counts as failed."""
+        return self in (Result.FAILS, Result.REGRESSES)
+
+
+Results = Mapping[Check, Result]  # One that is missing is unknown.
+
+
+@dataclass(frozen=True)
+class Notice:
+    """The notice of one process. Results name the process that they are about, so a restart outdates them."""
+
+    outer: Address  # where it is probed
+    inner: tuple[Address, ...] = ()  # where it waits for its own datagrams, one for each IP version
+    probe_addresses: tuple[Address, ...] = ()  # that a prober may use in its tunnel
+    is_holder: bool = False  # whether it has announced the virtual IP
+    results: Mapping[str, Results] = field(default_factory=dict)  # by the names of processes
+
+    def encode(self) -> str:
+        """Return the text for the report."""
+        found = (f"{name}{_letters(results)}" for name, results in sorted(self.results.items()))
+        places = (str(self.outer), _words(self.inner), _words(self.probe_addresses))
+        return ";".join((*places, "holder" if self.is_holder else "", " ".join(found)))
+
+
+@lru_cache(maxsize=PARSED_MAX)
+def read_notice(text: str) -> Notice | None:
+    """Return None for a gateway that has no notice, or one that this release cannot read. It is not probed."""
+    try:
+        outer, inner, probe_addresses, role, found, *_ = text.split(";")
+        results = {word[:NAME_LENGTH]: _results(word[NAME_LENGTH:]) for word in found.split()}
+        return Notice(_address(outer), _addresses(inner), _addresses(probe_addresses), role == "holder", results)
+    except ValueError:
+        return None
+
+
+def of_version(addresses: Iterable[Address], version: int) -> Address | None:
+    """Return the first address of this IP version, or None."""
+    return next((address for address in addresses if address.version == version), None)
+
+
+def _letters(results: Results) -> str:
+    return "".join(results.get(check, Result.UNKNOWN).value for check in Check)
+
+
+def _results(letters: str) -> Results:
+    found = zip(Check, map(Result, letters), strict=False)  # A later release may have more checks.
+    return {check: result for check, result in found if result is not Result.UNKNOWN}
+
+
+def _words(addresses: Iterable[Address]) -> str:
+    return " ".join(map(str, addresses))
+
+
+def _addresses(words: str) -> tuple[Address, ...]:
+    return tuple(map(_address, words.split()))
+
+
+def _address(text: str) -> Address:
+    return ip_address(ip_address(text).packed)  # without a scope, which is any text

@@ -1,0 +1,77 @@
+"""Hears what comes back to a gateway's probes, before its own machine can judge it.
+
+An ordinary socket would not do. The firewall may drop a datagram from the clients' range, and the kernel drops an
+answer from the virtual IP, because that is an address of this machine too. Neither tells anything about the other
+gateway. A filter in the kernel keeps all other packets away from this process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+from collections.abc import Callable, Iterable, Iterator
+
+from raftstore.system.classic_bpf import Bytes, Rule, compile_rules, filter_socket
+from raftstore.wireguard.kernel.probe_peer import LAYOUTS
+from raftstore.wireguard.probe.notice import Address
+
+PACKET_BYTES_MAX = 512  # No answer to a probe is longer.
+READS_MAX = 32  # Then the event loop gets a turn.
+
+_ALL_PROTOCOLS = socket.htons(3)
+_SOL_PACKET = 263
+_PACKET_IGNORE_OUTGOING = 23
+_UDP_HEADER_BYTES = 8
+
+
+class Tap:
+    """Gives the payload of each such UDP packet to all `listeners`. Use it in the event loop."""
+
+    def __init__(self, port: int) -> None:
+        self.listeners: set[Callable[[bytes], None]] = set()
+        self._port = port
+        self._senders: frozenset[Address] = frozenset()
+        self._socket = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK, _ALL_PROTOCOLS)
+        with contextlib.ExitStack() as opened:
+            opened.enter_context(self._socket)
+            self._socket.setsockopt(_SOL_PACKET, _PACKET_IGNORE_OUTGOING, 1)
+            self._set_filter()
+            opened.pop_all()
+        self._loop = asyncio.get_running_loop()
+        self._loop.add_reader(self._socket, self._read)
+
+    def expect(self, senders: Iterable[Address]) -> None:
+        """Hear what WireGuard sends from these addresses."""
+        if (senders := frozenset(senders)) != self._senders:
+            self._senders = senders
+            self._set_filter()
+
+    def _set_filter(self) -> None:
+        filter_socket(self._socket, compile_rules(self._rules(), otherwise=0))
+
+    def _rules(self) -> Iterator[Rule]:
+        for layout in LAYOUTS.values():
+            yield Rule(layout.is_probe_datagram(self._port), PACKET_BYTES_MAX)
+        for sender in self._senders:
+            layout = LAYOUTS[sender.version]
+            is_from = [Bytes(layout.source, sender.packed), Bytes(layout.body, self._port.to_bytes(2))]
+            yield Rule([*is_from, *layout.carries(socket.IPPROTO_UDP)], PACKET_BYTES_MAX)
+
+    def _read(self) -> None:
+        for _ in range(READS_MAX):
+            try:
+                packet = self._socket.recv(PACKET_BYTES_MAX)
+            except OSError:  # There is no more.
+                return
+            if (layout := LAYOUTS.get(int.from_bytes(packet[:1]) >> 4)) is None:  # It has come before the filter.
+                continue
+            header = layout.body
+            length = int.from_bytes(packet[header + 4 : header + 6])  # Ethernet pads a short packet.
+            for listener in list(self.listeners):
+                listener(packet[header + _UDP_HEADER_BYTES : header + length])
+
+    def close(self) -> None:
+        """Hear no more."""
+        self._loop.remove_reader(self._socket)
+        self._socket.close()

@@ -1,0 +1,228 @@
+"""Gateways probe each other: faults that no machine can see in itself show in `status`, and go when they are mended."""
+
+import contextlib
+import socket
+from base64 import b64decode
+from ipaddress import ip_address
+
+import pytest
+
+from jepsen_like.tunnel.user import ARRIVES_S, udp, why_no_laboratory
+from raftstore.testing.network import PORT, SERVER_KEY
+from raftstore.wireguard.clients.keys import ProbeKeys, new_key
+from raftstore.wireguard.kernel.probe_peer import MAGIC, TOKEN_BYTES
+from raftstore.wireguard.probe import packets
+from raftstore.wireguard.probe.protocol import Initiator
+from tests.wireguard.example_network import SERVERS, VIRTUAL_IP
+from tests.wireguard.rig import sh
+from tests.wireguard.running_network import RunningNetwork
+
+pytestmark = pytest.mark.slow
+
+KEYS = {
+    "address": VIRTUAL_IP,
+    "outer": "eth0",
+    "inner": "eth0",
+    "clients": ["10.8.0.0/24", "fd00:8::/64"],
+    "mode": "floating",
+    "masquerade": True,
+    "tunnel_addresses": ["10.8.0.1"],
+}
+PROBE_ADDRESS = "10.8.0.0"
+
+
+@pytest.fixture
+def network(tmp_path):
+    """Returns a function that makes the network with so many gateways."""
+    if why := why_no_laboratory():
+        pytest.skip(why)
+    with contextlib.ExitStack() as stack:
+        yield lambda gateways=2: RunningNetwork(stack, tmp_path, gateways)
+
+
+@pytest.fixture
+def net(network):
+    """Two gateways in `floating` with NAT, which have proven each other, and a witness."""
+    net = network()
+    net.start(**KEYS)
+    net.wait_until_proven()
+    return net
+
+
+def own_address(name):
+    return f"10.0.0.{name[-1]}"
+
+
+def firewall(net, name, hook, *rules):
+    chain = "".join(f"{rule}\n" for rule in (f"type filter hook {hook} priority 0", *rules))
+    text = f"add table inet f\ndelete table inet f\ntable inet f {{\nchain c {{\n{chain}}}\n}}\n"
+    net.machines[name].host.run("nft", "-f", "-", text=text)
+
+
+def wait_for_alarm(net, name, step):
+    net.wait_for_steps(name, **{step: "fails"})
+    said = net.wait(lambda: (result := net.command("status")).exit_code == 6 and result.output)
+    return " ".join(said.split())
+
+
+def test_faults_in_the_network_show_at_the_standby_alone(net):
+    holder, standby = net.holder_and_standby()
+    faults = {
+        "handshake": f'oifname "{standby}" udp dport {PORT} drop',
+        "forwarding": f'iifname "{standby}" ip saddr != {own_address(standby)} drop',
+    }
+    for step, rule in faults.items():
+        net.filter_in_switch(rule)
+        assert f"the probe from {holder} fails at the step {step}" in wait_for_alarm(net, standby, step)
+        net.filter_in_switch()
+        net.wait_until_proven()
+    assert [line for line in net.alarms() if f"{holder} is unhealthy" in line] == []
+
+
+def test_a_rule_that_cannot_be_read_is_found_although_the_probes_were_established(net):
+    _, standby = net.holder_and_standby()
+    firewall(net, standby, "input", "ct state established accept", f"meta mark 0 udp dport {PORT} drop")
+    assert f"no initiation for {own_address(standby)}:{PORT}" in wait_for_alarm(net, standby, "handshake")
+
+
+def test_another_port_or_key_fails_the_handshake(net):
+    _, standby = net.holder_and_standby()
+    (other_key := net.nodes.directory / "other.key").write_text(new_key())
+    for keys in ({"port": PORT + 1}, {"key": str(other_key)}):
+        net.restart(standby, **keys)
+        wait_for_alarm(net, standby, "handshake")
+        net.restart(standby)
+        net.wait_until_proven()
+
+
+@pytest.mark.parametrize("address", [VIRTUAL_IP, "fd00::10"])
+def test_a_standby_probes_the_virtual_ip_although_it_has_that_address(network, address):
+    net = network()
+    net.start(**KEYS | {"address": address})
+    holder, standby = net.holder_and_standby()
+    net.wait_for_steps(holder, virtual_ip="passes", handshake="passes", forwarding="passes")
+    net.filter_in_switch(
+        f'oifname "{holder}" {"ip6" if ":" in address else "ip"} daddr {address} udp dport {PORT} drop'
+    )
+    net.wait(lambda: "fails at the step virtual IP" in net.nodes.log(holder))
+    net.wait_for_steps(standby, virtual_ip="passes")  # No client is heard, so the address has moved.
+    net.wait_until_proven()
+
+
+def test_the_return_path_is_asked_for_by_health_address(network):
+    net = network()
+    net.start(**KEYS | {"masquerade": False, "health_address": SERVERS[4]})
+    net.wait(lambda: "fails at the step return path" in net.command("status").output)
+    sh(net.router, "ip route add 10.8.0.0/24 dev eth0")
+    net.wait_until_proven()
+
+
+def test_a_takeover_prefers_a_gateway_that_passes(network):
+    net = network(3)
+    net.start(**KEYS)
+    net.wait_until_proven()
+    holder, _ = net.holder_and_standby()
+    # The placement is the same each time, so a first takeover shows whom it chooses.
+    net.nodes.kill(holder)
+    chosen, _ = net.holder_and_standby()
+    [other] = net.machines.keys() - {holder, chosen}
+    net.restart(holder)
+    net.wait_until_proven()
+    assert net.command("wireguard", "move", "--address", "--to", holder).exit_code == 0
+
+    net.filter_in_switch(f'oifname "{chosen}" udp dport {PORT} drop')
+    net.wait(lambda: net.told(chosen).get("fitness") == "doubtful")
+    net.wait_for_steps(holder, virtual_ip="passes")
+    net.nodes.kill(holder)
+    assert net.holder_and_standby()[0] == other
+
+
+def test_a_step_that_fails_everywhere_is_no_alarm_until_it_has_worked(network):
+    net = network()
+    for name in net.machines:
+        firewall(net, name, "forward", 'meta mark 0 oifname "eth0" drop')
+    net.start(**KEYS)
+    for name in net.machines:
+        net.wait_for_steps(name, handshake="passes", tunnel="passes", forwarding="closed")
+    assert net.command("status").exit_code == 0 and net.alarms() == []
+
+    firewall(net, "vpn-1", "forward")
+    wait_for_alarm(net, "vpn-2", "forwarding")
+    firewall(net, "vpn-1", "forward", 'meta mark 0 oifname "eth0" drop')
+    wait_for_alarm(net, "vpn-1", "forwarding")
+
+
+def test_a_gateway_without_probes_is_unknown_and_has_no_peer_for_them(net):
+    holder, standby = net.holder_and_standby()
+    net.restart(standby, probe=False)
+    net.wait_for_steps(holder, handshake="unknown")
+    net.wait(lambda: net.command("status").exit_code == 0)
+    assert "probed" not in net.told(standby)
+    machine = net.machines[standby]
+    assert machine.sh("wg show wg0 peers; ip route show dev wg0") == ""
+    assert "bytecode" not in machine.sh("tc filter show dev wg0 ingress")
+    assert net.alarms() == []
+
+
+def test_a_probe_is_no_client_and_makes_way_for_one(net):
+    holder, standby = net.holder_and_standby()
+    machine = net.machines[holder]
+    [probe_key] = machine.sh("wg show wg0 peers").split()
+    assert net.told(holder)["clients"] == {} and not any(net.told(holder)["client_counts"].values())
+    for words in (["list"], ["export"]):
+        said = net.command("wireguard", *words)
+        assert said.exit_code == 0 and probe_key not in said.output and f"{PROBE_ADDRESS}/32" not in said.output
+
+    added = net.command("wireguard", "add", "alice", "--public-key", net.key, "--address", PROBE_ADDRESS)
+    assert added.exit_code == 0, added.output
+    net.wait(lambda: f"{net.key}\t{PROBE_ADDRESS}/32" in machine.sh("wg show wg0 allowed-ips"))
+    assert str(int(ip_address(PROBE_ADDRESS))) not in machine.sh("tc filter show dev wg0 ingress")
+    net.wait(lambda: PROBE_ADDRESS not in net.machines[standby].sh("wg show wg0 allowed-ips; ip route show dev wg0"))
+    net.wait_until_proven()
+    assert net.alarms() == []
+
+
+def test_what_is_removed_of_the_probes_peer_comes_back_without_an_alarm(net):
+    machine = net.machines["vpn-1"]
+    [probe_key] = machine.sh("wg show wg0 peers").split()
+    machine.sh(f"ip route del {PROBE_ADDRESS} dev wg0; wg set wg0 peer {probe_key} remove")
+    net.wait(lambda: PROBE_ADDRESS in machine.sh("ip route show dev wg0"))
+    net.wait_until_proven()
+
+
+def test_the_key_of_a_probe_opens_nothing_else(net):
+    """Whoever has server.key can derive it. The last packet is the allowed one, so the others have had their time."""
+    holder, standby = net.holder_and_standby()
+    net.nodes.freeze(standby)  # Its own probes would take the session.
+    keys = ProbeKeys(SERVER_KEY)
+    initiator = Initiator(b64decode(keys.private_key(holder)), b64decode(keys.gateway_key))
+    own, allowed = ip_address(PROBE_ADDRESS), MAGIC + bytes(TOKEN_BYTES)
+    machine = net.machines[holder]
+    with (
+        udp(net.router, "10.0.0.254") as tunnel,
+        udp(net.router, SERVERS[4], PORT) as inside_host,
+        udp(machine.host, "10.8.0.1", 53) as service,
+        udp(net.machines[standby].host, own_address(standby), 53) as service_of_prober,
+    ):
+        tunnel.settimeout(ARRIVES_S)
+        tunnel.connect((own_address(holder), PORT))
+        tunnel.send(initiator.initiation(2 * 10**18))
+        while not initiator.is_established:
+            initiator.receive(tunnel.recv(2048), 0)
+        receivers = (inside_host, service, service_of_prober)
+        pings = echoes(net)
+        for host, port in (receiver.getsockname() for receiver in receivers):
+            for payload in (allowed, b"?"):
+                tunnel.send(initiator.seal(packets.datagram(own, ip_address(host), 4_000, port, payload)))
+        tunnel.send(initiator.seal(packets.echo_request(own, ip_address(SERVERS[4]), b"?")))
+        tunnel.send(initiator.seal(packets.echo_request(own, ip_address("10.8.0.1"), b"last")))
+        answer = initiator.receive(tunnel.recv(2048), 0)
+        assert packets.read_echo_reply(answer.packet).token == b"last"
+        assert echoes(net) == pings
+        for receiver in receivers:
+            with pytest.raises(BlockingIOError):
+                receiver.recv(2048, socket.MSG_DONTWAIT)
+
+
+def echoes(net):
+    return sh(net.router, "nstat -asz IcmpInEchos | awk '/Echos/ { print $2 }'")
