@@ -30,7 +30,7 @@ def printed(figures):
 def test_a_handful_of_clients_is_imported_listed_and_taken_over(tmp_path):
     if why := why_no_laboratory():
         pytest.skip(why)
-    chosen = tuple(name for name in gateways.MEASUREMENTS if name != "gate")
+    chosen = tuple(name for name in gateways.MEASUREMENTS if name not in gateways.WITH_OWN_SITES)
     trial = gateways.Gateways((6,), ("shared",), chosen, BUSY_TIMING, settle_seconds=0.0, seconds=0.2, repeats=1)
     figures = run(trial, tmp_path).figures
     (row,) = figures["rows"]
@@ -39,6 +39,18 @@ def test_a_handful_of_clients_is_imported_listed_and_taken_over(tmp_path):
     assert all(row[name] > 0 for name in ("list_s", "list_json_s", "add_s", "change_ms", "resident_bytes"))
     assert len(row["rest_by_node"]["core_percent"]) == 3
     assert "clients that moved" in printed(figures)
+
+
+@pytest.mark.slow
+def test_the_cost_of_probes_is_the_difference_of_two_sites(tmp_path):
+    if why := why_no_laboratory():
+        pytest.skip(why)
+    result = run(gateways.Gateways(measurements=("probes",), timing=BUSY_TIMING, seconds=1.0, repeats=1), tmp_path)
+    probes = result.figures["probes"]
+    with_probes, without = probes["with_probes_percent"], probes["without_probes_percent"]
+    assert len(with_probes) == len(without) == 3 and min(with_probes + without) > 0
+    [found] = result.findings
+    assert found.measured == pytest.approx((sum(with_probes) - sum(without)) / 3)
 
 
 def test_the_last_route_tells_the_time_although_each_dump_misses_a_peer(monkeypatch):

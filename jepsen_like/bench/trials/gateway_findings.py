@@ -23,6 +23,7 @@ IMPORT_GROWTH_MAX = 12.0  # from SOME to MANY clients
 LIST_MAX_S = 1.5
 CORE_PERCENT_MAX = {FEW: 7.0, MANY: 10.0}
 TAKEOVER_MAX_S = {SHARED: 0.5, FLOATING: 1.5}
+PROBES_PERCENT_MAX = 0.5
 MIB = 1 << 20
 
 Row = Mapping[str, Any]  # the figures of one mode with one number of clients
@@ -47,11 +48,14 @@ _LINES = {
 }
 
 
-def findings(rows: Sequence[Row]) -> list[Finding]:
+def findings(rows: Sequence[Row], probes: Row | None = None) -> list[Finding]:
     """Return a finding for each target whose figures were measured."""
     found: list[Finding] = []
     for mode in dict.fromkeys(row["mode"] for row in rows):
         found += _of_mode(mode, {row["clients"]: row for row in rows if row["mode"] == mode})
+    if probes is not None:
+        what = f"{probes['mode']}: share of a core for probes"
+        found.append(Finding(TARGET, what, probes["cost_percent"], "%", PROBES_PERCENT_MAX))
     none = Finding(TARGET, "gateways with many clients", None, "", 0.0, note=f"needs --clients {FEW},{SOME},{MANY}")
     return found or [none]
 

@@ -28,10 +28,11 @@ from jepsen_like.tunnel.site import LabSite, Setup
 from raftstore.gateway import ASLEEP
 from raftstore.system.programs import run
 from raftstore.testing.child import dies_with_parent, python_environment
+from raftstore.testing.devices import UserspaceDevice
 from raftstore.testing.files import CONFIG_NAME
 from raftstore.testing.network import CLIENTS, PORT, SERVER_KEY, SIDES, GatewayNetwork
 from raftstore.types import Binding
-from raftstore.wireguard.clients.keys import new_key, public_key
+from raftstore.wireguard.clients.keys import ProbeKeys, new_key, public_key
 
 T = TypeVar("T")
 
@@ -62,8 +63,8 @@ async def until(ask: Callable[[], Awaitable[T | None]], what: str) -> T:
 class GatewaySite(LabSite):
     """The gateways, the commands that an operator types on one of them, and a look into their devices."""
 
-    def __init__(self, mode: str, timing: Mapping[str, int] | None, *, has_gate: bool = True) -> None:
-        super().__init__(Setup(mode), timing, GatewayNetwork(gateways=3))
+    def __init__(self, mode: str, timing: Mapping[str, int] | None, *, has_gate: bool = True, **keys: object) -> None:
+        super().__init__(Setup(mode), timing, GatewayNetwork(gateways=3), **keys)
         self._has_gate = has_gate
         self._keys: set[str] = set()  # of the clients in the server's file
         self._own_routes: dict[str, int] = {}  # how many routes each host has without clients
@@ -143,8 +144,14 @@ class GatewaySite(LabSite):
         raise BenchFailed(f"not all {len(self._keys):,} clients were in devices after {PATIENCE_S:g} s")
 
     def peers(self, node_id: str) -> list[str]:
-        """Return the keys of all peers in the device of a gateway."""
-        return run("wg", "show", self.tunnels[node_id].name, "peers", within=self.enter(node_id)).split()
+        """Return the keys of all clients in the device of a gateway."""
+        keys = run("wg", "show", self.tunnels[node_id].name, "peers", within=self.enter(node_id)).split()
+        of_probes = public_key(ProbeKeys(SERVER_KEY).private_key(node_id))
+        return [key for key in keys if key != of_probes]
+
+    def device_pids(self) -> dict[str, int]:
+        """Return the process of each `wireguard-go`. The kernel's devices have none."""
+        return {n: each.process.pid for n, each in self.tunnels.items() if isinstance(each, UserspaceDevice)}
 
     def _routes(self, node_id: str) -> int:
         """Return how many IPv4 routes the gateway's host has, without those to its own addresses."""

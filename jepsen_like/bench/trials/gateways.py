@@ -1,4 +1,4 @@
-"""Measures how WireGuard gateways cope with many clients, and what the gate costs the data path.
+"""Measures how WireGuard gateways cope with many clients, and what the gate and the probes cost.
 
 Each mode and each number of clients gets three new gateways, which `gateway_site.py` describes. The clients are always
 imported, because all other measurements need them.
@@ -18,18 +18,20 @@ from jepsen_like.bench import processes
 from jepsen_like.bench.run import Say
 from jepsen_like.bench.trials import gateway_findings
 from jepsen_like.bench.trials.base import Finding, TrialResult
+from jepsen_like.bench.trials.gateway_probes import probe_cost
 from jepsen_like.bench.trials.gateway_site import CLIENTS_MAX, GatewaySite, client_address, until
 from jepsen_like.bench.trials.gateway_throughput import IPERF, gate_cost
 from jepsen_like.cluster.namespaces import why_no_namespaces
 from raftstore.config.tables import FLOATING, SHARED
 from raftstore.system.programs import which
-from raftstore.testing.devices import UserspaceDevice, implementation, why_no_tunnel
+from raftstore.testing.devices import implementation, why_no_tunnel
 from raftstore.testing.network import SERVER_KEY
 from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry
 from raftstore.wireguard.clients.keys import new_key, public_key
 
 MODES = (SHARED, FLOATING)
-MEASUREMENTS = ("import", "rest", "list", "add", "change", "takeover", "gate")  # in the order in which they are made
+WITH_OWN_SITES = ("gate", "probes")  # These measurements need none of the many clients.
+MEASUREMENTS = ("import", "rest", "list", "add", "change", "takeover", *WITH_OWN_SITES)  # in the order of a run
 CHANGE_PAIRS = 10  # So many times a client is put into the table and taken out again.
 LAST_RENEWAL_S = 0.1  # By then the survivors know of the last renewal that a killed gateway has sent.
 
@@ -59,21 +61,25 @@ class Gateways:
         rest_s = self.settle_seconds + self.seconds * ("rest" in self.measurements)
         clients_s = sum(10 + rest_s + count / 200 for count in self._counts)
         gate_s = 2 * self.repeats * (8 + self.iperf_seconds) * ("gate" in self.measurements)
-        return len(self.modes) * clients_s + gate_s
+        probes_s = (15 + self.repeats * self.seconds) * ("probes" in self.measurements)
+        return len(self.modes) * clients_s + gate_s + probes_s
 
     @property
     def _counts(self) -> tuple[int, ...]:
-        """The numbers of clients. The gate is measured with a client of its own."""
-        return () if self.measurements == ("gate",) else self.client_counts
+        """The numbers of clients."""
+        return () if set(self.measurements) <= set(WITH_OWN_SITES) else self.client_counts
 
     async def run(self, directory: Path, say: Say) -> TrialResult:
         if why := why_no_tunnel() or why_no_namespaces():
             return TrialResult({}, [Finding(self.target, f"{self.name}: {self.about}", None, "", 0.0, note=why)])
         rows = [await self._measure(mode, count, say) for mode in self.modes for count in self._counts]
-        figures = {"wireguard": implementation(), "timing": dict(self.timing or {}), "rows": rows}
+        figures: dict[str, Any] = {"wireguard": implementation(), "timing": dict(self.timing or {}), "rows": rows}
         if "gate" in self.measurements:
             figures["gate"] = await self._gate(say)
-        return TrialResult(figures, gateway_findings.findings(rows))
+        if "probes" in self.measurements:
+            say(f"gateways: {self.modes[-1]}, with and without probes ...")
+            figures["probes"] = await probe_cost(self.modes[-1], self.timing, self.repeats * self.seconds)
+        return TrialResult(figures, gateway_findings.findings(rows, figures.get("probes")))
 
     async def _gate(self, say: Say) -> dict[str, Any]:
         if which(IPERF) is None:
@@ -110,7 +116,7 @@ class Gateways:
             name: {node_id: processes.rate(before[name][node_id], used, took_s) for node_id, used in by_node.items()}
             for name, by_node in after.items()
         }
-        devices = [processes.resident_bytes(pid) for pid in _device_pids(site).values()]
+        devices = [processes.resident_bytes(pid) for pid in site.device_pids().values()]
         return {
             **{name: _most(list(by_node.values())) for name, by_node in rates.items()},
             "resident_bytes": _memory(site),
@@ -186,14 +192,9 @@ def _used(site: GatewaySite) -> dict[str, dict[str, float | None]]:
     nodes = {node_id: process.pid for node_id, process in site.processes.items()}
     return {
         "core_percent": {node_id: percent(pid) for node_id, pid in nodes.items()},
-        "wireguard_go_core_percent": {node_id: percent(pid) for node_id, pid in _device_pids(site).items()},
+        "wireguard_go_core_percent": {node_id: percent(pid) for node_id, pid in site.device_pids().items()},
         "written_bytes_per_second": {node_id: processes.written_bytes(pid) for node_id, pid in nodes.items()},
     }
-
-
-def _device_pids(site: GatewaySite) -> dict[str, int]:
-    """Return the process of each `wireguard-go`. The kernel's devices have none."""
-    return {node_id: each.process.pid for node_id, each in site.tunnels.items() if isinstance(each, UserspaceDevice)}
 
 
 def _memory(site: GatewaySite) -> float | None:
