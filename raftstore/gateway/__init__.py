@@ -10,6 +10,7 @@ Both reach their node only through `raftstore/store/gateway_api.py`, and consist
 | `deadline.py` | The gate's deadline. **Read here why a gate may move.** |
 | `lifecycle.py` | The order of stopping: the gate shuts before the node says goodbye. |
 | `health.py` | Whether this gateway can serve clients, which it tells the other nodes. |
+| `evidence.py` | What real clients show of it: they are heard, or they are silent. |
 | `sessions.py` | Reads, locks and passes on single sessions. |
 | `loops.py` | Work that is repeated, and its last errors. |
 

@@ -1,37 +1,86 @@
-"""Reads from the byte counters of a WireGuard device what its clients have sent.
+"""Reads from the byte counters of a WireGuard device whether its clients get through.
 
-WireGuard counts only what a client has authenticated. That includes handshake initiations, which a client repeats just
-when it is not served. So they do not count as being heard.
+WireGuard counts only what a client has authenticated. A packet with data has a multiple of 16 bytes, unless it fills
+the tunnel's MTU, and a handshake initiation has 148. So the remainder of a counter's growth shows an initiation, also
+among data. That is the same with the kernel's WireGuard and with `wireguard-go`.
+
+A client that gets no answer sends an initiation every 5 s, and goes on to send data for as long as its keys last. If it
+completes no handshake meanwhile, the gateway's packets do not reach it. It is *stuck*, and does not count as heard.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from typing import NamedTuple
 
+from raftstore.gateway.evidence import HEARD_NS
 from raftstore.wireguard.kernel.device import Peer
 
 INITIATION_BYTES = 148
-INITIATIONS_PER_LOOK_MAX = 3  # Four are as long as a packet with data can be, whose length is a multiple of 16.
+PADDING_BYTES = 16
+STUCK_INITIATIONS = 3  # Packet loss seldom spoils two handshakes in a row.
+INITIATIONS_APART_NS = 3 * 10**9  # What looks like initiations and comes more often is data that fills the MTU.
+
+
+class Traffic(NamedTuple):
+    """What one look has found."""
+
+    is_heard: bool  # whether a client that is not stuck has sent more than an initiation since the last look
+    stuck: Collection[str]  # the clients that have sent lately, if all of them are stuck
+
+
+@dataclass(slots=True)
+class _Sender:
+    """A client that has sent something within `HEARD_NS`."""
+
+    sent_ns: int = 0
+    initiations: int = 0  # in a row, without a handshake
+    initiated_ns: int = 0
+
+    @property
+    def is_stuck(self) -> bool:
+        return self.initiations >= STUCK_INITIATIONS
+
+    def note(self, count: int, now_ns: int, *, has_handshake: bool) -> None:
+        """Take note of so many bytes."""
+        self.sent_ns = now_ns
+        rest = count % PADDING_BYTES
+        is_spaced = not self.initiations or now_ns >= self.initiated_ns + INITIATIONS_APART_NS
+        has_initiation = count >= INITIATION_BYTES and rest == INITIATION_BYTES % PADDING_BYTES
+        if has_initiation and is_spaced and not has_handshake:
+            self.initiations += 1
+            self.initiated_ns = now_ns
+        elif rest or has_handshake or now_ns > self.initiated_ns + HEARD_NS:
+            self.initiations = 0
 
 
 class CounterWatch:
     """Compares each look at the peers with the one before."""
 
     def __init__(self) -> None:
-        self._received: dict[str, int] = {}  # by session
+        self._peers: Mapping[str, Peer] = {}
+        self._senders: dict[str, _Sender] = {}
 
-    def look(self, peers: Mapping[str, Peer]) -> bool:
-        """Return whether any of these clients has sent more than handshake initiations since the last look."""
-        former = self._received
-        self._received = {key: peer.received_bytes for key, peer in peers.items()}
-        grown = (_growth(former.get(key, 0), received) for key, received in self._received.items())
-        return any(count and not _is_initiations(count) for count in grown)
+    def look(self, peers: Mapping[str, Peer], now_ns: int) -> Traffic:
+        """Return what these peers have done since the last look. The keys are the ids of their sessions."""
+        former, self._peers = self._peers, peers
+        senders = {s: one for s, one in self._senders.items() if s in peers and now_ns < one.sent_ns + HEARD_NS}
+        self._senders = senders
+        is_heard = False
+        for session_id, peer in peers.items():
+            before = former.get(session_id)
+            if count := _growth(before, peer):
+                has_handshake = peer.last_handshake not in (0, before and before.last_handshake)
+                sender = senders.setdefault(session_id, _Sender())
+                sender.note(count, now_ns, has_handshake=has_handshake)
+                is_heard |= peer.last_handshake > 0 and count != INITIATION_BYTES and not sender.is_stuck
+        return Traffic(is_heard, list(senders) if all(sender.is_stuck for sender in senders.values()) else [])
 
 
-def _growth(former: int, now: int) -> int:
-    """The counter of a peer that is set anew begins at 0."""
-    return now - former if now >= former else now
-
-
-def _is_initiations(count: int) -> bool:
-    return count % INITIATION_BYTES == 0 and count <= INITIATIONS_PER_LOOK_MAX * INITIATION_BYTES
+def _growth(before: Peer | None, peer: Peer) -> int:
+    """An earlier process may have left the peer, with bytes from long ago. One that is set anew counts from 0."""
+    if before is None:
+        return peer.received_bytes if peer.is_connected else 0
+    is_anew = peer.received_bytes < before.received_bytes
+    return peer.received_bytes - (0 if is_anew else before.received_bytes)

@@ -26,6 +26,7 @@ from raftstore.gateway.health import DATA_PATH
 from raftstore.gateway.installed import Doubt
 from raftstore.gateway.loops import COMPARE_S
 from raftstore.store.gateway_api import Node
+from raftstore.system.clock import SystemClock
 from raftstore.system.programs import CommandError, run
 from raftstore.types import Session
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
@@ -40,6 +41,7 @@ from raftstore.wireguard.kernel.findings import Severity
 from raftstore.wireguard.kernel.state import has_link
 from raftstore.wireguard.modes.sides import side_of
 from raftstore.wireguard.probe.mutual import MutualProbes
+from raftstore.wireguard.way_out import WAY_OUT, WAY_OUT_EVERY_S, WayOut
 
 RESTORE_EVERY_S = 5  # between two comparisons of the kernel's network set-up
 INSPECT_EVERY_S = 5  # between two inspections of the firewall
@@ -92,6 +94,7 @@ class WireguardGateway(Gateway):
         self._peers: dict[str, dict[str, Peer]] = {}
         self._dialler = Dialler(settings.address)
         self._counters = CounterWatch()
+        self._way_out = WayOut(settings, lambda: self.clients, self._engine.sessions.get)
         self._fellows = FellowWatch(self._engine.store)
         self._comparison = Comparison(self._engine.store, settings)
         self._guard = EntryGuard(node, settings, self._path, self._do, self._known_clients)
@@ -118,6 +121,7 @@ class WireguardGateway(Gateway):
         """Begin to serve clients, and to look whether the inner network can be reached."""
         await super().start()
         self._loops.repeat(INSPECTION, self._inspect, INSPECT_EVERY_S)
+        self._loops.repeat(WAY_OUT, self._way_out.check, WAY_OUT_EVERY_S)
         self._loops.repeat("the endpoints of its clients", self._watch_endpoints, WATCH_EVERY_S)
         self._loops.repeat("the review of its clients", self._guard.review, REVIEW_EVERY_S)
         self._loops.repeat("the clients of other gateways", self._guard.follow, FOLLOW_EVERY_S)
@@ -211,8 +215,10 @@ class WireguardGateway(Gateway):
         if not peers.keys() <= session_ids.keys():
             session_ids |= self._adopt({key: peer for key, peer in peers.items() if key not in session_ids})
         found = {session_ids[key]: peer for key, peer in peers.items()}
-        if self._counters.look(found):
+        traffic = self._counters.look(found, SystemClock.now_ns())
+        if traffic.is_heard:
             self._engine.health.note_heard()
+        self._engine.health.evidence.note_stuck(traffic.stuck)
         if len(found) <= NOTE_CLIENTS_PER_S or time.monotonic() >= self._note_at_s:
             self._note_at_s = time.monotonic() + len(found) / NOTE_CLIENTS_PER_S
             self._note(found)
@@ -343,6 +349,8 @@ class WireguardGateway(Gateway):
             return str(unhealthy[0])
         if self._comparison.problem is not None:
             return self._comparison.problem
+        if self._way_out.problem is not None:
+            return Doubt(self._way_out.problem)
         if PINGS in self._loops.last_errors:
             return Doubt(f"{self._settings.health_address} does not answer")
         if self._broken is not None and DATA_PATH not in self._loops.last_errors:  # Else that is the same trouble.
@@ -351,7 +359,7 @@ class WireguardGateway(Gateway):
 
     async def _run_checks(self) -> None:
         """Return when `problem` tells of all that was wrong when this was called."""
-        checks = [self._loops.once_more(INSPECTION), self._compare_twice_if_unsure()]
+        checks = [self._loops.once_more(INSPECTION), self._loops.once_more(WAY_OUT), self._compare_twice_if_unsure()]
         if self._settings.health_address and PINGS not in self._loops.last_errors:
             checks.append(self._loops.once_more(PINGS))
         await asyncio.gather(*checks)

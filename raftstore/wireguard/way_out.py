@@ -1,0 +1,76 @@
+"""Checks whether a gateway could send to the places from which the cluster's clients have sent last.
+
+Each gateway checks, whoever serves these clients. So a standby shows the fault before a failover, and a fault of all
+gateways moves nobody. It counts only if it concerns most of the places, so one client's trouble stays with that client.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection
+from ipaddress import ip_address
+
+from raftstore.config import Address, WireguardTable
+from raftstore.gateway_names import ASLEEP, DIALLED, NOWHERE
+from raftstore.types import Session
+from raftstore.wireguard.kernel import next_hops
+from raftstore.wireguard.kernel import state as kernel
+from raftstore.wireguard.kernel.device import usable_endpoint
+
+WAY_OUT = "the way to its clients"  # what the check is called in the log
+WAY_OUT_EVERY_S = 3.0  # between two checks
+CONFIRM_AFTER_S = 1.0  # A route may be missing for a moment, and a backup router takes over within 4 s.
+SAMPLE_MAX = 16  # The way to so many clients is checked. They stand for the others.
+SEARCHED_MAX = 200  # among so many further clients one check looks for those that are awake
+
+
+class WayOut:
+    """Keeps a sample of the clients that are awake. Use it in the event loop."""
+
+    def __init__(
+        self,
+        settings: WireguardTable,
+        clients: Callable[[], Collection[str]],
+        get: Callable[[str], Awaitable[Session | None]],
+    ) -> None:
+        self._settings = settings
+        self._clients = clients
+        self._get = get
+        self._sample: dict[str, kernel.Address] = {}  # by session
+        self._unsearched: list[str] = []
+        self.problem: str | None = None  # what the last check has found
+
+    async def check(self) -> None:
+        """Bring `problem` up to date."""
+        await self._refresh_sample()
+        problem = await self._find_problem()
+        if problem is not None and self.problem is None:
+            await asyncio.sleep(CONFIRM_AFTER_S)
+            problem = await self._find_problem()
+        self.problem = problem
+
+    async def _refresh_sample(self) -> None:
+        """Clients fall asleep when nobody can send to them. So they stay in the sample while there is a problem."""
+        clients = self._clients()
+        self._unsearched = self._unsearched or list(clients)
+        searched, self._unsearched = self._unsearched[:SEARCHED_MAX], self._unsearched[SEARCHED_MAX:]
+        sample: dict[str, kernel.Address] = {}
+        for session_id in dict.fromkeys((*self._sample, *searched)):
+            if session_id in clients and len(sample) < SAMPLE_MAX:
+                kept = None if self.problem is None else self._sample.get(session_id)
+                if (host := _host_if_awake(await self._get(session_id)) or kept) is not None:
+                    sample[session_id] = host
+        self._sample = sample
+
+    async def _find_problem(self) -> str | None:
+        hosts = dict.fromkeys(self._sample.values())
+        found = await asyncio.to_thread(next_hops.unreachable, self._settings, hosts) if hosts else {}
+        return f"it cannot send to the clients: {next(iter(found.values()))}" if 2 * len(found) > len(hosts) else None
+
+
+def _host_if_awake(session: Session | None) -> kernel.Address | None:
+    binding = (session and session.binding) or NOWHERE
+    endpoint = usable_endpoint(binding.remote)
+    if endpoint is None or binding.transport_id == ASLEEP or binding.proto == DIALLED:
+        return None
+    return ip_address(Address.parse(endpoint).host)
