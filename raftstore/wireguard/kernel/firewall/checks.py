@@ -258,6 +258,7 @@ def _forward_rules(drop: Drop, settings: WireguardTable) -> str:
     if _is_firewalld(table):  # It lets answers pass by itself.
         policy = f"--policy={_POLICY}"
         to_tunnel = (
+            f"--zone={_zone_of(inner)} --change-interface={inner}",  # A policy ignores a device that has no zone.
             f"--new-policy={_POLICY}",
             f"{policy} --set-target=ACCEPT",
             f"{policy} --add-ingress-zone={_zone_of(inner)}",
