@@ -208,6 +208,10 @@ def test_a_gateway_of_an_earlier_release_may_hold_the_virtual_ip_and_serve(tmp_p
     recording.assert_raised([], only=PAGES)
 
 
+def test_a_leader_that_only_prometheus_misses_is_a_ticket(tmp_path, real):
+    recorded(tmp_path, real, changed(real, (AWAY, {}, {})), PAGE_WITHIN_S).assert_raised(["ticket"], by="severity")
+
+
 def test_two_leaders_page(tmp_path, real):
     views = changed(real, ({}, {"role": "leader"}, {}))
     recorded(tmp_path, real, views, PAGE_WITHIN_S).assert_raised(["local"], by="cluster", only=PAGES)

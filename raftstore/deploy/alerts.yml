@@ -39,16 +39,6 @@ groups:
         annotations:
           summary: '{{ $labels.cluster }} refuses everything, and its gateways serve nobody'
           description: 'No node knows a leader with a majority. Do not restart those that run. `raftstore status` says which nodes are enough.'
-      - alert: RaftstoreNotOneLeader
-        # Sticky nodes, each of which leads alone, have no peers.
-        expr: >-
-          sum by (job, cluster) (raftstore_role{role="leader"} * on (job, instance) group_left (cluster) raftstore:node) != 1
-          and on (job, cluster) (raftstore:node and on (job, instance) raftstore_peer_connected)
-        for: 10s
-        labels: { severity: page }
-        annotations:
-          summary: '{{ $labels.cluster }} has {{ $value }} leaders'
-          description: 'With 0 it refuses all changes. For moments there can be 2, because the old one has not noticed yet. It cannot commit anything.'
       - alert: RaftstoreNoGatewayFit
         expr: >-
           group by (job, cluster) (
@@ -76,7 +66,7 @@ groups:
         labels: { severity: page, cause: virtual_ip_unannounced }
         annotations:
           summary: 'The VPN of {{ $labels.cluster }} may be down, because no gateway has announced the virtual IP'
-          description: 'The announce program fails, or the holder is gone. `raftstore status` says which.'
+          description: 'The announce program fails, the holder is gone, or Prometheus cannot reach it. `raftstore status` says which.'
       - alert: RaftstoreAllClientsRefused
         expr: >-
           group by (job, cluster) (raftstore:node and on (job, instance) raftstore_clients{state="refused"} > 0)
@@ -149,6 +139,16 @@ groups:
         annotations:
           summary: '{{ $value }} gateways of {{ $labels.cluster }} hold the virtual IP'
           description: '`raftstore status` says which one to stop. Keep the logs.'
+      - alert: RaftstoreNotOneLeader
+        # RaftstoreNoMajority tells of no leader. Sticky nodes, each of which leads alone, have no peers.
+        expr: >-
+          sum by (job, cluster) (raftstore_role{role="leader"} * on (job, instance) group_left (cluster) raftstore:node) > 1
+          and on (job, cluster) (raftstore:node and on (job, instance) raftstore_peer_connected)
+        for: 10s
+        labels: { severity: page }
+        annotations:
+          summary: '{{ $labels.cluster }} has {{ $value }} leaders'
+          description: 'For moments there can be 2, because the old one has not noticed yet. It cannot commit anything.'
       - alert: RaftstoreHistoriesDiffer
         expr: 'raftstore:new_events{kind=~"STATES_DIFFER|STATE_DIVERGENCE"}'
         labels: { severity: page, cause: histories_differ }

@@ -106,7 +106,7 @@ async def do_routine_work(site, monitor):
     cluster = monitor.cluster
     for number in range(REMOVALS):
         await manage.add_wireguard_client(cluster, f"guest-{number}")
-        await until(lambda n=number: any_owner(site, f"guest-{n}"), within_s=WAIT_S)
+        await until(lambda n=number: is_served(site, f"guest-{n}"), within_s=WAIT_S)
         withdraw = manage.remove_wireguard_client if number else manage.disable_wireguard_client
         await withdraw(cluster, f"guest-{number}")
     await manage.transfer_leadership(cluster)
@@ -119,11 +119,12 @@ async def do_routine_work(site, monitor):
         await monitor.holder([Cause.NODE_AWAY])
         await monitor.scrape(hold_s=UPGRADE_S)
         site.start(node_id)
+        await site.wait_ready(node_id)
     await monitor.holder()
     await monitor.scrape(hold_s=UPGRADE_S)
 
 
-async def any_owner(site, name):
+async def is_served(site, name):
     return any([name in (await client.status())["clients"] for client in site.clients.values()])
 
 
@@ -152,6 +153,7 @@ def test_routine_work_pages_nobody_and_an_outage_does(tmp_path, monkeypatch):
             holder = await monitor.holder()
             site.cloud_is_down.touch()
             site.kill(holder)
+            await until(lambda: all("cannot announce" in site.log(name) for name in site.running()), within_s=WAIT_S)
             await monitor.assert_pages("RaftstoreNoHolder", Cause.VIRTUAL_IP_UNANNOUNCED)
             scraping.cancel()
 
