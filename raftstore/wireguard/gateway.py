@@ -50,7 +50,8 @@ WATCH_EVERY_S = 0.2  # how often the device is asked whether a client has connec
 WATCH_CLIENTS_PER_S = 2_500
 NOTE_CLIENTS_PER_S = 1_000  # With more clients, their times and bytes in the status are older than a second.
 PING_EVERY_S = 1.0
-PINGS_LOST = 3  # So many lost pings in a row, one a second, mean that the inner network cannot be reached.
+# The pings to `health_address` in three seconds in a row. If all are lost, the inner network cannot be reached.
+PINGS_AT_ONCE = (1, 3, 3)
 PINGS = "pings"  # what they are called in the log
 INSPECTION = "the inspection of its machine"
 CLIENT_STATES = ("connected", "idle", "never_seen", "refused", "disabled")
@@ -379,14 +380,14 @@ class WireguardGateway(Gateway):
         return warnings + self._dialler.warnings() + self._guard.warnings() + self._comparison.warnings
 
     async def _ping(self) -> None:
-        """Return at the first answer. Each ping is a command of its own, because `ping` ends at an ICMP error."""
-        for left in reversed(range(PINGS_LOST)):
+        """Return after an answer. Each ping is a command of its own, because `ping` ends at an ICMP error."""
+        ping = partial(run, "ping", "-q", "-c", "1", "-W", "1", self._settings.health_address)
+        next_s = 0.0
+        for count in PINGS_AT_ONCE:
+            await asyncio.sleep(next_s - time.monotonic())
             next_s = time.monotonic() + PING_EVERY_S
-            try:
-                await asyncio.to_thread(run, "ping", "-q", "-c", "1", "-W", "1", self._settings.health_address)
-            except CommandError:
-                if not left:
-                    raise
-                await asyncio.sleep(next_s - time.monotonic())
-            else:
+            ends = await asyncio.gather(*(asyncio.to_thread(ping) for _ in range(count)), return_exceptions=True)
+            errors = [end for end in ends if isinstance(end, BaseException)]
+            if len(errors) < count:
                 return
+        raise errors[0]

@@ -14,7 +14,7 @@ from raftstore.testing.waiting import wait_until
 from tests.support.effort import BUSY_TIMING
 from tests.wireguard.example_network import ExampleNetwork
 
-PATIENCE_S = 25.0
+PATIENCE_S = 45.0
 WITNESS_NUMBER = 9
 
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import socket
+import time
 from base64 import b64decode
 from ipaddress import ip_address
 
@@ -9,10 +10,12 @@ import pytest
 
 from jepsen_like.tunnel.user import ARRIVES_S, udp, why_no_laboratory
 from raftstore.testing.network import PORT, SERVER_KEY
+from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients.keys import ProbeKeys, new_key
 from raftstore.wireguard.kernel.probe_peer import MAGIC, TOKEN_BYTES
 from raftstore.wireguard.probe import packets
 from raftstore.wireguard.probe.protocol import Initiator
+from tests.support.effort import IS_THOROUGH
 from tests.wireguard.example_network import SERVERS, VIRTUAL_IP
 from tests.wireguard.rig import sh
 from tests.wireguard.running_network import RunningNetwork
@@ -29,6 +32,8 @@ KEYS = {
     "tunnel_addresses": ["10.8.0.1"],
 }
 PROBE_ADDRESS = "10.8.0.0"
+LOSSY_S = 1_800 if IS_THOROUGH else 10
+LOSSY_TIMING = {"lease_ttl_ms": 6_000}  # It outlasts what TCP waits after several losses.
 
 
 @pytest.fixture
@@ -37,7 +42,7 @@ def network(tmp_path):
     if why := why_no_laboratory():
         pytest.skip(why)
     with contextlib.ExitStack() as stack:
-        yield lambda gateways=2: RunningNetwork(stack, tmp_path, gateways)
+        yield lambda gateways=2, **options: RunningNetwork(stack, tmp_path, gateways, **options)
 
 
 @pytest.fixture
@@ -188,6 +193,29 @@ def test_what_is_removed_of_the_probes_peer_comes_back_without_an_alarm(net):
     machine.sh(f"ip route del {PROBE_ADDRESS} dev wg0; wg set wg0 peer {probe_key} remove")
     net.wait(lambda: PROBE_ADDRESS in machine.sh("ip route show dev wg0"))
     net.wait_until_proven()
+
+
+@pytest.mark.timeout(LOSSY_S + 300)
+def test_lost_packets_raise_no_alarm(network):
+    """The switch loses every twentieth packet, whether it belongs to a probe, a ping or Raft."""
+    net = network(timing=LOSSY_TIMING)
+    net.start(**KEYS | {"health_address": SERVERS[4]})
+    net.wait_until_proven()
+    holder, standby = net.holder_and_standby()
+    for hook in ("prerouting", "output"):
+        rules = f"type filter hook {hook} priority 0; numgen random mod 20 0 counter drop;"
+        net.router.run("nft", "-f", "-", text=f"table bridge lossy {{ chain of_{hook} {{ {rules} }}; }}")
+    end_s = time.monotonic() + LOSSY_S
+
+    def has_lasted():
+        assert net.alarms() == []
+        assert all("fails" not in net.told(name)["probed"].values() for name in (holder, standby))
+        return time.monotonic() > end_s
+
+    wait_until(has_lasted, within_s=2 * LOSSY_S, poll_s=1.0)
+    assert "packets 0 " not in sh(net.router, "nft list chain bridge lossy of_prerouting")
+    holder, _ = net.holder_and_standby()
+    net.wait_for_steps(holder, forwarding="passes", virtual_ip="passes", return_path="passes")
 
 
 def test_the_key_of_a_probe_opens_nothing_else(net):
