@@ -53,6 +53,7 @@ def test_a_running_gateway_makes_every_check_but_the_listed_ones(host, config, m
         options = {"has_gate": True, "needs_others": True, "timeout_s": 1}
         left_out |= {job.shown_by for job in jobs_for(two, [own], ResolvedNames(two, 60), (), **options)}
     assert left_out - {""} == SHOWN_BY.keys()
+    assert all((Path(__file__).parents[2] / test).exists() for test in SHOWN_BY.values())
 
 
 @pytest.mark.slow

@@ -36,7 +36,7 @@ FIREWALLS = {"nftables": ("nft", NFTABLES), "ufw": ("ufw", UFW), "Docker hosts":
 
 @pytest.fixture(autouse=True)
 def no_second_thoughts(monkeypatch):
-    monkeypatch.setattr("raftstore.wireguard.gateway.CONFIRM_AFTER_S", 0)
+    monkeypatch.setattr("raftstore.wireguard.firewall_watch.CONFIRM_AFTER_S", 0)
 
 
 def switch_on(gateway, firewall):

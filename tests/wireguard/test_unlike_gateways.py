@@ -90,5 +90,7 @@ def test_another_key_a_refused_client_and_a_lost_file_show_until_they_are_mended
             assert health.verdict.condition == 6 and "server.key: No such file" in health.verdict.sentence
             hidden.rename(key_file)
             await until_health(cluster, lambda health: not health.causes)
+            # The virtual IP has moved twice, and no gateway has taken another one for a rival.
+            assert not [node_id for node_id in site.node_ids if "claims the virtual IP" in site.log(node_id)]
 
     asyncio.run(main())
