@@ -11,9 +11,10 @@ import pytest
 
 from raftstore.testing.devices import uses_kernel
 from tests.systemd.machines import until
-from tests.systemd.two_cards import CLIENT_ENDPOINT, GATEWAY_OPTIONS, INSIDE, VIRTUAL_IP, TwoCards
+from tests.systemd.two_cards import CLIENT, CLIENT_ENDPOINT, GATEWAY_OPTIONS, INSIDE, VIRTUAL_IP, TwoCards
 
 UNIT = "raftstore@vpn-1"
+ADDRESSES = {"alice": CLIENT[0], "bob": "10.0.0.130"}
 
 
 class Journal:
@@ -36,8 +37,9 @@ def wait_served(site):
 
 
 def clients_of(machine):
-    """Return the lines of those peers that have a client's address."""
-    return [line for line in machine.type("wg show all allowed-ips").splitlines() if "10.0.0." in line]
+    """Return the clients that are peers of the device, if there is one."""
+    allowed = machine.type("wg show all allowed-ips")
+    return [name for name, address in ADDRESSES.items() if f"{address}/32" in allowed]
 
 
 @pytest.fixture(scope="module")
@@ -84,6 +86,7 @@ def test_the_hardened_unit_makes_a_device_and_loads_the_gate(machine):
 
 def test_the_client_is_served_after_a_stop_and_a_start(site, machine, journal):
     """The signal must not reach the commands with which the gateway removes its client."""
+    assert clients_of(machine) == ["alice"]
     machine.type(f"systemctl stop {UNIT}")
     assert machine.of_unit("Result") == "success"
     assert '"level": "error"' not in journal.text()
@@ -153,7 +156,7 @@ def test_devices_and_an_address_that_come_late_are_waited_for(site, machine, jou
 def test_a_gateway_that_has_given_up_keeps_trying(site, machine, journal):
     """For a while `wg` removes no peer. So the gateway cannot get rid of a client that was removed."""
     machine.type("raftstore wireguard add bob")
-    until(lambda: len(clients_of(machine)) == 2, "the gateway serves both clients")
+    until(lambda: clients_of(machine) == ["alice", "bob"], "the gateway serves both clients")
     pid = machine.of_unit("MainPID")
     refusal = f'case "$INVOCATION_ID $*" in {machine.of_unit("InvocationID")}*remove*) exit 1 ;; esac'
     machine.write("/usr/local/bin/wg.new", f'#!/bin/sh\n{refusal}\nexec /usr/bin/wg "$@"\n', 0o755)
@@ -163,9 +166,9 @@ def test_a_gateway_that_has_given_up_keeps_trying(site, machine, journal):
         journal.wait_for("gives up its lease")
     finally:
         machine.type("rm /usr/local/bin/wg")
-    until(lambda: len(clients_of(machine)) < 2, "the gateway gets rid of the client")
+    until(lambda: "bob" not in clients_of(machine), "the gateway gets rid of the client")
     wait_served(site)
-    assert len(clients_of(machine)) == 1
+    assert clients_of(machine) == ["alice"]
     assert machine.of_unit("MainPID") == pid
 
 
