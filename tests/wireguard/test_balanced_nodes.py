@@ -32,8 +32,14 @@ def readyz(site, number):
     return site.net.near.inside(ask)
 
 
-def carriers(site):
-    return [node_id for node_id, host in site.hosts.items() if "/32" in sh(host, "wg show wg0 allowed-ips")]
+def allowed_ips(site, key):
+    """Return what each gateway that has this peer allows it."""
+    shown = {node_id: sh(host, "wg show wg0 allowed-ips").splitlines() for node_id, host in site.hosts.items()}
+    return {node_id: line for node_id, lines in shown.items() for line in lines if line.startswith(key)}
+
+
+def carriers(site, key):
+    return [node_id for node_id, line in allowed_ips(site, key).items() if "/32" in line]
 
 
 def test_a_client_is_fetched_by_the_gateway_to_which_the_network_sends_it(monkeypatch):
@@ -56,9 +62,9 @@ def test_a_client_is_fetched_by_the_gateway_to_which_the_network_sends_it(monkey
                 await until_told(
                     api, lambda s: s.owner == f"vpn-{number}" and s.binding.remote != "none", session="alice"
                 )
-                await asyncio.to_thread(wait_until, lambda: carriers(site) == [f"vpn-{number}"])
+                await asyncio.to_thread(wait_until, lambda: carriers(site, remote.key) == [f"vpn-{number}"])
 
-            await asyncio.to_thread(wait_until, lambda: all(sh(h, "wg show wg0 peers") for h in site.hosts.values()))
+            await asyncio.to_thread(wait_until, lambda: allowed_ips(site, remote.key).keys() == site.hosts.keys())
             await send_to(first)  # by the client's own handshake
             remote.mute()
             await send_to(second)  # by a hint and a call
