@@ -365,7 +365,7 @@ class WireguardGateway(Gateway):
             checks.append(self._loops.once_more(PINGS))
         await asyncio.gather(*checks)
         if self._settings.probe:
-            self._probes.follow()
+            self._probes.judge_anew()
 
     async def _compare_twice_if_unsure(self) -> None:
         self._restore_at_s = 0.0

@@ -86,7 +86,7 @@ class MutualProbes:
         try:
             while True:
                 self._has_news.clear()
-                self.follow()
+                self._follow()
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(COMPARE_S):
                         await self._has_news.wait()
@@ -103,7 +103,7 @@ class MutualProbes:
         """Return the time for initiations. WireGuard refuses one that seems older than that of another prober."""
         return time.monotonic_ns() + self._clock_offset_ns
 
-    def follow(self) -> None:
+    def _follow(self) -> None:
         """Bring all in step with the cluster's reports, and with the results so far. This never waits."""
         cluster_map = self._store.node.cluster_map()
         members = [] if cluster_map is None else [member.node_id for member in cluster_map.members if member.owns]
@@ -113,17 +113,22 @@ class MutualProbes:
         others = members[own_place + 1 :] + members[:own_place]
 
         self._clock_offset_ns = self._store.leases().cluster_time_ms * 10**6 - time.monotonic_ns()
-        has_lease = self._store.node.lease_until_ns > self._store.now_ns()
-        self._fellows = dict(self._read_fellows(others)) if has_lease else {}
+        self._read_fellows()
         self._admit(others[-PROBED_MAX:])
         self._prober.follow(dict(self._plans(others[:PROBED_MAX])))
         self._publish()
         self._judge_self()
 
-    def _read_fellows(self, node_ids: Sequence[str]) -> Iterator[tuple[str, Fellow]]:
-        for node_id, report in self._store.reports_of_others().items():
-            if node_id in node_ids and (notice := read_notice(report.probes)) is not None:
-                yield node_id, Fellow(_name_in(report), notice)
+    def judge_anew(self) -> None:
+        """Judge this gateway by the newest reports."""
+        self._read_fellows()
+        self._judge_self()
+
+    def _read_fellows(self) -> None:
+        has_lease = self._store.node.lease_until_ns > self._store.now_ns()
+        reports = self._store.reports_of_others() if has_lease else {}
+        notices = ((node_id, report, read_notice(report.probes)) for node_id, report in reports.items())
+        self._fellows = {node_id: Fellow(_name_in(report), notice) for node_id, report, notice in notices if notice}
 
     def _is_holder(self) -> bool:
         address = self._engine.mode.status().get("address")
