@@ -136,6 +136,18 @@ def test_gateways_whose_checks_all_fail_pass_the_balancers_check_and_fetch():
     asyncio.run(main())
 
 
+def test_a_gateway_whose_probe_fails_is_ready_again_when_a_client_shakes_hands_there():
+    async def main():
+        async with site() as paths:
+            second = paths[1]
+            second.engine.health.failed_probe = "its probe fails"
+            await until(lambda: second.node.status()["not_ready"] == "its probe fails")
+            second.listener.proofs["alice"] = HOME
+            await until(lambda: carrier(paths) is second and second.node.status()["ready"])
+
+    asyncio.run(main())
+
+
 def test_a_client_that_shakes_hands_before_it_has_a_session_ends_up_there():
     async def main():
         async with balanced_gateways() as paths:
