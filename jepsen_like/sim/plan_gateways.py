@@ -52,6 +52,7 @@ OF_EVIDENCE = {
     "closed_port": ("restarts", *BESIDE),
     "false_probe": ("restarts", *BESIDE),
 }
+EVIDENCE_STREAM = "evidence 1"  # With this name, the pinned seeds with ailments keep their scenes.
 ABOUT_EVIDENCE = 0.35  # their share of the seeds with ailments
 AILMENTS_AT_MS = (16_000, 19_000, 23_000)  # By then the gateways have been healthy for long enough to get clients.
 AILING_CLIENTS = 20
@@ -121,7 +122,7 @@ def _with_kind(plan: Plan, mode: str | None) -> Plan:
 
 
 def _ailing_scenes(rng: Random, plan: Plan) -> list[str]:
-    if Random(f"scenes of evidence:{plan.seed}").random() < ABOUT_EVIDENCE:
+    if Random(f"{EVIDENCE_STREAM}:{plan.seed}").random() < ABOUT_EVIDENCE:
         first = rng.choice([scene for scene in OF_EVIDENCE if scene != "deaf_holder" or plan.mode != BALANCED])
     else:
         first = rng.choice([scene for scene in AILMENTS if scene != "cloud_down" or plan.mode == FLOATING])
