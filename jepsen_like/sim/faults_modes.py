@@ -141,9 +141,7 @@ class ModeFaults(GatewayFaults):
     def _refused_for_good(self, rng: Random, target: SimMachine) -> str | None:
         """The cloud refuses one gateway until the very end of the run, and an operator moves the address there."""
         holder, refused = self._floating.holder, self._floating.cloud.refused
-        has_silence = any(fault.kind == "silence" for fault in self.world.plan.faults)
-        if holder is None or refused or (has_silence and self.world.plan.is_calm and self._is_one_short()):
-            # With silence the third would be doubtful, and no gateway passes the address on to a less fit one.
+        if holder is None or refused:
             return None
         machine = self.world.machines[rng.choice(self._others(self.world.machines[holder]))]
         refused.add(machine.node_id)

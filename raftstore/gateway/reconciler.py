@@ -40,7 +40,7 @@ from raftstore.gateway.installed import DataPath, InstalledClient, InstalledClie
 from raftstore.gateway.lifecycle import Lifecycle
 from raftstore.gateway.loops import COMPARE_S, GUARD_S, Loops, log
 from raftstore.gateway.modes.mode import Mode
-from raftstore.gateway.sessions import GatewaySessions
+from raftstore.gateway.sessions import GatewaySessions, refusers_of
 from raftstore.routing import Placement
 from raftstore.store.gateway_api import HAND_OVERS_MAX, RELEASE_MAX_S, GatewayApi, take_up
 from raftstore.system.clock import SystemClock
@@ -301,7 +301,10 @@ class Reconciler:
             return None
         if trouble is not None and trouble.is_silence and not self._health.evidence.may_move(session):
             return None
-        return self._mode.refuge(self._health.fitter, session_id)
+        fitter = self._health.fitter
+        if session_id in self._mode.own_entries:  # Whoever has passed it on would only do that again.
+            fitter = Placement({n: weight for n, weight in fitter.weights.items() if n not in refusers_of(session)})
+        return self._mode.refuge(fitter, session_id)
 
     def _is_answered(self, session_id: str, installed: InstalledClient) -> bool:
         return session_id in self._mode.own_entries and self._health.evidence.has_heard_since(installed.silent_ns)

@@ -6,12 +6,18 @@ import asyncio
 from weakref import WeakValueDictionary
 
 from raftstore.errors import Rejected
-from raftstore.gateway_names import NOWHERE
+from raftstore.gateway_names import ADDRESS, NOWHERE
 from raftstore.ops import BINDING_TEXT_CHARS_MAX, is_id
 from raftstore.store.gateway_api import GatewayApi
 from raftstore.types import Session
 
 REFUSED_BY = "refused-by"  # begins the binding of a client that could not be served by the gateways named after it
+
+
+def refusers_of(session: Session) -> list[str]:
+    """Return the gateways that have passed this session on."""
+    first, *names = (session.binding or NOWHERE).transport_id.split(" ")
+    return names if first == REFUSED_BY else []
 
 
 class GatewaySessions:
@@ -53,14 +59,15 @@ class GatewaySessions:
         """Move a session that cannot be served here to a gateway that has not tried it. Returns False if none is left.
 
         The binding names all that have tried, until the client is heard. So nobody gets it twice. This is an ordinary
-        move. So the session is released here before anybody else can get it.
+        move. So the session is released here before anybody else can get it. The virtual IP also goes to a less fit
+        gateway, because nobody is served without it.
         """
         node = self._store.upkeep
         session_id = session.session_id
         binding = session.binding or NOWHERE
-        first, *tried = binding.transport_id.split(" ")
-        tried = sorted({*tried, node.node_id}) if first == REFUSED_BY else [node.node_id]
-        to = self._store.equal_others(without=tried).preferred_node(session_id)
+        tried = sorted({*refusers_of(session), node.node_id})
+        others = self._store.able_others if session_id == ADDRESS else self._store.equal_others
+        to = others(without=tried).preferred_node(session_id)
         names = " ".join((REFUSED_BY, *tried))
         if to is None or len(names) > BINDING_TEXT_CHARS_MAX:
             return False

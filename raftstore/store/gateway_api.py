@@ -217,6 +217,10 @@ class GatewayApi:
         least = max(self.report.published().fitness, Fitness.DOUBTFUL)
         return self._others(without, lambda report: report.fitness >= least)
 
+    def able_others(self, *, without: Collection[str]) -> Placement:
+        """Return the fittest gateways that can begin to serve a client."""
+        return self._others(without, lambda report: report.fitness > Fitness.UNABLE)
+
     def _others(self, without: Collection[str], counts: Callable[[GatewayReport], bool]) -> Placement:
         def find(runtime: Runtime) -> Placement:
             steady_ms = runtime.machine.clock_ms - WELL_FOR_MS

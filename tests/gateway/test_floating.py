@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 
 import pytest
 
 from raftstore import Unavailable, local_cluster
+from raftstore.gateway.installed import Doubt
 from raftstore.gateway.modes import floating
 from raftstore.gateway.modes.floating import Floating
 from raftstore.gateway_names import ADDRESS
@@ -161,6 +163,26 @@ def test_an_address_that_nobody_can_announce_goes_round_and_no_client_leaves_its
             cloud.failing.remove(working.node.node_id)
             monkeypatch.setattr(floating, "NEW_ROUND_NS", 10**8)
             await until(lambda: holder(cloud, paths) is working)
+
+    asyncio.run(main())
+
+
+def test_a_doubtful_gateway_gets_and_keeps_the_address_that_no_healthy_one_can_announce(monkeypatch):
+    async def main():
+        async with site() as (cloud, paths):
+            first, second, doubtful = paths
+            doubtful.trouble = Doubt("a check fails")
+            await until(lambda: doubtful.node.status()["not_ready"] == "a check fails")
+            cloud.failing = {first.node.node_id, second.node.node_id}
+            del cloud.asked[:]
+            await move_address(first, second)
+            await until(lambda: holder(cloud, paths) is doubtful)
+            asked = [node_id for node_id, _ in itertools.groupby(cloud.asked)]
+            assert asked == [path.node.node_id for path in (second, first, doubtful)]
+
+            cloud.failing = set()
+            monkeypatch.setattr(floating, "NEW_ROUND_NS", 0)
+            await until(lambda: holder(cloud, paths) in (first, second))
 
     asyncio.run(main())
 

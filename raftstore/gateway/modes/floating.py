@@ -8,9 +8,10 @@
 4. **The holder says it again.** The gate stops packets, but no request that is on its way to a cloud. So the request of
    a former holder may take effect after that of the present one. Only saying it again can mend that. It is done soon at
    first, when that is most likely.
-5. **A holder that cannot announce the address passes it on,** once to each gateway that is as fit. If none is left, it
-   goes on trying, and begins a new round after a while. A repetition that fails moves nothing, because packets still
-   arrive. After an outage in which the address has kept its epoch, the next announcement counts as a repetition.
+5. **A holder that cannot announce the address passes it on,** once to each gateway that is able, the fittest first.
+   If none is left, it goes on trying, and begins a new round after a while. A less fit gateway that succeeds keeps the
+   address for as long. A repetition that fails moves nothing, because packets still arrive. After an outage in which
+   the address has kept its epoch, the next announcement counts as a repetition.
 
 **Why no two gateways announce the address.** It is announced only while `owns(ADDRESS)` is true, and the node stops
 that before another one can get the session. What was sent before may arrive late, as may the request of a program whose
@@ -126,11 +127,13 @@ class Floating(FetchingMode):
         announcement = self._present_announcement()
         if announcement is None or (session := await context.get(ADDRESS)) is None:
             return
+        is_round_over = SystemClock.now_ns() > announcement.begun_ns + NEW_ROUND_NS
         if announcement.has_succeeded:
-            await context.forget_refusals(session)
+            if is_round_over or context.takes_clients():  # Otherwise it would go straight back to a fitter one.
+                await context.forget_refusals(session)
         elif announcement.failures >= ANNOUNCE_TRIES:
             is_passed_on = await context.pass_on(session)
-            if not is_passed_on and SystemClock.now_ns() > announcement.begun_ns + NEW_ROUND_NS:
+            if not is_passed_on and is_round_over:
                 await context.forget_refusals(session)
 
     # --- the clients --------------------------------------------------------------------------------------------------
