@@ -44,15 +44,19 @@ class Streaks:
         """Whether a check has missed, but not often enough."""
         return any(0 < misses < MISSES for misses in self._misses.values())
 
+    @property
+    def misses_handshake(self) -> bool:
+        """Whether the last attempt has not reached the gateway at its own address."""
+        return self._misses.get(Check.HANDSHAKE, 0) > 0
+
     def results(self, has_worked: Collection[Check]) -> Results:
         """Return what is known."""
-        is_reached = not self._misses.get(Check.HANDSHAKE)
         found = {}
         for check, misses in self._misses.items():
             if misses == MISSES:
                 found[check] = Result.REGRESSES if check in has_worked else Result.FAILS
             elif check in self._passed:
-                found[check] = Result.PASSES if is_reached and not misses else Result.WAVERS
+                found[check] = Result.WAVERS if misses or self.misses_handshake else Result.PASSES
         return found
 
 

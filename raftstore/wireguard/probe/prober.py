@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+import time
 from base64 import b64decode
 from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
@@ -19,6 +20,8 @@ from raftstore.wireguard.probe.tap import Tap
 
 PROBE_EVERY_S = 3.0
 JITTER_S = 0.2  # Probers share a peer. So two attempts in the same milliseconds spoil each other, and must drift apart.
+# A gateway that was not reached has not got its own datagrams either. It needs so long to correct what it has reported.
+CORRECTION_S = 2 * PROBE_EVERY_S
 
 log = logging.getLogger("raftstore.gateway")
 
@@ -43,6 +46,7 @@ class Prober:
         self._streaks: dict[Target, Streaks] = {}
         self._tasks: dict[Target, asyncio.Task[None]] = {}
         self._tap: Tap | None = None
+        self._corrected_at_s = 0.0
 
     def follow(self, plans: Mapping[Target, Plan]) -> None:
         """Probe these targets from now on, and forget all others. Raises OSError if nothing can be heard."""
@@ -67,12 +71,15 @@ class Prober:
             plan = self._plans[target]
             streaks = self._streaks[target]
             former = streaks.results(()), streaks.is_unsure
+            was_missing = streaks.misses_handshake
             attempt = Attempt(plan, self._settings.port, initiator, self._now_ns)
             try:
                 streaks.note(plan.handshake, plan.errands, await attempt.run(self._settings.outer, tap))
             except OSError as problem:
                 log.debug("%s cannot be probed from here: %s", target.node_id, problem)
                 streaks = self._streaks[target] = Streaks()
+            if was_missing and not streaks.misses_handshake:
+                self._corrected_at_s = time.monotonic() + CORRECTION_S
             if former != (streaks.results(()), streaks.is_unsure):
                 self._on_change()
             if not streaks.is_unsure:
@@ -80,8 +87,8 @@ class Prober:
 
     @property
     def is_unsure(self) -> bool:
-        """Whether some check has missed, but not often enough to have failed."""
-        return any(streaks.is_unsure for streaks in self._streaks.values())
+        """Whether some check has missed, but not often enough to have failed, or a gateway is only just reached."""
+        return time.monotonic() < self._corrected_at_s or any(each.is_unsure for each in self._streaks.values())
 
     def results(self, has_worked: Collection[Check]) -> dict[str, Results]:
         """Return what is known, by the names of the processes."""
