@@ -16,7 +16,7 @@ from raftstore.store.core.proposals import Request, Ticket
 
 KEEPS = (0.0, 0.3, 0.7, 1.0)  # the share of unsynced changes that survive a power loss
 DAY_MS = 86_400_000
-SMALL_BACKLOG_BYTES = 32_768  # a small limit for what may wait for a hanging disk: two of the largest entries
+SMALL_BACKLOG_BYTES = 32_768  # a small limit for what may wait for a hanging disk. Two of the largest entries must fit.
 HANG_OPS_MS = 40  # between two operations while a disk hangs
 SHORT_BYTES = 1_000  # what a disk that is short of space reports as free
 SHORT_EACH_MS = 500  # between the moments at which one disk and the next become short of space
@@ -189,7 +189,7 @@ class MachineFaults(FaultBase):
         others = [machine for machine in self.world.machine_list if machine is not target]
         rng.shuffle(others)
         hanging = [target, *others[: rng.choice((0, 0, 0, 1, len(others)))]]
-        backlog_bytes_max = rng.choice((SMALL_BACKLOG_BYTES, None))
+        backlog_bytes_max = rng.choice((max(SMALL_BACKLOG_BYTES, 2 * self.world.plan.entry_bytes), None))
         for machine in hanging:
             machine.disk.hang(until)
             if backlog_bytes_max is not None and machine.process is not None and machine.process.runtime is not None:
