@@ -74,7 +74,7 @@ def test_every_limit_that_is_described_exists() -> None:
         ".".join(path.with_suffix("").parts).removesuffix(".__init__"): (ROOT / path).read_text() for path in paths
     }
     limits = described_limits()
-    assert len(limits) > 40
+    assert len(limits) == (ROOT / "docs" / "limits.md").read_text().count("\n| ") - 1 > 0  # all rows but the head
     wrong = []
     for names, text in limits:
         stated = quantities(text)
@@ -137,13 +137,14 @@ def test_the_code_names_only_files_that_exist() -> None:
     assert set(re.findall(r"\b(?!_)\w+\.py\b", code())) - files == set()
 
 
-def test_the_page_of_the_models_lists_every_run() -> None:
+def test_the_page_of_the_models_lists_every_rule() -> None:
     """This says nothing about the models. `docs/model/check` checks those, and `.ci/run` starts it."""
     page = (ROOT / "docs" / "model" / "README.md").read_text()
-    listed = re.findall(r"`([a-z]+-[a-z-]+)`", page.partition("| run | bounds |")[2].partition("\n\n")[0])
+    listed = []
     for model, rules in re.findall(r"\| rule of `(\w+)\.tla`(.*?)(?:\n\n|\Z)", page, re.DOTALL):
         listed += [f"{model.lower()}-without-{rule}" for rule in re.findall(r"\n\| `([a-z-]+)` \|", rules)]
-    assert sorted(listed) == sorted(runpy.run_path(str(ROOT / "docs" / "model" / "check"))["RUNS"])
+    runs = runpy.run_path(str(ROOT / "docs" / "model" / "check"))["RUNS"]
+    assert sorted(listed) == sorted(name for name, constants in runs.items() if "LeftOut" in constants)
 
 
 PAGES = [

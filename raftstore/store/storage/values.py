@@ -95,4 +95,4 @@ class Limits:
     group_bytes_max: int = 8 * 1024 * 1024
     snapshot_chunk_bytes_max: int = 4 * 1024 * 1024
     snapshot_bytes_max: int = 64 * 1024 * 1024 * 1024
-    snapshot_unsynced_bytes_max: int = 8 * 1024 * 1024
+    snapshot_unsynced_bytes_max: int = 8 * 1024 * 1024  # in one fsync; twice as much of a received one in memory

@@ -34,7 +34,7 @@ Job = Callable[[Store], object]
 Steps = Iterator[None]
 Post = Callable[[Callable[[], None]], object]
 
-BACKLOG_BYTES_MAX = 64 * 1024 * 1024
+BACKLOG_BYTES_MAX = 64 * 1024 * 1024  # When more waits for the disk, the node takes no entries and says OVERLOADED.
 JOB_BYTES = 64  # how much a job without payload counts in the backlog
 ASIDE_JOBS_MAX = 16  # So many snapshot jobs may wait. With more, the node stops.
 # After a sync the event loop has answers to send. The mark (see wal_reading.py) waits for so long without a new job, so

@@ -1,6 +1,6 @@
 """Turns single attempts into results, and the results of all probers into a verdict about this gateway.
 
-Nothing here has a socket or a clock. docs/probes.md has the rules and their reasons.
+Nothing here has a socket or a clock. docs/health.md has the rules and their reasons.
 """
 
 from __future__ import annotations
