@@ -89,6 +89,9 @@ def failover(target: Target, owner: str) -> None:
     because that node may act for its sessions until then. If some sessions were refused, the exit status is 1. With
     takeover = "auto" the nodes do all this by themselves.
 
+    If the lost node is a gateway without a gate, stop its VPN first. Nothing checks that, and otherwise two gateways
+    serve its clients.
+
     \b
       raftstore failover --from vpn-3
     """
