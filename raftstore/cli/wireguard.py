@@ -246,7 +246,8 @@ def list_(target: Target) -> None:
 
     RECEIVED and SENT count at the gateway, since the client came there. LAST MOVE tells for how long the tunnel was
     silent. The real silence may have been much shorter, because a gateway looks once a second, and counts from the last
-    sign of life of a lost one. A narrow terminal gets fewer columns, and a pipe gets all.
+    sign of life of a lost one. It was longer if the takeover had to wait, as for a majority. A narrow terminal gets
+    fewer columns, and a pipe gets all.
     """
     found = asyncio.run(list_wireguard_clients(target))
     parts = [] if target.output == "json" else client_table(found, console().width)
