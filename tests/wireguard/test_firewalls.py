@@ -33,7 +33,12 @@ DOCKER = """
     iptables -A FORWARD -i docker0 ! -o docker0 -j ACCEPT
 """
 NFTABLES = "nft 'table inet filter { chain forward { type filter hook forward priority 0; policy drop; }; }'"
-FIREWALLS = {"nftables": ("nft", NFTABLES), "ufw": ("ufw", UFW), "Docker hosts": ("iptables", DOCKER)}
+FIREWALLS = {
+    "nftables": ("nft", NFTABLES),
+    "iptables": ("iptables", "iptables -P FORWARD DROP"),
+    "ufw": ("ufw", UFW),
+    "Docker hosts": ("iptables", DOCKER),
+}
 
 
 @pytest.fixture(autouse=True)
@@ -247,7 +252,7 @@ def test_the_advice_mends_the_firewall_behind_a_balancer_with_nat_and_dns(lone, 
     switch_on(gateway, firewall)
     if firewall == "nftables":
         gateway.sh("nft 'table inet filter { chain input { type filter hook input priority 0; policy drop; }; }'")
-    elif firewall == "Docker hosts":
+    elif firewall in ("iptables", "Docker hosts"):
         gateway.sh("iptables -P INPUT DROP; ip -6 address flush dev outer")
     found = gateway.host.inside(lambda: inspection.check_firewall(settings))
     assert len(found) == 4
