@@ -24,6 +24,7 @@ from raftstore.manage.wireguard.clients import CHANGE_ATTEMPTS_MAX, about_expiry
 from raftstore.manage.wireguard.hosts import hosts_in_use, statuses_in_reach
 from raftstore.manage.wireguard.server_key import check_server_key
 from raftstore.ops import TableChanges
+from raftstore.store.ownership.gateway_reports import GATEWAYS
 from raftstore.system.programs import CommandError
 from raftstore.types import Reason
 from raftstore.wireguard.clients import entry as clients
@@ -303,16 +304,18 @@ class _Planner:
 
 
 class _Writer:
-    """Adds the new clients of a plan in many operations, and plans anew only if somebody else changes the table.
+    """Adds the new clients of a plan in many operations, and plans anew only if the table has left that plan.
 
-    Each operation names the version of the table that the one before has made. So none is applied to a table that the
-    plan did not foresee, and no two clients get one address.
+    Each operation names the version that the one before has made, or that of a table which fits the plan. So none is
+    applied to a table that the plan did not foresee, and no two clients get one address.
     """
 
     def __init__(self, client: Client, hosts: HostsInUse, progress: Progress) -> None:
         self._client = client
         self._hosts = hosts
         self._progress = progress
+        self._plan: _ImportPlan | None = None
+        self._foreseen: dict[str, bytes] = {}  # the table of the plan, with what has been written since
         self._total = 0
         self.added: list[str] = []
 
@@ -347,19 +350,29 @@ class _Writer:
     async def _plan_and_write(self, server: Server, config: ClusterConfig, private_key: str) -> _ImportPlan:
         table = await self._client.read_table()
         cluster_map = await self._client.cluster_map()
-        plan = _Planner(Roster(table.entries, config, self._hosts), private_key, table.entries).plan(server)
-        for new in plan.new.values():
-            if not new.is_disabled:
-                check_level(cluster_map, new.name, new.entry)
-        self._total = len(self.added) + len(plan.new)
-        await self._write(plan, table.version, batch_bounds(config, cluster_map))
-        return plan
+        if self._plan is None or not self._fits_plan(table.entries):
+            plan = _Planner(Roster(table.entries, config, self._hosts), private_key, table.entries).plan(server)
+            for new in plan.new.values():
+                if not new.is_disabled:
+                    check_level(cluster_map, new.name, new.entry)
+            self._plan = plan
+            self._foreseen = dict(table.entries)
+            self._total = len(self.added) + len(plan.new)
+        await self._write(self._plan, table.version, batch_bounds(config, cluster_map))
+        return self._plan
+
+    def _fits_plan(self, entries: Mapping[str, bytes]) -> bool:
+        """What gateways report decides nothing about a client, and they report most while an import keeps them busy."""
+        if entries.keys() != self._foreseen.keys():  # A new report takes room, too.
+            return False
+        return all(value == self._foreseen[place] or place.startswith(GATEWAYS) for place, value in entries.items())
 
     async def _write(self, plan: _ImportPlan, version: int, bounds: TableChanges) -> None:
-        names = {new.place: name for name, new in plan.new.items()}
-        for changes in batches({new.place: new.entry.pack() for new in plan.new.values()}, bounds):
+        unwritten = {new.place: new for new in plan.new.values() if new.place not in self._foreseen}
+        for changes in batches({place: new.entry.pack() for place, new in unwritten.items()}, bounds):
             version = await self._client.change_table(version, changes)
-            self.added += [names[place] for place in changes]
+            self._foreseen |= changes
+            self.added += [unwritten[place].name for place in changes]
             if len(self.added) % REPORT_EVERY_CLIENTS < len(changes) < len(self.added):
                 self._progress(await self._tell())
 

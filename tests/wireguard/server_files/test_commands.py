@@ -14,6 +14,7 @@ from raftstore import Table
 from raftstore.cli.main import main
 from raftstore.config import ClusterConfig
 from raftstore.errors import Unavailable
+from raftstore.store.ownership.gateway_reports import GATEWAYS
 from raftstore.types import Reason
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry, clients_in
 from raftstore.wireguard.clients.keys import PresharedKeySeal, public_key
@@ -67,6 +68,15 @@ def gateways(tmp_path):
     made.start()
     yield made
     made.close()
+
+
+@pytest.fixture
+def plans(monkeypatch):
+    """Gets an item each time that an import plans."""
+    made = []
+    make = Roster.__init__
+    monkeypatch.setattr(Roster, "__init__", lambda *arguments: made.append(make(*arguments)))
+    return made
 
 
 @pytest.fixture
@@ -233,7 +243,7 @@ def test_an_interrupted_import_can_be_typed_again(gateways, monkeypatch):
 
 
 @pytest.mark.usefixtures("level_1")
-def test_an_import_outlasts_an_election(gateways, monkeypatch):
+def test_an_import_outlasts_an_election(gateways, monkeypatch, plans):
     change = gateways.node.change_table
     refusals = [Reason.NO_QUORUM, Reason.LEASE_LOST, Reason.NODE_NOT_LIVE]
 
@@ -245,12 +255,43 @@ def test_an_import_outlasts_an_election(gateways, monkeypatch):
     monkeypatch.setattr(gateways.node, "change_table", refuse_for_a_while)
     result = gateways.import_(many(60))
     assert (result.exit_code, result.stdout, refusals) == (0, "60 peers: 60 added, 0 there already, 0 left out.\n", [])
+    assert (len(gateways.clients()), len(plans)) == (60, 1)
 
 
-def test_a_long_import_shows_progress_and_plans_once(gateways, monkeypatch):
-    plans = []
-    make = Roster.__init__
-    monkeypatch.setattr(Roster, "__init__", lambda *arguments: plans.append(make(*arguments)))
+@pytest.mark.usefixtures("level_1")
+def test_reports_of_gateways_cost_an_import_no_new_plan(gateways, monkeypatch, plans):
+    """A plan for 16,000 peers takes many seconds, in which a busy gateway may report again."""
+    change = gateways.node.change_table
+    gateways.node.shared_table = Table(1, {GATEWAYS + "vpn-2": b"{}"})
+
+    async def overtaken(version, changes):
+        if version in (2, 4):
+            await change(version, {GATEWAYS + "vpn-2": b'{"well_since_ms": %d}' % version})
+        return await change(version, changes)
+
+    monkeypatch.setattr(gateways.node, "change_table", overtaken)
+    result = gateways.import_(many(60))
+    assert (result.exit_code, result.stdout) == (0, "60 peers: 60 added, 0 there already, 0 left out.\n")
+    assert (len(gateways.clients()), len(plans)) == (60, 1)
+
+
+@pytest.mark.usefixtures("level_1")
+def test_room_that_is_taken_meanwhile_leaves_peers_out(gateways, monkeypatch):
+    change = gateways.node.change_table
+
+    async def overtaken(version, changes):
+        if version == 1:
+            await change(1, {GATEWAYS + "vpn-2": b"{}"})
+        return await change(version, changes)
+
+    monkeypatch.setattr(gateways.node, "change_table", overtaken)
+    monkeypatch.setattr("raftstore.wireguard.clients.roster.TABLE_ENTRIES_MAX", 30)
+    result = gateways.import_(many(30))
+    assert (result.exit_code, result.stdout) == (6, "30 peers: 29 added, 0 there already, 1 left out.\n")
+    assert "the shared table is full" in result.stderr
+
+
+def test_a_long_import_shows_progress_and_plans_once(gateways, plans):
     result = gateways.import_(many(600))
     assert (result.exit_code, len(gateways.clients()), len(plans)) == (0, 600, 1)
     assert result.stderr.count(" of 600 clients are added.") >= 2
