@@ -213,8 +213,11 @@ def _show(target: Target, now: ClusterMap, *parts: str | Table, **more: object) 
 
 
 def _failover_hint(node_id: str, sessions: int) -> str:
-    """Return a sentence about the sessions that a lost node still owns after its removal, or an empty text."""
-    return f"{sessions_wait(sessions)} for a new owner: raftstore failover --from {node_id}" if sessions else ""
+    """Return what to do about the sessions that a lost node still owns after its removal, or an empty text."""
+    if not sessions:
+        return ""
+    warning = f"If {node_id} is a gateway without a gate, stop its VPN first."
+    return f"{warning} {sessions_wait(sessions)} for a new owner: raftstore failover --from {node_id}"
 
 
 def _joined(*sentences: str) -> str:

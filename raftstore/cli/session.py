@@ -415,6 +415,6 @@ async def _if_it_answers(target: Target, owner: str) -> NodeConfig | None:
     status = Unanswered(NOT_IN_FILE) if node is None else await target.status_of(node)
     if not isinstance(status, Unanswered):
         return node
-    advice = "" if target.config.is_sticky else f" If it is gone, type: raftstore failover --from {owner}"
+    advice = "" if target.config.is_sticky else " If it is gone, `raftstore status` says how to take its sessions over."
     print_progress(f"The owner {owner} does not answer ({status.reason}).{advice}")
     return None

@@ -82,7 +82,7 @@ groups:
         labels: { severity: page, cause: sessions_wait }
         annotations:
           summary: '{{ $value }} sessions wait for {{ $labels.owner }}, which has no lease'
-          description: 'Start it, or type `raftstore failover --from {{ $labels.owner }}`.'
+          description: 'Start it, or type `raftstore failover --from {{ $labels.owner }}`. If it has no gate, stop its VPN first.'
       - alert: RaftstoreStickyNodeLost
         # A sticky node has no peers. One that was drained had no sessions at the end.
         expr: >-

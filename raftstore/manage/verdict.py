@@ -28,11 +28,12 @@ from raftstore.manage.views import (
     answers,
     best_of,
     is_sticky,
+    lease_of,
     member_ids,
     rows,
     why_not_serving,
 )
-from raftstore.status import Status
+from raftstore.status import LeaseStatus, Status
 from raftstore.system.wording import counted, sessions_wait
 
 
@@ -215,7 +216,7 @@ def at_removed_nodes(views: Views) -> list[Problem]:
     if best is None or not best["quorum"] or not best.get("members") or is_sticky(best):
         return []
     removed = [lease for lease in best["nodes"] if lease["node"] not in best["members"]]
-    return [_needs_failover(lease["node"], "was removed", lease["sessions"]) for lease in removed if lease["sessions"]]
+    return [_needs_failover(lease, "was removed") for lease in removed if lease["sessions"]]
 
 
 def _troubled_nodes(views: Views) -> Iterator[Problem]:
@@ -228,7 +229,7 @@ def _troubled_nodes(views: Views) -> Iterator[Problem]:
         elif not row.sessions and row.node in not_rejoined(views):
             yield Problem(Cause.NODE_AWAY, about_former_node(row.node))
         else:
-            yield _about_node(row, views[row.node])
+            yield _about_node(row, views[row.node], lease_of(best_of(views), row.node))
 
 
 def _may_be_shut_out(row: Row, statuses: Mapping[str, Status]) -> bool:
@@ -236,7 +237,7 @@ def _may_be_shut_out(row: Row, statuses: Mapping[str, Status]) -> bool:
     return row.state in (GONE, NO_ANSWER) and any(row.node in status.get("revoked", []) for status in statuses.values())
 
 
-def _about_node(row: Row, view: View) -> Problem:
+def _about_node(row: Row, view: View, lease: LeaseStatus | None) -> Problem:
     """Say why this node does not serve, in a cluster that has a majority."""
     start = f"raftstore run --node {row.node}"
     if row.state == NOT_STARTED:
@@ -248,11 +249,14 @@ def _about_node(row: Row, view: View) -> Problem:
         why = why_not_serving(row.node, view) or f"{row.node} cannot serve now"
         is_unfit = not isinstance(view, Unanswered) and view.get("trouble") is not None
         return Problem(Cause.GATEWAY_UNFIT if is_unfit else Cause.NODE_NOT_READY, why.rstrip("."))
-    if not row.sessions:
+    if lease is None or not lease["sessions"]:
         return Problem(Cause.NODE_AWAY, f"{row.node} is gone, and no session waits for it. Start it again")
-    return _needs_failover(row.node, "is gone", row.sessions)
+    return _needs_failover(lease, "is gone")
 
 
-def _needs_failover(node_id: str, fate: str, sessions: int) -> Problem:
-    sentence = f"{node_id} {fate}; {sessions_wait(sessions)}"
+def _needs_failover(lease: LeaseStatus, fate: str) -> Problem:
+    node_id = lease["node"]
+    sentence = f"{node_id} {fate}; {sessions_wait(lease['sessions'])}"
+    if lease.get("is_ungated"):
+        sentence += ". It has no gate, so stop its VPN first, and then type"
     return Problem(Cause.SESSIONS_WAIT, sentence, f"raftstore failover --from {node_id}")

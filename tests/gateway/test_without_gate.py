@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 
 from raftstore import InvalidArgument, Node, Reason, Rejected, local_cluster
+from raftstore.manage.verdict import verdict
+from raftstore.manage.views import Unanswered
 from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport
 from raftstore.testing.waiting import until
 from tests.hook.test_hook import PHONE, Vpn
@@ -74,6 +76,27 @@ def test_every_way_to_the_clients_of_a_lost_gateway_needs_the_order(tmp_path: Pa
             assert (await other.get("alice")).owner != lost
             for name in ("bob", "carol"):
                 assert (await other.attach(name, binding=PHONE)).owner == other.node_id
+
+    asyncio.run(main())
+
+
+@pytest.mark.usefixtures("level")
+def test_nobody_advises_the_order_without_saying_that_the_vpn_must_stop_first(tmp_path: Path) -> None:
+    """The order is taken on trust. Whoever follows a bare hint lets two gateways serve one client."""
+
+    async def main() -> None:
+        async with ungated(tmp_path) as (vpn, other):
+            lost = vpn.node.node_id
+            vpn.node.isolate(set(other.config.node_ids) - {lost})
+            await until(lambda: other._runtime.takeovers.is_gone(lost))
+            status = other.status()
+            assert [lease["node"] for lease in status["nodes"] if lease["is_ungated"]] == [lost]
+            told = verdict({other.node_id: status, lost: Unanswered("timed out")})
+            assert str(told) == (
+                f"{lost} is gone; 2 sessions wait. It has no gate, so stop its VPN first, and then type: "
+                f"raftstore failover --from {lost}"
+            )
+            assert "stop that VPN, and then type" in other.explain("alice")["detail"]
 
     asyncio.run(main())
 

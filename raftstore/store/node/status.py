@@ -13,10 +13,12 @@ from raftstore.errors import Rejected, Unavailable
 from raftstore.ops import SESSION_ID
 from raftstore.status import Explanation, LeaseStatus, Outcome, OutcomeKind, PeerStatus, Role, Status
 from raftstore.store.core.proposals import BEFORE_PROPOSAL
+from raftstore.store.node import holds
 from raftstore.store.node.session_lists import living
 from raftstore.store.ownership import ATTACHED, SessionRecord, to_session
 from raftstore.store.ownership.nodes import FORMER_CLUSTER
 from raftstore.store.ownership.records import is_lost, may_act_ms
+from raftstore.store.ownership.ungated import Hold, may_serve
 from raftstore.store.raft.seams import CANDIDATE, LEADER
 from raftstore.store.transport.revocations import Revocations, told_names
 from raftstore.system.wording import counted
@@ -192,6 +194,7 @@ def _nodes(runtime: Runtime) -> list[LeaseStatus]:
             "may_act_ms": may_act_ms(node, now_ms),
             "sessions": tally.owned.get(node_id, 0),
             "attached": tally.attached.get(node_id, 0),
+            "is_ungated": may_serve(runtime.machine, node_id),
         }
         for node_id, node in sorted(runtime.machine.nodes.items())
     ]
@@ -234,7 +237,7 @@ def explain(runtime: Runtime, session_id: str) -> Explanation:
         reason = machine.explain(session_id, runtime.node_id, runtime.incarnation, now_ms)
         detail = "" if reason is None else EXPLANATIONS.get(reason, "")
         if reason is Reason.OWNERSHIP_CONFLICT and owner is not None and runtime.takeovers.is_gone(owner):
-            detail = f"its owner {owner} is gone and has no lease; start it, or type: raftstore failover --from {owner}"
+            detail = _about_lost_owner(runtime, owner)
     explanation: Explanation = {
         "session": None if record is None else to_session(record).as_dict(),
         "owner": owner,
@@ -250,6 +253,12 @@ def explain(runtime: Runtime, session_id: str) -> Explanation:
     if address := runtime.public_address(owner):
         explanation["owner_address"] = address
     return explanation
+
+
+def _about_lost_owner(runtime: Runtime, owner: str) -> str:
+    if may_serve(runtime.machine, owner):
+        return holds.advice(Hold(owner, Reason.OWNERSHIP_CONFLICT))
+    return f"its owner {owner} is gone and has no lease; start it, or type: raftstore failover --from {owner}"
 
 
 def _why_unserved(runtime: Runtime, record: SessionRecord) -> str | None:
