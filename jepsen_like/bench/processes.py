@@ -7,10 +7,12 @@ import os
 import re
 import shutil
 import subprocess
+import time
 from collections.abc import Collection
 from pathlib import Path
 
 TICKS = os.sysconf("SC_CLK_TCK")
+CPUCLOCK_SCHED = 2
 _SENT = re.compile(r"\bbytes_sent:(\d+)")
 SS_TIMEOUT_S = 5.0
 
@@ -19,10 +21,15 @@ def cpu_seconds(pid: int, *, with_children: bool = False) -> float | None:
     """Return the CPU time of all threads of a process. `with_children` adds that of its children that have ended."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+        own = time.clock_gettime(_cpu_clock(pid))  # /proc counts in ticks, which is too coarse for a short round.
     except OSError:
         return None
-    own, of_children = fields[11:13], fields[13:15]
-    return sum(map(int, own + of_children if with_children else own)) / TICKS
+    return own + sum(map(int, fields[13:15])) / TICKS if with_children else own
+
+
+def _cpu_clock(pid: int) -> int:
+    """Return the id of a process's CPU clock on Linux, as clock_getcpuclockid(3) does, which Python lacks."""
+    return (~pid << 3) | CPUCLOCK_SCHED
 
 
 def rate(before: float | None, after: float | None, seconds: float) -> float | None:
