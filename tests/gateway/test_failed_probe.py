@@ -11,7 +11,7 @@ from raftstore.manage.verdict import verdict
 from raftstore.store import gateway_api
 from raftstore.store.gateway_api import Fitness, GatewayReport
 from raftstore.testing.waiting import until
-from tests.support.data_path import carrier, cut_off, gateways, names_for, serve
+from tests.support.data_path import carrier, cut_off, gateways, names_for, serve, until_session
 
 FAILED = "its probe fails at the handshake"
 
@@ -32,6 +32,7 @@ async def fail_probe_while_heard(paths):
     first, *others = paths
     [name] = names_for(paths, "vpn-1")
     await serve(paths, name)
+    await until_session(first, name, lambda session: first.next_step(name, session) is None)  # Its endpoint is stored.
     first.engine.health.note_heard()
     first.engine.health.failed_probe = FAILED
     await until(lambda: report_of(first).fitness is Fitness.DOUBTFUL)

@@ -13,6 +13,14 @@ from tests.support.fake_cluster import cli
 
 pytestmark = pytest.mark.slow
 
+# All nodes run in this process. When it pauses on a busy machine, no election may come between two commands.
+STEADY = """
+[timing]
+election_timeout_min_ms = 3000
+election_timeout_max_ms = 4000
+lease_ttl_ms = 12000
+"""
+
 
 def test_commands_find_the_owner_and_say_when_it_is_gone(tmp_path):
     directory = tmp_path / ("deep" * 30)
@@ -21,7 +29,7 @@ def test_commands_find_the_owner_and_say_when_it_is_gone(tmp_path):
     text = file.read_text()
     for usual, free in zip((7400, 7401, 7402), free_ports(3), strict=True):
         text = text.replace(f':{usual}"', f':{free}"')
-    file.write_text(text)
+    file.write_text(text + STEADY)
     config = ClusterConfig.load(file)
 
     async def typed(command):
@@ -34,7 +42,8 @@ def test_commands_find_the_owner_and_say_when_it_is_gone(tmp_path):
             await asyncio.gather(*(node.start() for node in nodes))
             await second.create("alice", binding=Binding("t1", "udp", "198.51.100.7:51820"))
             await first.get("alice")
-            assert (await typed("session renew alice -e 1 --node vpn-1")).exit_code == 4, "a named node is obeyed"
+            elsewhere = await typed("session renew alice -e 1 --node vpn-1")
+            assert elsewhere.exit_code == 4, f"a named node is obeyed: {elsewhere.output}"
             assert (await typed("session renew alice -e 1")).exit_code == 0
             moved = await typed("session migrate alice -e 2 --to vpn-3 -o json")
             session = json.loads(moved.stdout)["session"]
