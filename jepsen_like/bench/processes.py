@@ -24,7 +24,8 @@ def cpu_seconds(pid: int, *, with_children: bool = False) -> float | None:
         own = time.clock_gettime(_cpu_clock(pid))  # /proc counts in ticks, which is too coarse for a short round.
     except OSError:
         return None
-    return own + sum(map(int, fields[13:15])) / TICKS if with_children else own
+    of_children = sum(map(int, fields[13:15])) / TICKS
+    return own + of_children if with_children else own
 
 
 def _cpu_clock(pid: int) -> int:

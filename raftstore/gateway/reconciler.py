@@ -414,7 +414,7 @@ class Reconciler:
             case Action.RENEW:
                 await node.renew(session_id, expected_version=version)
             case _:  # Otherwise the repair would choose the same step for ever.
-                raise NotImplementedError(step.action)
+                raise AssertionError(f"{step.action} is no change of a session")
 
     async def _bind_again(self, session: Session, binding: Binding) -> None:
         """Bind a session that belongs to this node, but for which it does not act."""
