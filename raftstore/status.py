@@ -44,7 +44,7 @@ class LeaseStatus(TypedDict):
     may_act_ms: int  #: For how long the node, or a former process of it, may still act for a session.
     sessions: int  #: How many sessions it owns.
     attached: int  #: How many of them have a binding.
-    is_ungated: NotRequired[bool]  #: Whether it has no gate, so that its VPN may outlive its lease. New in 0.3.0.
+    is_ungated: NotRequired[bool]  #: Whether it is a gateway without a gate. Nodes before 0.3.0 leave it out.
 
 
 class HistogramStatus(TypedDict):

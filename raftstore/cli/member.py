@@ -16,7 +16,7 @@ from raftstore.config.pasted_addresses import read_address, read_public_address
 from raftstore.manage.cluster_map import member_in
 from raftstore.manage.members import membership
 from raftstore.members import ROLES, VOTER, ClusterMap, Member, map_as_dict
-from raftstore.system.wording import sessions_wait
+from raftstore.system.wording import sessions_wait, stop_vpn_first
 
 
 def _address(text: str, read: Callable[[str], Address] = read_address) -> str:
@@ -216,8 +216,7 @@ def _failover_hint(node_id: str, sessions: int) -> str:
     """Return what to do about the sessions that a lost node still owns after its removal, or an empty text."""
     if not sessions:
         return ""
-    warning = f"If {node_id} is a gateway without a gate, stop its VPN first."
-    return f"{warning} {sessions_wait(sessions)} for a new owner: raftstore failover --from {node_id}"
+    return f"{stop_vpn_first(node_id)} {sessions_wait(sessions)} for a new owner: raftstore failover --from {node_id}"
 
 
 def _joined(*sentences: str) -> str:

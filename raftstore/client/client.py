@@ -254,7 +254,10 @@ class Client(SessionOps):
         return cast(UndrainAnswer, await self._json("POST", "/v1/node/undrain", {}))
 
     async def failover_all(self, owner: str) -> FailoverAnswer:
-        """Take over all sessions of a node that is gone. The answer comes when that is done, as for `drain`."""
+        """Take over all sessions of a node that is gone. The answer comes when that is done, as for `drain`.
+
+        If the node is a gateway without a gate, stop its VPN first. Nothing checks that.
+        """
         return cast(FailoverAnswer, await self._json("POST", "/v1/failover", {"owner": owner}))
 
     async def bootstrap(self) -> ClusterMap:

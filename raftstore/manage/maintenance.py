@@ -77,6 +77,8 @@ async def fail_over(cluster: Cluster, owner: str, *, progress: Progress = silent
     This waits until the node's lease has expired, because it may act for its sessions until then. If it renews its
     lease meanwhile, it is not lost, and RefusedError is raised. A session that cannot be taken over raises no error, so
     look at "refused" in the answer. The call may be repeated, also for a node that was removed.
+
+    If the node is a gateway without a gate, stop its VPN first. Nothing checks that.
     """
     if cluster.config.is_sticky:
         raise RefusedError(

@@ -34,7 +34,7 @@ from raftstore.manage.views import (
     why_not_serving,
 )
 from raftstore.status import LeaseStatus, Status
-from raftstore.system.wording import counted, sessions_wait
+from raftstore.system.wording import counted, sessions_wait, stop_vpn_first
 
 
 class Verdict(NamedTuple):
@@ -257,6 +257,8 @@ def _about_node(row: Row, view: View, lease: LeaseStatus | None) -> Problem:
 def _needs_failover(lease: LeaseStatus, fate: str) -> Problem:
     node_id = lease["node"]
     sentence = f"{node_id} {fate}; {sessions_wait(lease['sessions'])}"
-    if lease.get("is_ungated"):
+    if "is_ungated" not in lease:
+        sentence += f". {stop_vpn_first(node_id)} Then type"
+    elif lease["is_ungated"]:
         sentence += ". It has no gate, so stop its VPN first, and then type"
     return Problem(Cause.SESSIONS_WAIT, sentence, f"raftstore failover --from {node_id}")

@@ -13,6 +13,11 @@ def sessions_wait(count: int) -> str:
     return "1 session waits" if count == 1 else f"{count} sessions wait"
 
 
+def stop_vpn_first(node_id: str) -> str:
+    """The warning that goes with the advice of a failover, if it is not known whether the node has a gate."""
+    return f"If {node_id} is a gateway without a gate, stop its VPN first."
+
+
 def byte_size(count: int | None) -> str:
     """A number of bytes in a unit that is easy to read."""
     if count is None:

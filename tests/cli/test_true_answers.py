@@ -24,7 +24,7 @@ def cut_off(cluster, name):
 
 def row(name, **fields):
     usual = {"live": True, "draining": False, "sessions": 0, "lease_remaining_ms": 1_000, "may_act_ms": 0}
-    return {"node": name} | usual | fields
+    return {"node": name, "is_ungated": False} | usual | fields
 
 
 def test_a_setting_reaches_the_majority_although_the_first_node_is_cut_off(begun):
@@ -105,6 +105,8 @@ def test_sessions_that_wait_at_a_removed_node_are_named(begun):
     assert "If vpn-3 is a gateway without a gate, stop its VPN first." in removal.stdout
     rows[-1]["is_ungated"] = True
     assert "2 sessions wait. It has no gate, so stop its VPN first, and then type: " in begun.run("status").stdout
+    del rows[-1]["is_ungated"]  # A node of an earlier release does not tell.
+    assert "wait. If vpn-3 is a gateway without a gate, stop its VPN first. Then type: " in begun.run("status").stdout
     rows[-1]["sessions"] = 0
     assert begun.run("status").exit_code == 0
 

@@ -250,7 +250,14 @@ class FakeNode(SessionOps):
             "nodes": [
                 {"node": "vpn-1", "live": True, "draining": self.drained, "left": False, "sessions": 1},
                 {"node": "vpn-2", "live": True, "draining": False, "sessions": 2, "lease_remaining_ms": 2500},
-                {"node": "vpn-3", "live": False, "draining": False, "sessions": 3, "lease_remaining_ms": 0},
+                {
+                    "node": "vpn-3",
+                    "live": False,
+                    "draining": False,
+                    "sessions": 3,
+                    "lease_remaining_ms": 0,
+                    "is_ungated": False,
+                },
             ],
             "counters": {"ops:create:committed": 3, "ops:create:SESSION_EXISTS": 1, "fenced": 2, "pending_ops": 4},
             "histograms": {"commit_seconds": {"le": [0.001, 0.01], "counts": [5, 2, 1], "sum": 0.05}},
