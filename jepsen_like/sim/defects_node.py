@@ -14,9 +14,9 @@ from raftstore.store.core.lease import ClusterClock
 from raftstore.store.node import dispatch, runtime
 from raftstore.store.node.attach import Attachment
 from raftstore.store.node.comeback import Comeback
-from raftstore.store.node.dispatch import Releases
 from raftstore.store.node.persistence import DiskWatch, Persistence
 from raftstore.store.node.promises import Promises
+from raftstore.store.node.releases import Releases
 from raftstore.store.node.runtime import Runtime
 from raftstore.store.ownership import nodes, to_session
 from raftstore.store.raft.election import Elections

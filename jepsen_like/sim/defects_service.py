@@ -12,9 +12,9 @@ from raftstore.store.core import membership
 from raftstore.store.gateway_api import GatewayApi
 from raftstore.store.node import fetch, node
 from raftstore.store.node.attach import Attachment
-from raftstore.store.node.dispatch import Releases
 from raftstore.store.node.drain import Drain
 from raftstore.store.node.outages import Outages
+from raftstore.store.node.releases import Releases
 from raftstore.store.node.session_lists import usable
 from raftstore.store.ownership import gateway_reports, sweep, ungated
 from raftstore.store.ownership.records import TERMINATED

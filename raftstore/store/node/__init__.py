@@ -10,7 +10,7 @@ operation such as `reattach` gets there in this order:
 4. `admission.py` refuses what this node cannot take, and passes the rest to the core (`raftstore/store/core`).
 
 `runtime.py` starts and stops the parts, and carries news between them. `environment.py` makes those parts that the
-simulator replaces. `dispatch.py` calls the application's callbacks, and lets the application release a session before
+simulator replaces. `dispatch.py` calls the application's callbacks, and `releases.py` lets it release a session before
 the node gives it up.
 
 What takes several operations has a file each: `migration.py`, `drain.py`, `attach.py` for a client that has arrived

@@ -36,7 +36,7 @@ from raftstore.store.node import cluster_changes, waiting
 from raftstore.store.node.admission import Admission
 from raftstore.store.node.attached_gateway import AttachedGateway
 from raftstore.store.node.comeback import Comeback
-from raftstore.store.node.dispatch import Dispatcher, Releases
+from raftstore.store.node.dispatch import Dispatcher
 from raftstore.store.node.drain import Drain, StickyDrain
 from raftstore.store.node.environment import Environment
 from raftstore.store.node.fetch import Freezes
@@ -46,6 +46,7 @@ from raftstore.store.node.holds import TAKES, why_held
 from raftstore.store.node.listing import EventStream, Listings
 from raftstore.store.node.persistence import LOOKS_PER_S, Persistence
 from raftstore.store.node.promises import PROMISED, Promises
+from raftstore.store.node.releases import Releases
 from raftstore.store.node.session_lists import living
 from raftstore.store.node.session_turns import SessionTurns
 from raftstore.store.node.takeover import Takeovers

@@ -1,0 +1,152 @@
+"""Lets the application release a session before this node gives the session up.
+
+The data path of a gateway is often outside this process, for example in the kernel. Then it is not enough
+that `owns()` becomes false. So each operation that ends this node's right to a session goes through `Releases.give_up`,
+which does this in order:
+
+1. It waits for its turn, if the application can release only so many sessions at once. RELEASE_MAX_S begins after that.
+2. `owns()` becomes false, so that the data path is not set up again.
+3. The application's `on_release` callbacks run to their end.
+4. The operation is proposed. Only its commit can give the session to another node.
+
+If step 3 fails, nothing is proposed, and the session stays. It also stays if the cluster refuses the operation. In both
+cases this node acts for it again, and `on_assigned` tells the application (`Replica.end_giving_up`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, nullcontext
+from typing import TYPE_CHECKING
+from weakref import WeakValueDictionary
+
+from raftstore.errors import Unavailable
+from raftstore.status import UnreleasedSession
+from raftstore.store.core.proposals import Answer, Request
+from raftstore.store.node import dispatch
+from raftstore.store.node.session_lists import for_each, living_sessions
+from raftstore.store.node.upkeep import why_not_taken
+from raftstore.store.ownership import ATTACHED, to_session
+from raftstore.types import Reason
+
+if TYPE_CHECKING:
+    from raftstore.store.node.runtime import Runtime
+
+log = logging.getLogger("raftstore.callbacks")
+
+UNRELEASED_SHOWN_MAX = 256  # how many sessions that could not be released the status names
+
+
+class Releases:
+    """The sessions that the application is releasing, and those that it could not. For the node's event loop only."""
+
+    def __init__(self, node: Runtime) -> None:
+        self._node = node
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._problems: dict[str, str] = {}
+        self._turns: asyncio.Semaphore | None = None
+        self._upkeep_turns: asyncio.Semaphore | None = None
+
+    def limit(self, at_once: int) -> None:
+        """Give up only so many sessions at once, because the application cannot release more. Call this before use."""
+        self._turns = asyncio.Semaphore(at_once)
+        self._upkeep_turns = asyncio.Semaphore(at_once)
+
+    @asynccontextmanager
+    async def _turn(self, request: Request) -> AsyncIterator[None]:
+        """Wait until the application has room for one more release. The session is served until then.
+
+        A drain asks for many releases at once. They queue up apart, so that a caller does not wait behind all of them.
+        """
+        queue = self._upkeep_turns if request.is_upkeep else None
+        async with queue or nullcontext(), self._turns or nullcontext():
+            yield
+
+    def unreleased(self) -> list[UnreleasedSession]:
+        """Return the sessions that stay here because the application could not release them, for the node's status."""
+        owned = self._node.core.owned
+        self._problems = {session_id: why for session_id, why in self._problems.items() if session_id in owned}
+        return [{"session_id": session_id, "problem": why} for session_id, why in self._problems.items()]
+
+    async def give_up(self, request: Request) -> Answer:
+        """Carry out an operation that ends this node's right to a session, after the application has released it.
+
+        Raises Unavailable (NOT_RELEASED) if the application could not do that. Nothing has happened then.
+        """
+        node = self._node
+        session_id = request.session_id
+        assert session_id is not None
+        async with self._turn(request), self._lock(session_id):  # A second proposal must wait for the release, too.
+            if refusal := why_not_taken(node.core, request):
+                node.count_refusal(refusal.reason)
+                raise refusal
+            node.drain.check_still_wanted(request)
+            if node.core.replica.will_refuse(request):
+                return await node.execute(request)  # The session stays, so the application need not notice.
+            node.core.owned.begin_release(session_id)
+            try:
+                await self._release(session_id)
+                await node.promises.wait_for(request)
+                return await node.execute(request)
+            finally:
+                node.core.replica.end_giving_up(session_id)
+
+    def _lock(self, session_id: str) -> asyncio.Lock:
+        return self._locks.setdefault(session_id, asyncio.Lock())
+
+    async def _release(self, session_id: str) -> None:
+        """Return when the application has released the session. One without `on_release` releases nothing.
+
+        The application is asked even if this node does not act for the session now. The node may have lost its lease
+        for a moment, or have just started, while the data path goes on.
+        """
+        owned = self._node.core.owned
+        if not self._node.dispatcher.on_release:
+            return  # It hears with `on_fenced` that the session is lost, if the cluster does not refuse the operation.
+        record = self._node.machine.sessions.get(session_id)
+        try:
+            await self._node.dispatcher.release(None if record is None else to_session(record))
+        except Exception as problem:
+            why = f"on_release: {problem!r}"
+            if isinstance(problem, TimeoutError):
+                why = f"on_release did not end within {dispatch.RELEASE_MAX_S:g} s"
+            log.warning("%s keeps session %s, because %s", self._node.node_id, session_id, why)
+            self._problems[session_id] = why
+            if len(self._problems) > UNRELEASED_SHOWN_MAX:
+                del self._problems[next(iter(self._problems))]
+            self._node.count_refusal(Reason.NOT_RELEASED)
+            detail = f"{self._node.node_id} keeps the session, because your program has not released it: {why}"
+            raise Unavailable(Reason.NOT_RELEASED, detail) from None
+        owned.end_release(session_id)
+        self._problems.pop(session_id, None)
+
+    async def release_all(self) -> bool:
+        """Let the application release all sessions, because the node stops. Returns whether it has.
+
+        If it has not, the node says no goodbye, and `on_fenced` tells of the sessions that are left.
+        """
+        if not self._node.dispatcher.on_release:
+            return True
+        # The node may have lost its lease for a moment and not act for all of them, while the data path goes on.
+        mine = living_sessions(self._node, self._node.node_id)
+        sessions = {record.session_id async for record in mine if record.state == ATTACHED}
+        sessions |= {session_id for session_id, lock in self._locks.items() if lock.locked()}
+        # Bindings that were on their way may have been committed in the meantime, so look again and again.
+        while sessions := sessions | {session_id for session_id, _ in self._node.core.owned.held()}:
+            if not await for_each(sorted(sessions), self._release_for_good):
+                return False
+            sessions = set()
+        return True
+
+    async def _release_for_good(self, session_id: str) -> bool:
+        owned = self._node.core.owned
+        try:
+            async with self._lock(session_id):
+                owned.begin_release(session_id)
+                await self._release(session_id)
+                owned.strike(session_id)  # It is not among those that the application must still hear of.
+        except Unavailable:
+            return False
+        return True
