@@ -45,7 +45,7 @@ ROLES: Final = (VOTER, LEARNER, WITNESS)
 
 # The protocol levels that this release speaks. All nodes write messages and entries at the level of the cluster map.
 LEVEL_MIN: Final = 1
-LEVEL_MAX: Final = 3
+LEVEL_MAX: Final = 4
 
 MEMBERS_MAX: Final = 64
 SETTINGS_MAX: Final = 64
