@@ -141,7 +141,8 @@ class AttachCall:
         if record is None:
             return None
         now_ms = max(core.replica.machine.clock_ms, core.cluster_clock.now_ms())
-        return _with_terms(to_session(record)) | {"nonce": record.nonce, "lives": standing(record, now_ms) is None}
+        lives = standing(core.replica.machine, record, now_ms) is None
+        return _with_terms(to_session(record)) | {"nonce": record.nonce, "lives": lives}
 
     def _unreleased(self) -> int:
         """Return how often any program has failed to release a session."""

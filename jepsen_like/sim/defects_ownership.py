@@ -169,7 +169,7 @@ def _resume_as_if_counted(original: Any) -> Any:
     return resume
 
 
-def _standing_for_ever(record: Any, _now_ms: int) -> Any:
+def _standing_for_ever(_machine: Any, record: Any, _now_ms: int) -> Any:
     """A session goes on after its time to live."""
     return Reason.SESSION_TERMINATED if record.state == TERMINATED else None
 

@@ -4,8 +4,9 @@ Everything that is stored or sent has a version, and its reader checks it. Somet
 damage. The advice for damage is to move the data away, and here that would lose data that another release reads well.
 
 The *data format* is the version of a whole data directory. It stands in the file `identity` and in the content of each
-snapshot. Data format 4 differs from 3 in that sessions can have values, and nodes leases that can end early. So a
-snapshot has that number only once one of these has occurred. docs/architecture.md lists the other versions.
+snapshot. Data format 4 differs from 3 in that sessions can have values, and nodes leases that can end early. In data
+format 5 sessions can also have spent tokens, and nodes a recorded loss. A snapshot has the lowest number that can hold
+its state. docs/architecture.md lists the other versions.
 """
 
 from __future__ import annotations
@@ -14,7 +15,8 @@ from raftstore.errors import FormatError
 
 DATA_FORMAT = 3
 LEVEL_3_DATA_FORMAT = 4
-SNAPSHOT_FORMATS = (DATA_FORMAT, LEVEL_3_DATA_FORMAT)
+LEVEL_4_DATA_FORMAT = 5
+SNAPSHOT_FORMATS = (DATA_FORMAT, LEVEL_3_DATA_FORMAT, LEVEL_4_DATA_FORMAT)
 FIRST_DATA_FORMAT = 1  # `raftstore upgrade` converts it. No release wrote format 2.
 
 UPGRADE = "stop all nodes and type `raftstore upgrade`"

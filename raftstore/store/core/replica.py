@@ -43,7 +43,7 @@ from raftstore.store.ownership.records import (
     is_lost,
     lease_length_ms,
 )
-from raftstore.store.ownership.sweep import LEFT_OVER, DueIndex
+from raftstore.store.ownership.sweep import LEFT_OVER, DueIndex, as_swept, ended_with_owner
 
 COMPARE_EVERY_MS = 60_000  # of cluster time. So often the nodes compare their states, and after each join.
 
@@ -294,7 +294,7 @@ class Replica:
         Returns False if anything has happened to the session since, or if this node is giving it up.
         """
         current = self.machine.sessions.get(record.session_id)
-        if current != record:
+        if current != record or ended_with_owner(self.machine, record, self.machine.clock_ms):
             return False
         expires_ns = self._expires_ns(record, self._local_clock.now_ns())
         return self._owned.grant(record.session_id, record.epoch, expires_ns)
@@ -350,6 +350,7 @@ class Replica:
             or record.owner_inc != self.incarnation
             or record.owner != self.node_id
             or record.state != ATTACHED
+            or ended_with_owner(self.machine, record, self.machine.clock_ms)
         )
 
     def _lose(self, session_id: str, epoch: int, reason: str | None = None) -> None:
@@ -360,7 +361,7 @@ class Replica:
         """
         if reason is None:
             record = self.machine.sessions.get(session_id)
-            reason = (None if record is None else record.reason) or "OWNER_CHANGED"
+            reason = (None if record is None else as_swept(self.machine, record).reason) or "OWNER_CHANGED"
         self._lost.setdefault(reason, {})[session_id, epoch] = None
 
     def _tell_lost(self) -> None:

@@ -234,7 +234,8 @@ class Attachment:
     def _may_replace(self, record: SessionRecord) -> bool:
         """Return whether this session had ended before the call, and the call may begin it again."""
         is_from_before = record.created_at_ms == self._first_life
-        return self._may_create and is_from_before and standing(record, self._now_ms()) is not None
+        has_ended = standing(self._runtime.machine, record, self._now_ms()) is not None
+        return self._may_create and is_from_before and has_ended
 
     def _check_nonce(self, record: SessionRecord) -> None:
         if not self._is_used_up(record) or self._is_repeated(record):
@@ -323,7 +324,7 @@ class Attachment:
             await self._fetch.ask(session, self._left_ms())
             return session._replace(state=SessionState.FROZEN)
         if session.policy == "terminate":
-            # The machine accepts a failover that is faster than the sweep. Then the session would outlive its owner.
+            # Below protocol level 4 the machine accepts a failover that is faster than the sweep.
             detail = 'its owner is lost, and its policy is "terminate"'
             raise Rejected(Reason.SESSION_EXPIRED, session, detail=detail)
         step = self._node.failover(
@@ -360,7 +361,7 @@ class Attachment:
         if record.state == TERMINATED:
             reason = None if has_stopped(record, now_ms, machine.jumped_ms) else Reason.OWNER_STILL_LIVE
         else:
-            reason = standing(record, now_ms)  # The sweep has to end it first.
+            reason = standing(machine, record, now_ms)  # The sweep has to end it first.
             if reason is None and record.owner == me and (own := machine.nodes.get(me)) is not None:
                 is_leaving = record.state == FROZEN and not record.transferred
                 reason = Reason.SESSION_FROZEN if is_leaving else succession(own, record, now_ms)

@@ -91,7 +91,7 @@ class Comeback:
         core = node.core
         if not core.lease.is_held or core.owned.is_giving_up(record.session_id):
             return False
-        if standing(record, core.cluster_clock.now_ms()) is not None:
+        if standing(node.machine, record, core.cluster_clock.now_ms()) is not None:
             return True  # Its time is over.
         if core.replica.waits_here(record):
             node.assigned(record)  # The program may have tried in vain to take it up.

@@ -25,6 +25,7 @@ from raftstore.store.core.replica import Replica
 from raftstore.store.ownership import StateMachine, to_session
 from raftstore.store.ownership.events import event_as_dict
 from raftstore.store.ownership.sessions import IdOrder, Sessions
+from raftstore.store.ownership.sweep import as_swept
 from raftstore.types import Reason, Session, SessionState
 
 LIST_LIMIT_MAX = 1_000  # sessions in one page
@@ -81,7 +82,8 @@ class Listings:
             self._under_way -= 1
 
     async def _page(self, owner: str | None, state: SessionState | None, limit: int, after: str) -> list[Session]:
-        sessions = self._machine().sessions  # The page stays with these, even if a snapshot replaces the machine.
+        machine = self._machine()  # The page stays with this one, even if a snapshot replaces it.
+        sessions = machine.sessions
         async with self._ordering:
             order = await self._order_of(sessions)
         may_match = sessions.may_match(owner, state)
@@ -94,7 +96,10 @@ class Listings:
             enough = min(limit, len(found) + RECORDS_AT_ONCE)
             for after in ids:  # `after` keeps the last id, and the next slice goes on from there.
                 record = sessions.get(after) if may_match(after) else None
-                if record is not None and owner in (None, record.owner) and state in (None, record.state):
+                if record is None:
+                    continue
+                record = as_swept(machine, record)
+                if owner in (None, record.owner) and state in (None, record.state):
                     found.append(to_session(record))
                     if len(found) == enough:
                         break

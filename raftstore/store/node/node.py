@@ -334,7 +334,10 @@ class Node(SessionOps):
         self._requests.timeout_ms.validate(timeout_ms)
         if elsewhere := self._runtime.why_elsewhere(session_id):
             raise elsewhere
-        return status.get_session(await self._ready_to_read(consistency, timeout_ms), session_id)
+        runtime = await self._ready_to_read(consistency, timeout_ms)
+        return status.peek_session(runtime, session_id) or await self._bridge.run(
+            status.get_session(runtime, session_id)
+        )
 
     async def _ready_to_read(self, consistency: str, timeout_ms: int | None = None) -> Runtime:
         """Return the runtime when its copy holds all that was finished before this call.

@@ -18,6 +18,7 @@ from raftstore.store.node.session_lists import living
 from raftstore.store.ownership import ATTACHED, SessionRecord, to_session
 from raftstore.store.ownership.nodes import FORMER_CLUSTER
 from raftstore.store.ownership.records import is_lost, may_act_ms
+from raftstore.store.ownership.sweep import as_swept, ended_with_owner
 from raftstore.store.ownership.ungated import Hold, may_serve
 from raftstore.store.raft.seams import CANDIDATE, LEADER
 from raftstore.store.transport.revocations import Revocations, told_names
@@ -40,18 +41,40 @@ EXPLANATIONS: dict[Reason, str] = {
 }
 
 
-def get_session(runtime: Runtime, session_id: str) -> Session:
-    """Return the session as this replica has it. Any thread may call this.
+def _read(runtime: Runtime, session_id: str) -> SessionRecord | None:
+    machine = runtime.machine
+    record = machine.sessions.get(session_id)
+    return None if record is None else as_swept(machine, record)
+
+
+def peek_session(runtime: Runtime, session_id: str) -> Session | None:
+    """Return the session from any thread, or None if only `get_session` on the node's loop can answer.
+
+    Another thread can see an entry half applied. An owner may look lost then, although the entry gives it a lease.
+    """
+    machine = runtime.machine
+    record = machine.sessions.get(session_id)
+    if record is None:
+        raise _missing(runtime, session_id)
+    return None if ended_with_owner(machine, record, machine.clock_ms) else to_session(record)
+
+
+async def get_session(runtime: Runtime, session_id: str) -> Session:
+    """Return the session as this replica has it. This is a coroutine only so that it can run on the node's loop.
 
     Raises Rejected (SESSION_NOT_FOUND) if there is none, or Unavailable if this node cannot know that yet.
     """
-    record = runtime.machine.sessions.get(session_id)
-    if record is not None:
-        return to_session(record)
+    record = _read(runtime, session_id)
+    if record is None:
+        raise _missing(runtime, session_id)
+    return to_session(record)
+
+
+def _missing(runtime: Runtime, session_id: str) -> Rejected | Unavailable:
     if not runtime.core.replica.is_joined:
         detail = f"{runtime.node_id} has not caught up since its start, so it cannot tell whether the session exists"
-        raise Unavailable(Reason.NO_QUORUM, detail)
-    raise Rejected(Reason.SESSION_NOT_FOUND, session_id=session_id)
+        return Unavailable(Reason.NO_QUORUM, detail)
+    return Rejected(Reason.SESSION_NOT_FOUND, session_id=session_id)
 
 
 def role(runtime: Runtime) -> Role:
@@ -225,7 +248,7 @@ def explain(runtime: Runtime, session_id: str) -> Explanation:
     SESSION_ID.validate(session_id)
     core = runtime.core
     machine = runtime.machine
-    record = machine.sessions.get(session_id)
+    record = _read(runtime, session_id)
     elsewhere = runtime.why_elsewhere(session_id)
     refusal = core.why_refused() or elsewhere
     owner = elsewhere.owner if elsewhere is not None else None if record is None else record.owner

@@ -8,6 +8,9 @@ sessions until its lease has ended, not even the newer process. `fence_until_ms`
 A node may renew its lease after the lease has ended. That is safe, because the holder had stopped acting before the
 end, and whatever another node has taken over in the meantime stays with that node.
 
+From protocol level 4 on, such a renewal records the loss in `lost_index`, and so does a join. Otherwise the node's
+return would save those of its sessions with the policy "terminate" that the sweep has not reached yet.
+
 With a short lease, the leader can end a logged lease early (`end_lease`). `raftstore/store/core/short_lease.py` has the
 whole argument.
 
@@ -44,6 +47,8 @@ FORMER_INCARNATIONS_MAX = 16
 # In a restored cluster this stands for all processes that a node had before (recovery.py). No process chooses it.
 FORMER_CLUSTER = INCARNATION_MAX
 
+LOSSES_LEVEL = 4  # the first protocol level at which a loss of a node ends its "terminate" sessions at once
+
 _OK: Result = (None, None)
 
 
@@ -68,7 +73,7 @@ def join(step: Step, node: NodeRecord | None, node_id: str, incarnation: int, op
         # left, `leave` has ended its lease, and there is nothing to wait for.
         fence_ms = max(node.fence_until_ms, node.lease_until_ms)
         joined = NodeRecord(node_id, incarnation, until_ms, fence_ms, False, False, former)
-    _put(step, joined._replace(lease_index=_lease_index(step)))
+    _put(step, joined._replace(lease_index=_lease_index(step), lost_index=_lost_index(step, node)))
     step.note("NodeJoined", op[NUMBER_AT], op[SEQ_AT])
     return _OK
 
@@ -84,8 +89,30 @@ def renew_lease(step: Step, actor: NodeRecord, op: Op) -> Result:
     This has no audit event, because the renewals of all nodes would fill the trail.
     """
     until_ms = max(actor.lease_until_ms, step.now_ms + lease_length_ms(step.machine.params))
-    step.nodes[actor.node_id] = actor._replace(lease_until_ms=until_ms, lease_index=_lease_index(step))
+    step.nodes[actor.node_id] = actor._replace(
+        lease_until_ms=until_ms, lease_index=_lease_index(step), lost_index=_lost_index(step, actor)
+    )
     return _OK
+
+
+def _lost_index(step: Step, node: NodeRecord | None) -> int:
+    """Return the `lost_index` of a node that gets a lease from this entry. `node` is its record before that."""
+    if node is None:
+        return 0
+    index: int = step.index
+    return index if counts_as_lost(step.machine, node, step.now_ms) else node.lost_index
+
+
+def counts_as_lost(machine: StateMachine, node: NodeRecord, now_ms: int) -> bool:
+    """Return whether the node is lost at `now_ms` in a way that ends its "terminate" sessions without a sweep.
+
+    The only member of a cluster, such as a sticky node, never is. No other node could go on without it, so its sessions
+    wait for its return.
+    """
+    cluster_map = machine.cluster_map
+    if not is_lost(node, now_ms) or cluster_map is None or cluster_map.level < LOSSES_LEVEL:
+        return False
+    return len(cluster_map.members) > 1 or cluster_map.member(node.node_id) is None
 
 
 def _lease_index(step: Step) -> int:

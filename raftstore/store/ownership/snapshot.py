@@ -19,7 +19,7 @@ import msgpack
 
 from raftstore.members import read_map
 from raftstore.ops import NUMBER_MAX, SEQ_MAX, Value, change_table, is_id, is_number
-from raftstore.store.formats import DATA_FORMAT, LEVEL_3_DATA_FORMAT, SNAPSHOT_FORMATS
+from raftstore.store.formats import DATA_FORMAT, LEVEL_3_DATA_FORMAT, LEVEL_4_DATA_FORMAT, SNAPSHOT_FORMATS
 from raftstore.store.ownership import records as r
 from raftstore.store.ownership.batches import INCARNATION_MAX, unpack
 from raftstore.store.ownership.machine import StateMachine
@@ -63,9 +63,7 @@ class FrozenState:
     """
 
     def __init__(self, machine: StateMachine) -> None:
-        # `snapshot save` of earlier releases checks what it gets, so the format changes only when it has to.
-        is_of_level_3 = machine.sessions.had_values or any(map(_short_lease_fields, machine.nodes.values()))
-        self.data_format = LEVEL_3_DATA_FORMAT if is_of_level_3 else DATA_FORMAT
+        self.data_format = _lowest_format(machine)
         self.index = machine.index
         self.clock_ms = machine.clock_ms
         self.last_wall_ms = machine.last_wall_ms
@@ -113,14 +111,24 @@ class FrozenState:
         return CODES[reason], None if record is None else stored_fields(record)
 
 
-def _short_lease_fields(node: NodeRecord) -> tuple[int, ...]:
-    """Return what a packed node has at its end. Without a short lease that is nothing, as in all releases."""
+def _lowest_format(machine: StateMachine) -> int:
+    """Return the lowest data format that can hold the state, because earlier releases check the backups they save."""
+    nodes = machine.nodes.values()
+    if any(node.lost_index for node in nodes):
+        return LEVEL_4_DATA_FORMAT
+    return LEVEL_3_DATA_FORMAT if machine.sessions.had_values or any(map(_later_fields, nodes)) else DATA_FORMAT
+
+
+def _later_fields(node: NodeRecord) -> tuple[int, ...]:
+    """Return the last fields of a packed node. Unused ones are left out, so that all releases pack the same."""
+    if node.lost_index:
+        return node.lease_index, node.firm_until_ms, node.lost_index
     return (node.lease_index, node.firm_until_ms) if node.lease_index or node.firm_until_ms else ()
 
 
 def _header(state: StateMachine | FrozenState) -> tuple[object, ...]:
     nodes = [
-        [*node[:LEASE_INDEX_AT], state.remembered[node.node_id].low_seq, *_short_lease_fields(node)]
+        [*node[:LEASE_INDEX_AT], state.remembered[node.node_id].low_seq, *_later_fields(node)]
         for node in state.nodes.values()
     ]
     counters = (state.index, state.clock_ms, state.last_wall_ms, state.event_seq, state.floor, state.jumped_ms)
@@ -217,7 +225,9 @@ class _Reader:
     def _header(self, value: list[Any]) -> None:
         _, name, version, counters, head, cluster_map, nodes = value
         _check(name == FORMAT_NAME and version in SNAPSHOT_FORMATS, "format name or version")
-        if version == LEVEL_3_DATA_FORMAT:
+        if version >= LEVEL_4_DATA_FORMAT:
+            self._node_field_counts.add(NODE_FIELDS + 3)
+        if version >= LEVEL_3_DATA_FORMAT:
             self._field_counts.add(VALUE_AT + 1)
             self._node_field_counts.add(NODE_FIELDS + 2)
             self._machine.sessions.had_values = True
@@ -241,13 +251,13 @@ class _Reader:
 
     def _node(self, fields: Any) -> None:
         _check(type(fields) is list and len(fields) in self._node_field_counts, "node")
-        node_id, incarnation, lease_ms, fence_ms, draining, left, former, low_seq, *of_short_lease = fields
+        node_id, incarnation, lease_ms, fence_ms, draining, left, former, low_seq, *later = fields
         _check(is_id(node_id) and node_id not in self._machine.nodes, "node id")
         _check(type(former) is list, "former incarnations")
         _check(all(is_number(n, 0, INCARNATION_MAX) for n in (incarnation, *former)), "incarnation")
-        _check(all(is_number(n, 0, 2 * NUMBER_MAX) for n in (lease_ms, fence_ms, *of_short_lease)), "lease")
+        _check(all(is_number(n, 0, 2 * NUMBER_MAX) for n in (lease_ms, fence_ms, *later)), "lease")
         _check(type(draining) is bool and type(left) is bool and is_number(low_seq, 0, SEQ_MAX), "node")
-        node = NodeRecord(node_id, incarnation, lease_ms, fence_ms, draining, left, tuple(former), *of_short_lease)
+        node = NodeRecord(node_id, incarnation, lease_ms, fence_ms, draining, left, tuple(former), *later)
         self._machine.nodes[node_id] = node
         self._machine.remembered[node_id] = Remembered(low_seq)
 

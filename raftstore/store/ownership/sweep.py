@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING
 
 from raftstore.ops import NUMBER_AT, SEQ_AT
 from raftstore.store.ownership.events import Kind
-from raftstore.store.ownership.nodes import forget_removed
+from raftstore.store.ownership.nodes import counts_as_lost, forget_removed
 from raftstore.store.ownership.records import (
     ATTACHED,
     FROZEN,
@@ -67,7 +67,7 @@ def overdue(record: SessionRecord, nodes: dict[str, NodeRecord], now_ms: int) ->
 
     1. Its TTL has ended: TERMINATED.
     2. Its client did not reattach in time: TERMINATED.
-    3. Its owner is lost, and its policy is "terminate": TERMINATED.
+    3. Its policy is "terminate", and its owner is lost or has been since it got the session: TERMINATED.
     4. It is being moved, and the transfer or the resume did not come in time: RECOVERING at its present owner.
     5. A new process runs as its owner, and the older one that bound it can no longer act: RECOVERING, because the
        binding has gone with the older process.
@@ -83,13 +83,35 @@ def overdue(record: SessionRecord, nodes: dict[str, NodeRecord], now_ms: int) ->
         return TERMINATED, TTL_EXPIRED
     if record.reattach_by_ms is not None and now_ms >= record.reattach_by_ms:
         return TERMINATED, REATTACH_WINDOW
-    if record.policy == "terminate" and is_lost(owner, now_ms):
+    if record.policy == "terminate" and (is_lost(owner, now_ms) or record.owned_since < owner.lost_index):
         return TERMINATED, OWNER_LOST
     if record.freeze_by_ms is not None and now_ms >= record.freeze_by_ms:
         return RECOVERING, RESUME_TIMEOUT if record.transferred else FREEZE_TIMEOUT
     if state == ATTACHED and record.owner_inc != owner.incarnation and now_ms >= owner.fence_until_ms:
         return RECOVERING, OWNER_RESTARTED
     return None
+
+
+def ended_with_owner(machine: StateMachine, record: SessionRecord, now_ms: int) -> bool:
+    """Return whether the policy "terminate" has ended the session by `now_ms`, and only the sweep is still to come.
+
+    If this is true at the time of an entry, it stays true. Time never goes back, and the owner can get a lease again
+    only by an operation that records the loss.
+    """
+    if record.policy != "terminate" or record.state == TERMINATED:
+        return False
+    owner = machine.nodes.get(record.owner)
+    return owner is not None and (record.owned_since < owner.lost_index or counts_as_lost(machine, owner, now_ms))
+
+
+def as_swept(machine: StateMachine, record: SessionRecord) -> SessionRecord:
+    """Return the record for a reader. A session that has ended with its owner appears as the sweep will leave it."""
+    now_ms = machine.clock_ms
+    if not ended_with_owner(machine, record, now_ms):
+        return record
+    due = overdue(record, machine.nodes, now_ms)
+    forget_ms = now_ms + int(machine.params["tombstone_keep_ms"])
+    return _tombstone(record, OWNER_LOST if due is None else due[1], forget_ms, 0)
 
 
 def is_crowded(machine: StateMachine) -> bool:
@@ -162,17 +184,21 @@ def terminated(step: Step, old: SessionRecord, reason: str, owner_has_stopped: b
     if step.machine.level >= UNGATED_LEVEL:
         until_ms = max(until_ms, step.now_ms)
     fence_ms = 0 if owner_has_stopped else until_ms - step.machine.jumped_ms
+    return _tombstone(old, reason, step.soon_ms("tombstone_keep_ms"), max(0, fence_ms))
+
+
+def _tombstone(old: SessionRecord, reason: str, forget_ms: int, fence_until_ms: int) -> SessionRecord:
     return old._replace(
         state=TERMINATED,
         state_version=old.state_version + 1,
         binding=None,
-        expires_at_ms=step.soon_ms("tombstone_keep_ms"),
+        expires_at_ms=forget_ms,
         reattach_by_ms=None,
         freeze_by_ms=None,
         target=None,
         reason=reason,
         transferred=False,
-        fence_until_ms=max(0, fence_ms),
+        fence_until_ms=fence_until_ms,
         value=None,
     )
 
@@ -266,7 +292,7 @@ class DueIndex:
         self._living = _Calendar()
         self._ended = _Calendar()
         self._filed: dict[str, int] = {}  # The slot that counts for each session. Its id may lie in older ones, too.
-        self._seen_nodes: tuple[tuple[str, int, int, int], ...] = ()  # what the last scan knew of restarts and losses
+        self._seen_nodes: tuple[tuple[object, ...], ...] = ()  # what the last scan knew of restarts and losses
         # The sessions to look at because a node restarted or was lost. Their ids lie in a plain tuple, because the
         # garbage collector would go through a list in each of its full passes.
         self._scan: Iterator[str] = reversed(())
@@ -348,6 +374,7 @@ class DueIndex:
                     node.incarnation,
                     node.lease_until_ms if is_lost(node, now_ms) else 0,
                     node.fence_until_ms if node.fence_until_ms <= now_ms else 0,
+                    node.lost_index,
                 )
                 for node in self._machine.nodes.values()
             )

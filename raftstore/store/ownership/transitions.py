@@ -28,7 +28,8 @@ makes checks 1 to 7, and this file makes the others.
      7  The node's lease has not ended.                        NODE_NOT_LIVE
      8  The session exists.                                    SESSION_NOT_FOUND
      9  It has not been terminated.                            SESSION_TERMINATED
-    10  Its TTL and its reattach window have not ended.        SESSION_EXPIRED
+    10  Its TTL and its reattach window have not ended, and    SESSION_EXPIRED
+        the policy "terminate" has not ended it.
     11  The node may ask for this, and expects the version     depends on who may ask, see below
         that the session has.
     12  The operation is possible in the session's state.      SESSION_FROZEN or INVALID_TRANSITION, see `TABLE`
@@ -75,12 +76,12 @@ from raftstore.store.ownership.records import (
     is_lost,
     recovering,
 )
-from raftstore.store.ownership.sweep import MOVE_REFUSED, has_stopped, terminated
+from raftstore.store.ownership.sweep import MOVE_REFUSED, ended_with_owner, has_stopped, terminated
 from raftstore.store.ownership.ungated import UNGATED_LEVEL, hold_of
 from raftstore.types import POLICIES, Reason
 
 if TYPE_CHECKING:
-    from raftstore.store.ownership.machine import Step
+    from raftstore.store.ownership.machine import StateMachine, Step
 
 _new: Final = tuple.__new__
 _WITH_VALUE: Final = (ops.create_with_value.number, ops.revive_with_value.number)
@@ -89,11 +90,11 @@ _WITH_VALUE: Final = (ops.create_with_value.number, ops.revive_with_value.number
 # -- checks 9 to 11: has the session ended, and who may ask ---------------------------------------------------------
 
 
-def standing(record: SessionRecord, now_ms: int) -> Reason | None:
+def standing(machine: StateMachine, record: SessionRecord, now_ms: int) -> Reason | None:
     """Check that the session has not ended: checks 9 and 10. Returns the reason for a refusal, or None.
 
     This compares the session's times with the time of the entry. So a session ends at the very moment that its TTL
-    says, even if the sweep that terminates it comes later.
+    says, or that its owner is lost, even if the sweep that terminates it comes later.
     """
     if record.state == r.TERMINATED:
         return Reason.SESSION_TERMINATED
@@ -101,7 +102,7 @@ def standing(record: SessionRecord, now_ms: int) -> Reason | None:
         return Reason.SESSION_EXPIRED
     if record.reattach_by_ms is not None and now_ms >= record.reattach_by_ms:
         return Reason.SESSION_EXPIRED
-    return None
+    return Reason.SESSION_EXPIRED if ended_with_owner(machine, record, now_ms) else None
 
 
 def _owner(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Reason | None:
@@ -359,7 +360,8 @@ def change(step: Step, actor: NodeRecord, op: Op) -> Result:
 def why_refused(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Reason | None:
     """Return the reason for a refusal if the operation fails one of the checks 9 to 12."""
     row = TABLE[op[NUMBER_AT]]
-    return standing(record, step.now_ms) or row.authority(step, actor, op, record) or row.admits[record.state]
+    ended = standing(step.machine, record, step.now_ms)
+    return ended or row.authority(step, actor, op, record) or row.admits[record.state]
 
 
 def failover_in_bulk(step: Step, actor: NodeRecord, op: Op) -> Result:
@@ -385,7 +387,7 @@ def create(step: Step, actor: NodeRecord, op: Op) -> Result:
     sid = op[SESSION_ID_AT]
     record = step.sessions.get(sid)
     if record is not None:
-        return step.refuse(op, standing(record, step.now_ms) or Reason.SESSION_EXISTS, record)
+        return step.refuse(op, standing(step.machine, record, step.now_ms) or Reason.SESSION_EXISTS, record)
     if len(step.sessions) >= int(step.machine.params["sessions_max"]):
         return step.refuse(op, Reason.LIMIT_EXCEEDED, None, sid)
     refusal = _still_served(step, actor, None)
@@ -402,7 +404,7 @@ def revive(step: Step, actor: NodeRecord, op: Op) -> Result:
         return step.refuse(op, Reason.SESSION_NOT_FOUND, None, sid)
     refusal: Reason | None = None
     if record.state != r.TERMINATED:
-        refusal = standing(record, step.now_ms) or Reason.SESSION_EXISTS
+        refusal = standing(step.machine, record, step.now_ms) or Reason.SESSION_EXISTS
     elif record.state_version != expected_version:
         refusal = Reason.VERSION_MISMATCH
     elif not has_stopped(record, step.now_ms, step.machine.jumped_ms):
