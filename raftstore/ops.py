@@ -35,6 +35,10 @@ ID_CHARS_MAX: Final = 64  # the longest id of a session or a node, and the longe
 BINDING_TEXT_CHARS_MAX: Final = 128
 SESSION_VALUE_BYTES_MAX: Final = 512
 VALUES_LEVEL: Final = 3  # From this protocol level on, a session can carry a value.
+HANDLES_LEVEL: Final = 4  # the first protocol level with the operations of `SessionHost`
+# A session remembers so many spent tokens in one life. The next one is refused with TOKENS_EXHAUSTED.
+TOKENS_MAX: Final = 128
+TOKEN_DIGEST_BYTES: Final = 8  # A collision makes a fresh token look spent, and never a spent one fresh.
 SWEEP_MAX: Final = 512  # how many sessions one `sweep` or `failover_in_bulk` may name
 CANDIDATE_BYTES_MAX: Final = 96  # the most that one of them takes in an entry
 TABLE_CHANGES_MAX: Final = 32  # how many entries of the table one operation may change
@@ -224,6 +228,16 @@ class Value(Field):
         return f"{self.problem}, but has the type {type(value).__name__}; {advice}"
 
 
+class TokenDigest(Field):
+    """The hash of a single-use token. The log never holds the token itself."""
+
+    def __init__(self) -> None:
+        super().__init__("token", f"must be {TOKEN_DIGEST_BYTES} bytes", optional=True)
+
+    def is_valid(self, value: object) -> bool:
+        return type(value) is bytes and len(value) == TOKEN_DIGEST_BYTES
+
+
 class Candidates(Field):
     """The sessions that one operation names, each as a pair of its id and its version."""
 
@@ -333,6 +347,7 @@ _REASON: Final = Word("reason")
 _POLICY: Final = Choice("policy", POLICIES, optional=True)
 
 # Never use a number again, even if its operation is gone, because that would change the meaning of existing logs.
+# Data format 1 has also used 1, 30 to 33, and 40 to 43.
 
 # Nodes propose these on their own. `sweep` and `end_lease` come from the leader only.
 join: Final = Operation(2, "join")  # a new process runs as this node, and the machine refuses its older ones
@@ -352,8 +367,6 @@ create: Final = Operation(10, "create", SESSION_ID, _MAYBE_BINDING, _TTL_MS, _PO
 revive: Final = Operation(21, "revive", *create.fields, _VERSION)
 create_with_value: Final = Operation(24, "create_with_value", *create.fields, Value(), level=VALUES_LEVEL)
 revive_with_value: Final = Operation(25, "revive_with_value", *revive.fields, Value(), level=VALUES_LEVEL)
-CREATES: Final = (create, create_with_value)
-REVIVES: Final = (revive, revive_with_value)
 set_value: Final = Operation(26, "set_value", SESSION_ID, _VERSION, Value(optional=True), level=VALUES_LEVEL)
 reattach: Final = Operation(11, "reattach", SESSION_ID, _VERSION, _BINDING, Nonce())
 detach: Final = Operation(12, "detach", SESSION_ID, _VERSION, _REASON, gives_up=True)
@@ -361,6 +374,20 @@ renew: Final = Operation(13, "renew", SESSION_ID, _VERSION, _TTL_MS)
 resume: Final = Operation(16, "resume", SESSION_ID, _VERSION, _MAYBE_BINDING)
 failover: Final = Operation(18, "failover", SESSION_ID, _VERSION, _MAYBE_BINDING, Flag("automatic"))
 terminate: Final = Operation(19, "terminate", SESSION_ID, _VERSION, _REASON, Flag("operator"), gives_up=True)
+# `SessionHost` proposes these two. `login` is a `revive` that forgets the nonce. `reconnect` is a `reattach` that can
+# also spend a token, extend the time to live and replace the value.
+login: Final = Operation(34, "login", *revive.fields, Value(optional=True), level=HANDLES_LEVEL)
+reconnect: Final = Operation(
+    35,
+    "reconnect",
+    *reattach.fields,
+    TokenDigest(),
+    Number("ttl_ms", 1, optional=True),
+    Value(optional=True),
+    level=HANDLES_LEVEL,
+)
+CREATES: Final = (create, create_with_value)
+REVIVES: Final = (revive, revive_with_value, login)
 # The log does not hold these two, but the operations of which they consist.
 migrate: Final = Operation(0, "migrate", SESSION_ID, _VERSION, Word("to"))
 attach: Final = Operation(

@@ -45,6 +45,7 @@ class Reason(StrEnum):
     REQUEST_EXPIRED = "REQUEST_EXPIRED"
     LIMIT_EXCEEDED = "LIMIT_EXCEEDED"
     MALFORMED = "MALFORMED"
+    TOKENS_EXHAUSTED = "TOKENS_EXHAUSTED"
     # A node refuses with these before it proposes the operation, so the operation never has an effect.
     NO_QUORUM = "NO_QUORUM"
     LEASE_LOST = "LEASE_LOST"

@@ -48,6 +48,7 @@ _ADVICE = {
     Reason.NODE_NOT_LIVE: "A node that this needs is down or has no lease. `raftstore status` shows which",
     Reason.NODE_FENCED: "A newer process runs under this node's id. Find both and stop one of them",
     Reason.REPLAY_DETECTED: "The nonce must be greater than every one before it",
+    Reason.TOKENS_EXHAUSTED: "The session remembers no more tokens. Its client must log in again",
     Reason.EPOCH_MISMATCH: "The session has had another owner since, or has begun anew",
     Reason.REQUEST_EXPIRED: "The operation reached the cluster too late. Try again",
     Reason.NO_QUORUM: "`raftstore status` shows which nodes are missing",

@@ -168,7 +168,8 @@ def check_change(old: SessionRecord | None, new: SessionRecord, floor: int = 0) 
             new.epoch == old.epoch + (begins_again or new.owner != old.owner),
             "epoch + 1 exactly when it begins anew",
         ),
-        (new.nonce >= old.nonce, "nonce went back"),
+        (new.nonce >= old.nonce or begins_again, "nonce went back"),
+        ((new.tokens or b"").startswith(old.tokens or b"") or new.state == r.TERMINATED, "forgot a spent token"),
         (same_origin or begins_again, "origin changed"),
         (new.state in (r.ATTACHED, r.RECOVERING) or not begins_again, "ended twice"),
     )

@@ -6,6 +6,7 @@
     LEVEL_2        3
     LEVEL_3        4    It has the same columns, and the kinds and operations of protocol level 3. A reader of version 3
                         would call those damaged. A node writes this from its first such event on.
+    LEVEL_4        5    The same for the operations of protocol level 4.
 
 The hash chain covers an event as its writer had it. So older events stay as they are for ever, and one chain leads from
 them to the present ones. All events of a file have one layout. An event of another one begins a new file.
@@ -25,7 +26,7 @@ _STATE_CODES = {name: code for code, name in enumerate(STATE_NAMES)}
 _KIND_AT = FIELDS.index("event")
 _OP_AT = FIELDS.index("op")
 _LAST_KIND_OF_LEVEL_2 = EVENT_CODES["TableChanged"]
-_OPS_OF_LEVEL_3 = frozenset(number for number, op in BY_NUMBER.items() if op.level >= 3)
+_LEVELS = {number: op.level for number, op in BY_NUMBER.items()}
 
 
 class Layout:
@@ -70,6 +71,7 @@ class Layout:
         return event if all(type(value) in (int, str, NoneType) for value in event) else None
 
 
+LEVEL_4 = Layout(5, FIELDS, EVENT_NAMES, OP_NAMES)
 LEVEL_3 = Layout(4, FIELDS, EVENT_NAMES, OP_NAMES)
 LEVEL_2 = Layout(3, FIELDS, EVENT_NAMES, OP_NAMES)
 LEVEL_1 = Layout(2, FIELDS[:REMOTE_AT], EVENT_NAMES, OP_NAMES)
@@ -95,7 +97,7 @@ DATA_FORMAT_1 = Layout(
     },
 )  # fmt: skip
 
-LAYOUTS = (LEVEL_3, LEVEL_2, LEVEL_1, DATA_FORMAT_1)
+LAYOUTS = (LEVEL_4, LEVEL_3, LEVEL_2, LEVEL_1, DATA_FORMAT_1)
 VERSIONS = sorted({layout.version for layout in LAYOUTS})
 BY_FIELD_COUNT = {len(layout.fields): layout for layout in LAYOUTS}  # the oldest layout with so many fields
 
@@ -103,17 +105,21 @@ BY_FIELD_COUNT = {len(layout.fields): layout for layout in LAYOUTS}  # the oldes
 def layout_of_batch(events: Sequence[Event], present: Layout) -> Layout:
     """Return the layout of the file for a batch, if the newest file has the layout `present`.
 
-    No event tells the protocol level 3 by its fields. So only the first event that needs that layout begins it. It then
-    stays, because otherwise each change between the two would begin a file.
+    From protocol level 2 on, events have the same fields. So only the first event that needs a later layout begins it.
+    It then stays, because otherwise each change between two layouts would begin a file.
     """
     layout = BY_FIELD_COUNT.get(len(events[0]), present)
-    if layout is LEVEL_2 and (present is LEVEL_3 or any(map(_needs_level_3, events))):
-        return LEVEL_3
-    return layout
+    if layout is not LEVEL_2:
+        return layout
+    level = max(map(_level_of, events))
+    if present is LEVEL_4 or level >= 4:
+        return LEVEL_4
+    return LEVEL_3 if present is LEVEL_3 or level == 3 else LEVEL_2
 
 
-def _needs_level_3(event: Event) -> bool:
-    return event[_KIND_AT] > _LAST_KIND_OF_LEVEL_2 or event[_OP_AT] in _OPS_OF_LEVEL_3
+def _level_of(event: Event) -> int:
+    """Return the first protocol level that has the kind and the operation of this event."""
+    return max(_LEVELS.get(event[_OP_AT], 1), 3 if event[_KIND_AT] > _LAST_KIND_OF_LEVEL_2 else 1)
 
 
 def layout_of_shown(shown: Mapping[str, Any]) -> Layout:

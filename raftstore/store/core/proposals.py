@@ -65,8 +65,11 @@ BEFORE_PROPOSAL = frozenset(
     }
 )
 
+TOKENS_EXHAUSTED: Final = f"the session has spent its {ops.TOKENS_MAX} tokens, so its client must log in again"
+
 # What a refusal of the ownership machine means, where the reason alone does not say it.
 _MEANING: Final = {
+    Reason.TOKENS_EXHAUSTED: TOKENS_EXHAUSTED,
     Reason.LIMIT_EXCEEDED: "living and ended sessions together have reached sessions.sessions_max, or the time to live "
     "is above sessions.ttl_max_ms; end sessions that nobody needs, or raise the limit with 'raftstore config set'",
 }
@@ -188,7 +191,7 @@ class Requests:
             raise InvalidArgument("expected_version", problem)
         if self._config.is_sticky and op in _TABLE_CHANGES:
             raise InvalidArgument("strategy", "is sticky, and there each node decides alone, so they share no table")
-        if op.ttl_at and (op is not ops.attach or fields[op.ttl_at] is not None):  # `attach` may create nothing.
+        if op.ttl_at and (fields[op.ttl_at] is not None or not op.fields[op.ttl_at].optional):
             fields = self._with_ttl(fields, op.ttl_at)
         if op.target_at:
             self.check_node(fields[op.target_at])

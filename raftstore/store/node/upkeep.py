@@ -28,6 +28,7 @@ DESPITE_THE_DISK = (
     ops.renew,
     ops.set_value,
     ops.reattach,
+    ops.reconnect,
     ops.detach,
     ops.terminate,
     ops.freeze,

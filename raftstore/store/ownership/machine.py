@@ -75,6 +75,7 @@ HANDLERS: Final[dict[int, Handler]] = {
     ops.create_with_value.number: create,
     ops.revive.number: revive,
     ops.revive_with_value.number: revive,
+    ops.login.number: revive,
     ops.change_table.number: nodes.change_table,
     ops.change_table_in_bulk.number: nodes.change_table,
     ops.sweep.number: sweep,

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any, Final, NamedTuple
 
 from raftstore.members import ADDRESS_CHOICES, ClusterMap
-from raftstore.ops import Choice, Field, Number
+from raftstore.ops import TOKEN_DIGEST_BYTES, TOKENS_MAX, Choice, Field, Number
 from raftstore.types import POLICIES, Binding, Reason, Session, SessionState, with_value
 
 Params = dict[str, int | str]
@@ -94,6 +94,7 @@ class SessionRecord(NamedTuple):
     # without resume batches here (`StateMachine.jumped_ms`), because no lease runs out by what a new leader believes.
     fence_until_ms: int = 0
     value: bytes | None = None  # what it carries for its next owner. A packed record without one ends before this.
+    tokens: bytes | None = None  # the digests of its spent tokens, concatenated. The same holds for this field.
 
 
 # A record seen as a plain tuple, for speed. Compiled code that reads a number from a SessionRecord and writes it into
@@ -106,11 +107,30 @@ EXPIRES_AT: Final = 7
 NONCE_AT: Final = 13
 OWNED_SINCE_AT: Final = 16
 VALUE_AT: Final = 18
+TOKENS_AT: Final = 19
 
 
 def stored_fields(record: Row, begin: int = 0) -> Row:
-    """Return a record's fields from `begin` on, as they are packed. Without a value all releases pack the same."""
-    return record[begin:VALUE_AT] if record[-1] is None else record[begin:]
+    """Return a record's fields from `begin` on, as they are packed.
+
+    A missing value and missing tokens take no room, so all releases pack such a record alike.
+    """
+    if len(record) > TOKENS_AT and record[TOKENS_AT] is not None:
+        return record[begin:]
+    has_value = len(record) > VALUE_AT and record[VALUE_AT] is not None
+    return record[begin:TOKENS_AT] if has_value else record[begin:VALUE_AT]
+
+
+def why_stale(record: SessionRecord, nonce: int | None, token: bytes | None) -> Reason | None:
+    """Return why the session cannot accept this proof of freshness, or None. `token` is a digest."""
+    if nonce is not None and nonce <= record.nonce:
+        return Reason.REPLAY_DETECTED
+    spent = record.tokens
+    if token is None or spent is None:
+        return None
+    if any(spent.startswith(token, at) for at in range(0, len(spent), TOKEN_DIGEST_BYTES)):
+        return Reason.REPLAY_DETECTED
+    return Reason.TOKENS_EXHAUSTED if len(spent) >= TOKENS_MAX * TOKEN_DIGEST_BYTES else None
 
 
 def attached(old: SessionRecord, owner: str, epoch: Any, owner_inc: Any, binding: str, nonce: Any) -> SessionRecord:
@@ -121,6 +141,7 @@ def attached(old: SessionRecord, owner: str, epoch: Any, owner_inc: Any, binding
         (
             old.session_id, ATTACHED, owner, epoch, old.state_version + 1, binding, row[CREATED_AT], row[EXPIRES_AT],
             None, None, None, None, owner_inc, nonce, False, old.policy, row[OWNED_SINCE_AT], 0, row[VALUE_AT],
+            row[TOKENS_AT],
         ),
     )  # fmt: skip
 
@@ -135,7 +156,7 @@ def recovering(
         (
             old.session_id, RECOVERING, owner, epoch, old.state_version + 1, old.binding, row[CREATED_AT],
             row[EXPIRES_AT], reattach_by_ms, None, None, reason, owner_inc, row[NONCE_AT], False, old.policy,
-            row[OWNED_SINCE_AT], 0, row[VALUE_AT],
+            row[OWNED_SINCE_AT], 0, row[VALUE_AT], row[TOKENS_AT],
         ),
     )  # fmt: skip
 
@@ -176,7 +197,7 @@ def to_session(record: SessionRecord) -> Session:
     row: Row = record
     (
         session_id, state, owner, epoch, state_version, binding, created_at_ms, expires_at_ms, reattach_by_ms,
-        freeze_by_ms, target, reason, _, _, _, policy, _, _, value,
+        freeze_by_ms, target, reason, _, _, _, policy, _, _, value, _,
     ) = row  # fmt: skip
     last_binding = to_binding(binding)
     session: Session = _new(

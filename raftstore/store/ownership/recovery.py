@@ -47,6 +47,7 @@ def begin_again(
     machine.head = former.head
     machine.event_seq = former.event_seq
     machine.sessions.had_values = former.sessions.had_values
+    machine.sessions.had_tokens = former.sessions.had_tokens
     # Times to live went on while the cluster stood still. The wall clock counts no further than after any other stop.
     stopped_ms = max(0, wall_ms - former.last_wall_ms) if former.last_wall_ms else 0
     machine.clock_ms = former.clock_ms + min(stopped_ms, int(former.params["clock_resume_max_ms"]))
@@ -82,6 +83,7 @@ def _without_owner(record: SessionRecord, number: int, reattach_by_ms: int | Non
         state_version=number,
         binding=None if reattach_by_ms is None else record.binding,
         value=None if reattach_by_ms is None else record.value,
+        tokens=None if reattach_by_ms is None else record.tokens,
         reattach_by_ms=reattach_by_ms,
         freeze_by_ms=None,
         target=None,

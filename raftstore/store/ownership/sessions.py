@@ -27,7 +27,7 @@ from zlib import crc32
 
 import msgpack
 
-from raftstore.store.ownership.records import VALUE_AT, Row, SessionRecord, stored_fields
+from raftstore.store.ownership.records import Row, SessionRecord, stored_fields
 
 # Unpacked records, and packed ones that are not merged yet. REMOVED stands for a session that is gone.
 Newer = dict[str, SessionRecord | bytes]
@@ -39,8 +39,10 @@ MERGE_MIN = 64  # So many records are merged after each entry.
 MERGE_PER_PACKED = 4  # For each record that was packed after this entry, so many more are merged. So merging ends.
 
 # A packed session is the array of all fields but the id: header, state (one byte), owner ...
-_ARRAY_18: Final = b"\xdc\x00\x12"
-_ARRAY_19: Final = b"\xdc\x00\x13"  # with the id and a value
+_ARRAY_16: Final = b"\xdc\x00"  # how the header begins. Its last byte is the number of fields.
+_COUNT_AT: Final = 2
+_FIELD_COUNT: Final = len(SessionRecord._fields)
+_NONES: Final = (None, None)  # for the value and the tokens, which a packed record may lack
 _STATE_AT: Final = 3  # after the header
 _OWNER_AT: Final = 4
 
@@ -60,8 +62,7 @@ class ReplicaDiverged(Exception):  # noqa: N818 - names what happened
 
 def _record(session_id: str, packed: bytes) -> SessionRecord:
     fields = msgpack.unpackb(packed, use_list=False, unicode_errors="surrogateescape")
-    has_value = len(fields) == VALUE_AT
-    return _new(SessionRecord, (session_id, *fields) if has_value else (session_id, *fields, None))
+    return _new(SessionRecord, (session_id, *fields, *_NONES)[:_FIELD_COUNT])
 
 
 def _term(session_id: str, body: bytes) -> int:
@@ -72,7 +73,17 @@ def _term(session_id: str, body: bytes) -> int:
 class Sessions:
     """All sessions by id, in the order of their creation."""
 
-    __slots__ = ("_added", "_packed", "_packed_sum", "_readers", "_unmerged", "_unpacked", "had_values", "order")
+    __slots__ = (
+        "_added",
+        "_packed",
+        "_packed_sum",
+        "_readers",
+        "_unmerged",
+        "_unpacked",
+        "had_tokens",
+        "had_values",
+        "order",
+    )
 
     def __init__(self) -> None:
         self._packed: dict[str, bytes] = {}
@@ -82,6 +93,7 @@ class Sessions:
         self._packed_sum = 0  # the sum over all sessions that are not unpacked
         self._readers = 0  # How many frozen states are being read. Until there are none, `_packed` must not change.
         self.had_values = False  # whether any session has ever carried a value. Remembered answers may still hold it.
+        self.had_tokens = False  # the same for spent tokens
         self.order: IdOrder | None = None  # the ids in order; None while nobody lists sessions
 
     def get(self, session_id: str) -> SessionRecord | None:
@@ -116,6 +128,8 @@ class Sessions:
                 self._count(session_id, 1)
         if record.value is not None:
             self.had_values = True
+        if record.tokens is not None:
+            self.had_tokens = True
         unpacked[session_id] = record
 
     def __delitem__(self, session_id: str) -> None:
@@ -334,8 +348,7 @@ def _opened(session_id: str, found: SessionRecord | bytes) -> SessionRecord:
 def _row(session_id: str, found: SessionRecord | bytes) -> bytes:
     if not isinstance(found, bytes):
         return _pack(stored_fields(found))
-    has_value = found.startswith(_ARRAY_18)
-    return (_ARRAY_19 if has_value else _ARRAY_18) + _pack(session_id) + found[_STATE_AT:]
+    return _ARRAY_16 + bytes((found[_COUNT_AT] + 1,)) + _pack(session_id) + found[_STATE_AT:]
 
 
 class IdOrder:

@@ -18,12 +18,13 @@ from zlib import crc32
 import msgpack
 
 from raftstore.members import read_map
-from raftstore.ops import NUMBER_MAX, SEQ_MAX, Value, change_table, is_id, is_number
+from raftstore.ops import NUMBER_MAX, SEQ_MAX, TOKEN_DIGEST_BYTES, TOKENS_MAX, Value, change_table, is_id, is_number
 from raftstore.store.formats import DATA_FORMAT, LEVEL_3_DATA_FORMAT, LEVEL_4_DATA_FORMAT, SNAPSHOT_FORMATS
 from raftstore.store.ownership import records as r
 from raftstore.store.ownership.batches import INCARNATION_MAX, unpack
 from raftstore.store.ownership.machine import StateMachine
 from raftstore.store.ownership.records import (
+    TOKENS_AT,
     VALUE_AT,
     NodeRecord,
     Remembered,
@@ -51,7 +52,7 @@ TABLE = 4
 
 # The reasons with which the machine refuses. None stands for success. Snapshots hold the place of a reason in this
 # list, so never change the place of one.
-REASONS: Final = (None, *list(Reason)[:16])
+REASONS: Final = (None, *list(Reason)[:17])
 CODES: Final = {reason: code for code, reason in enumerate(REASONS)}
 
 
@@ -114,7 +115,7 @@ class FrozenState:
 def _lowest_format(machine: StateMachine) -> int:
     """Return the lowest data format that can hold the state, because earlier releases check the backups they save."""
     nodes = machine.nodes.values()
-    if any(node.lost_index for node in nodes):
+    if machine.sessions.had_tokens or any(node.lost_index for node in nodes):
         return LEVEL_4_DATA_FORMAT
     return LEVEL_3_DATA_FORMAT if machine.sessions.had_values or any(map(_later_fields, nodes)) else DATA_FORMAT
 
@@ -226,7 +227,9 @@ class _Reader:
         _, name, version, counters, head, cluster_map, nodes = value
         _check(name == FORMAT_NAME and version in SNAPSHOT_FORMATS, "format name or version")
         if version >= LEVEL_4_DATA_FORMAT:
+            self._field_counts.add(TOKENS_AT + 1)
             self._node_field_counts.add(NODE_FIELDS + 3)
+            self._machine.sessions.had_tokens = True
         if version >= LEVEL_3_DATA_FORMAT:
             self._field_counts.add(VALUE_AT + 1)
             self._node_field_counts.add(NODE_FIELDS + 2)
@@ -276,8 +279,8 @@ class _Reader:
             return []
         if set(map(type, items)) != {list} or not self._field_counts.issuperset(map(len, items)):
             raise ValueError("the snapshot holds a session with the wrong number of fields")
-        if not all(_VALUE.allows(item[VALUE_AT]) for item in items if len(item) > VALUE_AT):
-            raise ValueError("the snapshot holds a session whose value has the wrong type or length")
+        if not all(_has_valid_extras(item) for item in items if len(item) > VALUE_AT):
+            raise ValueError("the snapshot holds a session whose value or tokens have the wrong type or length")
         columns: dict[str, Sequence[Any]] = dict(zip(FIELD_TYPES, zip(*items, strict=False), strict=False))
         for name, types in FIELD_TYPES.items():
             if not types.issuperset(map(type, columns[name])):
@@ -303,6 +306,18 @@ class _Reader:
             _check(seq not in memory.results, "answer, because the same operation is there twice")
             memory.results[seq] = (REASONS[code], None if record is None else SessionRecord(*next(rows)))
             self._results += 1
+
+
+def _has_valid_extras(row: list[Any]) -> bool:
+    """Check the fields from the value on. The last field of a packed session is never None."""
+    value = row[VALUE_AT]
+    if len(row) == TOKENS_AT:
+        return _VALUE.allows(value)
+    tokens = row[TOKENS_AT]
+    if type(tokens) is not bytes or (value is not None and not _VALUE.allows(value)):
+        return False
+    count, rest = divmod(len(tokens), TOKEN_DIGEST_BYTES)
+    return 0 < count <= TOKENS_MAX and not rest
 
 
 def _check(condition: bool, what: str) -> None:

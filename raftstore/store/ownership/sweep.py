@@ -200,6 +200,7 @@ def _tombstone(old: SessionRecord, reason: str, forget_ms: int, fence_until_ms: 
         transferred=False,
         fence_until_ms=fence_until_ms,
         value=None,
+        tokens=None,
     )
 
 

@@ -75,6 +75,7 @@ from raftstore.store.ownership.records import (
     attached,
     is_lost,
     recovering,
+    why_stale,
 )
 from raftstore.store.ownership.sweep import MOVE_REFUSED, ended_with_owner, has_stopped, terminated
 from raftstore.store.ownership.ungated import UNGATED_LEVEL, hold_of
@@ -84,7 +85,7 @@ if TYPE_CHECKING:
     from raftstore.store.ownership.machine import StateMachine, Step
 
 _new: Final = tuple.__new__
-_WITH_VALUE: Final = (ops.create_with_value.number, ops.revive_with_value.number)
+_WITH_VALUE: Final = (ops.create_with_value.number, ops.revive_with_value.number, ops.login.number)
 
 
 # -- checks 9 to 11: has the session ended, and who may ask ---------------------------------------------------------
@@ -184,6 +185,23 @@ def _reattach(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> R
     elif nonce <= record.nonce:
         return step.refuse(op, Reason.REPLAY_DETECTED, record)
     new = attached(record, record.owner, record.epoch, actor.incarnation, "\n".join(binding), nonce)
+    return step.commit(op, record, new, "Reattached", None, binding[0])
+
+
+def _reconnect(step: Step, actor: NodeRecord, op: Op, record: SessionRecord) -> Result:
+    """Bind the session as `_reattach` does. The same transition spends the proof, so it can never bind twice."""
+    _, _, _, _session_id, _version, binding, nonce, token, ttl_ms, value = op
+    refusal = why_stale(record, nonce, token)
+    if refusal:
+        return step.refuse(op, refusal, record)
+    if ttl_ms is not None and ttl_ms > step.machine.params["ttl_max_ms"]:
+        return step.refuse(op, Reason.LIMIT_EXCEEDED, record)
+    new = attached(record, record.owner, record.epoch, actor.incarnation, "\n".join(binding), nonce or record.nonce)
+    new = new._replace(
+        expires_at_ms=record.expires_at_ms if ttl_ms is None else step.now_ms + ttl_ms,
+        value=record.value if value is None else value,
+        tokens=record.tokens if token is None else (record.tokens or b"") + token,
+    )
     return step.commit(op, record, new, "Reattached", None, binding[0])
 
 
@@ -333,6 +351,7 @@ def _row(
 TABLE: Final[dict[int, Transition]] = {
     # operation                who may ask  from states  to states        function      answer in the state FROZEN
     ops.reattach.number:  _row(_owner,      _LIVE,       (ATTACHED,),     _reattach,    Reason.SESSION_FROZEN),
+    ops.reconnect.number: _row(_owner,      _LIVE,       (ATTACHED,),     _reconnect,   Reason.SESSION_FROZEN),
     ops.detach.number:    _row(_owner,      (ATTACHED,), (RECOVERING,),   _detach,      Reason.SESSION_FROZEN),
     ops.renew.number:     _row(_owner,      _LIVE,       _SAME,           _renew,       Reason.SESSION_FROZEN),
     ops.set_value.number: _row(_owner,      _LIVE,       _SAME,           _set_value,   Reason.SESSION_FROZEN),
@@ -397,7 +416,10 @@ def create(step: Step, actor: NodeRecord, op: Op) -> Result:
 
 
 def revive(step: Step, actor: NodeRecord, op: Op) -> Result:
-    """Begin an ended session again, if it stands at the expected version and its last owner has certainly stopped."""
+    """Begin an ended session again, if it stands at the expected version and its last owner has certainly stopped.
+
+    A `login` also waits for the next millisecond after the previous life began. So `created_at_ms` names one life.
+    """
     _, _, _, sid, _binding, _ttl_ms, _policy, expected_version = op[:8]
     record = step.sessions.get(sid)
     if record is None:
@@ -409,6 +431,8 @@ def revive(step: Step, actor: NodeRecord, op: Op) -> Result:
         refusal = Reason.VERSION_MISMATCH
     elif not has_stopped(record, step.now_ms, step.machine.jumped_ms):
         refusal = Reason.OWNER_STILL_LIVE
+    elif op[NUMBER_AT] == ops.login.number and step.now_ms <= record.created_at_ms:
+        refusal = Reason.INVALID_TRANSITION
     else:
         refusal = _still_served(step, actor, record)
     if refusal:
@@ -429,12 +453,13 @@ def _new_session(step: Step, actor: NodeRecord, op: Op, old: SessionRecord | Non
     stored = r.join_binding(binding)
     state = ATTACHED if stored is not None else RECOVERING
     by_ms = None if stored is not None else step.soon_ms("reattach_window_ms")
+    nonce = 0 if old is None or op[NUMBER_AT] == ops.login.number else old.nonce
     policy = str(params["partition_policy"]) if policy is None else POLICIES[policy == "terminate"]
     new = _new(
         SessionRecord,
         (
             sid, state, actor.node_id, epoch, version, stored, now_ms, now_ms + ttl_ms, by_ms, None, None, None,
-            actor.incarnation, 0 if old is None else old.nonce, False, policy, step.index, 0, value,
+            actor.incarnation, nonce, False, policy, step.index, 0, value, None,
         ),
     )  # fmt: skip
     event: Kind = "SessionCreated" if old is None else "Revived"

@@ -29,7 +29,7 @@ def record(session_id: str, owner: str = "a", state: int = SessionState.ATTACHED
 
 
 def machine_of(sessions: Any) -> Any:
-    return SimpleNamespace(sessions=sessions)
+    return SimpleNamespace(sessions=sessions, nodes={}, clock_ms=0)
 
 
 async def all_pages(listings: Listings, limit: int, owner: str | None = None, state: str | None = None) -> list[str]:

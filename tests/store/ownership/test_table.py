@@ -19,6 +19,7 @@ STATES = ("attached", "recovering", "frozen", "transferred", "terminated", "expi
 OPS = {
     "create": lambda v: (ops.create, "s", B1, 600_000),
     "reattach": lambda v: (ops.reattach, "s", v, B2),
+    "reconnect": lambda v: (ops.reconnect, "s", v, B2, None, b"8 bytes."),
     "detach": lambda v: (ops.detach, "s", v, "NO_DELIVERY"),
     "renew": lambda v: (ops.renew, "s", v, 600_000),
     "set_value": lambda v: (ops.set_value, "s", v, b"key"),
@@ -35,6 +36,7 @@ INVALID = "INVALID_TRANSITION"
 BY_OWNER = {
     "create": ("SESSION_EXISTS", "SESSION_EXISTS", "SESSION_EXISTS", "SESSION_EXISTS"),
     "reattach": ("OK", "OK", "SESSION_FROZEN", "SESSION_FROZEN"),
+    "reconnect": ("OK", "OK", "SESSION_FROZEN", "SESSION_FROZEN"),
     "detach": ("OK", INVALID, "SESSION_FROZEN", "SESSION_FROZEN"),
     "renew": ("OK", "OK", "SESSION_FROZEN", "SESSION_FROZEN"),
     "set_value": ("OK", "OK", "SESSION_FROZEN", "SESSION_FROZEN"),
@@ -234,7 +236,7 @@ def test_failover_makes_the_requester_owner_with_a_new_epoch(driver, state, bind
 
 def test_termination_leaves_a_tombstone_that_refuses_everything(driver):
     """Nobody can create a terminated session again, so one id never means two sessions."""
-    driver.change_map(level=3)
+    driver.change_map(level=4)
     driver.session("terminated")
     s = driver.machine.sessions["s"]
     assert (s.state, s.reason, s.binding) == (TERMINATED, "POLICY", None)
@@ -342,4 +344,5 @@ def test_each_reason_keeps_its_place_in_snapshots():
         "REQUEST_EXPIRED",
         "LIMIT_EXCEEDED",
         "MALFORMED",
+        "TOKENS_EXHAUSTED",
     )
