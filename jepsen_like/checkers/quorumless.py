@@ -5,8 +5,8 @@ It must have stopped when the longest election timeout and the lease have passed
 succeed at this node, except a local read, and its data path may act for no session. The checker also tells how fast the
 node refused. That is part of the verdict only if the test sets `refusal_max_ms`.
 
-A node that hears no other node at all (events `deaf`) must know it after two election timeouts. From then on it has to
-refuse every op. It is an error if the node takes an op and leaves the caller in doubt.
+A node that needs other voters and hears no node at all (events `deaf`) must know it after two election timeouts. From
+then on it has to refuse every op. It is an error if the node takes an op and leaves the caller in doubt.
 
 The runner knows the network. Its `quorum` events say when a node loses or regains the way to a majority. An answer may
 be on its way for `answer_delay_max_ms`. An answer to a question from before the loss may have been held up for longer,

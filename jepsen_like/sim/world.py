@@ -188,10 +188,17 @@ class World:
             if self._reaches.get(one, True) != reaches:
                 self._reaches[one] = reaches
                 self.record("observer", "info", "quorum", node=one, value=reaches)
-            deaf = len(nodes) > 1 and all(self.network.is_blocked(other, one) for other in nodes if other != one)
+            hears_nobody = len(nodes) > 1 and all(self.network.is_blocked(peer, one) for peer in nodes if peer != one)
+            deaf = hears_nobody and not self._is_sole_voter(one)
             if self._deaf.get(one, False) != deaf:
                 self._deaf[one] = deaf
                 self.record("observer", "info", "deaf", node=one, value=deaf)
+
+    def _is_sole_voter(self, node_id: str) -> bool:
+        """Whether the newest map in the node's own log gives it the only seat. It then commits without any peer."""
+        process = self.machines[node_id].process
+        own = None if process is None or process.core is None else process.core.journal.map
+        return own is not None and set(own.seats) == {node_id}
 
     def cut_off(self) -> list[str]:
         """Nodes that can reach no majority."""
