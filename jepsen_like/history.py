@@ -37,7 +37,7 @@ Finals = Mapping[str, Mapping[str, Any]]  # by node
 LINE_BYTES_MAX = 1 << 24  # a longer line is damage, and is never read whole
 TYPES = ("invoke", "ok", "fail", "info")
 READS = ("get", "get-local")
-BINDS = ("create", "revive", "reattach", "resume", "failover")  # the ops that can give a session a binding
+BINDS = ("create", "revive", "login", "reattach", "reconnect", "resume", "failover")  # They can give a binding.
 
 _encode = json.JSONEncoder(separators=(",", ":"), ensure_ascii=True, check_circular=False).encode
 

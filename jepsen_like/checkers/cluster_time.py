@@ -26,7 +26,8 @@ WRONG_END = "a session outlived its TTL, or ended before it"
 MILLION = 1_000_000
 JUMP = "ClockResumed"
 STAMP_SLACK_MS = 1_000  # a history may begin after the cluster's first entry
-SETS_TTL = ("create", "revive", "renew")
+SETS_TTL = ("create", "revive", "login", "renew", "reconnect")
+KEEPS_TTL = -1  # what a `reconnect` without `ttl_ms` asks for
 ENDS_BY_TTL = "TTL_EXPIRED"
 
 
@@ -88,8 +89,8 @@ def _ttls(events: Sequence[Event], ops: Sequence[Op], test: Mapping[str, Any], e
             errors.add(WRONG_END, f"{what}: its TTL was called over, and ends at {end_ms} ms")
         if event["to_state"] == "TERMINATED":
             ends_ms.pop(session_id, None)  # The id may begin a new life.
-        if event["op"] in SETS_TTL:
-            ttl_ms = asked.get(op_id(event))
+        ttl_ms = asked.get(op_id(event))
+        if event["op"] in SETS_TTL and ttl_ms != KEEPS_TTL:
             ends_ms.pop(session_id, None)
             if ttl_ms is not None:
                 ends_ms[session_id] = at_ms + ttl_ms
@@ -104,7 +105,8 @@ def _asked(ops: Sequence[Op], default_ms: int | None) -> dict[str, int]:
         if op.f not in SETS_TTL:
             continue
         ttl_ms = op.args.get("ttl_ms")
-        ttl_ms = default_ms if ttl_ms is None else ttl_ms
+        if ttl_ms is None:
+            ttl_ms = KEEPS_TTL if op.f == "reconnect" else default_ms
         if ttl_ms is not None:
             found.update(dict.fromkeys(op.op_ids, int(ttl_ms)))
     return found

@@ -25,6 +25,7 @@ from jepsen_like.checkers import (
     eras,
     leaders,
     linearizable,
+    lost_owners,
     quorumless,
     shared_table,
     unconfirmed,
@@ -49,6 +50,7 @@ CHECKERS: dict[str, Checker] = {
     shared_table.NAME: shared_table.check,
     eras.NAME: eras.check,
     attach_rules.NAME: attach_rules.check,
+    lost_owners.NAME: lost_owners.check,
 }
 ONE_BY_ONE = (linearizable.NAME, versions.NAME, leaders.NAME, shared_table.NAME)
 WITH_A_TRAIL = (acknowledged.NAME, cluster_time.NAME)  # These judge only the last cluster of a run.

@@ -19,6 +19,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from jepsen_like.checkers.eras import first_state
+from jepsen_like.checkers.lost_owners import final_losses
 from jepsen_like.checkers.models import Model, Session, State, Step, seen_of
 from jepsen_like.checkers.trail import Trail, are_all, floor_after, merged, trails_of
 from jepsen_like.checkers.verdict import Errors, Verdict
@@ -267,6 +268,7 @@ def session_model(
         first_floor=first_floor,
         births=births if is_whole else None,
         successors=nodes if test.get("takeover") == "auto" else (),
+        orphans=final_losses(history),
     )
 
 

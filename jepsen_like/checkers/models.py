@@ -9,7 +9,9 @@ The model of a session follows these rules, and shares nothing with the code und
     op          from                      to                        who
     create      nothing                   ATTACHED or RECOVERING    becomes owner; version and epoch above the floor
     revive      TERMINATED                ATTACHED or RECOVERING    becomes owner; epoch + 1
+    login       as revive
     reattach    ATTACHED, RECOVERING      ATTACHED                  owner
+    reconnect   as reattach, and it replaces the value if it has one
     detach      ATTACHED                  RECOVERING                owner
     renew       ATTACHED, RECOVERING      the same                  owner
     set_value   ATTACHED, RECOVERING      the same                  owner
@@ -22,7 +24,7 @@ The model of a session follows these rules, and shares nothing with the code und
 
 Each of them needs the version that it names, and adds one. `create` names none. The cluster forgets ended sessions
 after a while, and the floor is the greatest version that it has forgotten. A session gets its value from `create`,
-`revive` and `set_value`, keeps it through all other changes, and loses it at its end.
+`revive`, `login`, `set_value` and `reconnect`, keeps it through all other changes, and loses it at its end.
 
 Some changes happen although nobody asked, for instance when a session ends by its TTL. `internal` names those. The
 search may assume them at any time. A wrong guess shows, because each of them adds to the version, which the answers
@@ -31,7 +33,7 @@ tell.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from jepsen_like.history import Op, binding_of, session_words
@@ -51,7 +53,7 @@ DECIDED_IN_LOG = frozenset(
     (
         *("OWNERSHIP_CONFLICT", "VERSION_MISMATCH", "SESSION_EXISTS", "SESSION_EXPIRED", "SESSION_TERMINATED"),
         *("SESSION_FROZEN", "INVALID_TRANSITION", "REPLAY_DETECTED", "OWNER_STILL_LIVE", "NODE_DRAINING"),
-        "LIMIT_EXCEEDED",
+        *("LIMIT_EXCEEDED", "TOKENS_EXHAUSTED"),
     )
 )
 NOT_FOUND = "SESSION_NOT_FOUND"
@@ -147,6 +149,10 @@ def _reattach(state: State, asked: Request) -> State | None:
     return bound(state, asked.node, asked.binding) if state.owner == asked.node and state.state in LIVE else None
 
 
+def _reconnect(state: State, asked: Request) -> State | None:
+    return _reattach(state if asked.value is None else state._replace(value=asked.value), asked)
+
+
 def _detach(state: State, asked: Request) -> State | None:
     return bound(state, asked.node, None) if state.owner == asked.node and state.state == ATTACHED else None
 
@@ -195,7 +201,9 @@ def _terminate(state: State, asked: Request) -> State | None:
 
 EFFECTS: dict[str, Callable[[State, Request], State | None]] = {
     "revive": _revive,
+    "login": _revive,
     "reattach": _reattach,
+    "reconnect": _reconnect,
     "detach": _detach,
     "renew": _renew,
     "set_value": _set_value,
@@ -228,7 +236,8 @@ class Session:
     `floor` is the last floor of the cluster. `births` tells for each session with which versions its lives began, in
     order. If it is None, nobody knows them all, and a life may begin with any version above the one before. If `floor`
     is None, nobody knows which sessions the cluster has forgotten. `first_floor` is the one with which it began.
-    `successors` take sessions over from lost owners by themselves, and keep their bindings.
+    `successors` take sessions over from lost owners by themselves, and keep their bindings. `orphans` are the ids and
+    last versions of the sessions that have ended with their owner (`lost_owners.py`).
     """
 
     def __init__(
@@ -240,9 +249,11 @@ class Session:
         first_floor: int = 0,
         births: Mapping[str, Sequence[int]] | None = None,
         successors: Sequence[str] = (),
+        orphans: Collection[tuple[str, int]] = (),
     ) -> None:
         self.initial = ABSENT._replace(version=first_floor)
         self._successors = successors
+        self._orphans = orphans
         self._nodes = nodes if transfers else ()
         self._floor = floor
         self._births = births
@@ -294,7 +305,9 @@ class Session:
         if op.type == "info":
             return []
         if op.session is not None and (op.type == "ok" or op.reason in DECIDED_IN_LOG):
-            return [_read(op, seen_of(op.session))]
+            seen = seen_of(op.session)
+            is_orphan = op.reason == "SESSION_EXPIRED" and (op.key, seen[0]) in self._orphans
+            return [_refused_as_orphan(op, seen) if is_orphan else _read(op, seen)]
         absent = op.type == "ok" or op.reason == NOT_FOUND
         return [self._not_there(op, self._floor)] if absent and self._floor is not None else []
 
@@ -347,3 +360,13 @@ def _step(op: Op, f: str, expected: int | None, session: Mapping[str, Any] | Non
 
 def _read(op: Op, seen: Seen) -> Step:
     return Step(op.call, op.ret, lambda state: state if state[: len(seen)] == seen else None, op, True, seen[0])
+
+
+def _refused_as_orphan(op: Op, seen: Seen) -> Step:
+    """Return the step of a refusal that shows the last living version, although reads may show the end already."""
+    tombstone = ended(State(*seen))
+
+    def apply(state: State) -> State | None:
+        return state if state == tombstone or state[: len(seen)] == seen else None
+
+    return Step(op.call, op.ret, apply, op, True, tombstone.version)

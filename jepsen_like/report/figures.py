@@ -37,6 +37,8 @@ WORDS = {
     "longest_gap_ms": "Longest time without a success: {} ms",
     "recovery_max_ms": "Longest wait for a success after a fault was healed: {} ms",
     "versions": "Highest version of the shared table: {}",
+    "losses": "Log entries that found the owner of a terminate session lost: {}",
+    "final_losses": "Sessions that ended with their owner: {}",
     "eras": "Clusters, counting each restored one: {}",
 }
 WORDS_OF_THE_RUN = {

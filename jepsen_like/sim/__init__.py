@@ -5,8 +5,9 @@ replaced. The files build on each other in this order:
 
 - `virtual_time`, `disk`, `audit`, `network` and `links` take the place of what a real machine offers.
 - `watch` checks at every instant that no session has two owners.
-- `process` runs nodes on machines. `plan` draws a run from its seed.
+- `process` runs nodes on machines. `plan` draws a run from its seed, and `plan_extras` adds to some runs.
 - `world` holds the machines, the network and the history of one run.
+- `losses` records when a session with the policy "terminate" loses its owner.
 - `load` and `rivals` are the callers. `faults` are what goes wrong. `ending` repairs it all and looks again.
 - `arrivals` are clients that race with `attach`, and `attach_calls` records their calls.
 - `programs` runs the manual's `recipe` at every node.

@@ -20,7 +20,8 @@ class SimAudit(AuditTrail):
     """The trail of one process.
 
     `on_open` is told the last event that the files hold when they are opened. `on_durable` is told the last event that
-    is durable, at the instant at which the disk has synced it. `on_events` is told the events of each applied entry.
+    is durable, at the instant at which the disk has synced it. `on_events` is told the events of each applied entry,
+    also if it has none.
     """
 
     _disk: SimDisk
@@ -52,8 +53,7 @@ class SimAudit(AuditTrail):
         self._on_open(self.last_number)
 
     def append(self, index: int, first_number: int, events: list[Event], head: bytes) -> None:
-        if events:
-            self._on_events(events)
+        self._on_events(events)
         super().append(index, first_number, events, head)
 
     def wait_durable(self, number: int, timeout_s: float) -> bool:

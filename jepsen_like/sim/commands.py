@@ -14,6 +14,7 @@ import click
 from jepsen_like.report import write_report
 from jepsen_like.sim.mutants import MUTANTS, mode_of
 from jepsen_like.sim.plan import describe, shrink
+from jepsen_like.sim.plan_extras import EXTRAS
 from jepsen_like.sim.run import Options, Result, plan_of, run_plan, run_seed, run_seeds
 from jepsen_like.sim.schedules import SCHEDULES, run_schedule
 from jepsen_like.told import with_seconds
@@ -22,6 +23,7 @@ from raftstore.config.tables import MODES
 from raftstore.system.time_options import Duration
 
 PASSED, FAILED, UNKNOWN, BAD_ARGUMENTS = 0, 1, 2, 254
+NO_EXTRAS = "nothing"
 
 
 class SeedRange(click.ParamType):  # type: ignore[type-arg]  # generic in newer releases only
@@ -81,6 +83,14 @@ time_limit_option = click.option(
     is_flag=True,
     help="Add a short lease in memory, and let all disks stall at times.",
 )
+@click.option(
+    "--with",
+    "extras",
+    type=click.Choice([*EXTRAS, NO_EXTRAS]),
+    multiple=True,
+    help="Add this extra instead of those that the seed chooses: short stalls of event loops, or a cluster that begins "
+    "at the previous protocol level. May be repeated.",
+)
 @click.option("--beyond-drift", is_flag=True, help="Let clocks drift beyond the configured bound, to see what breaks.")
 @click.option("--shrink", "shrinks", is_flag=True, help="After a failure, look for a smaller plan that fails, too.")
 @click.option(
@@ -100,6 +110,7 @@ def sim(
     mode: str | None,
     gateway_timing: bool,
     short_lease: bool,
+    extras: tuple[str, ...],
     beyond_drift: bool,
     shrinks: bool,
     store: str | None,
@@ -118,6 +129,8 @@ def sim(
     if commit is not None and commit != (here := commit_id()):
         click.echo(f"This code is {here}, but the seed failed at {commit}. The run may differ.", err=True)
     options = Options(time_limit, policy, workload, mutant, beyond_drift, mode, gateway_timing, short_lease)
+    if extras:
+        options = options._replace(extras=tuple(name for name in extras if name != NO_EXTRAS))
     sys.exit(_run(chosen, options, jobs, shrinks, store))
 
 
@@ -174,6 +187,8 @@ def replay_line(seed: int, options: Options) -> str:
         parts.append("--gateway-timing")
     if options.has_short_lease:
         parts.append("--short-lease")
+    if options.extras is not None:
+        parts += [f"--with {name}" for name in options.extras or [NO_EXTRAS]]
     if options.mutant:
         parts.append(f"--mutant {options.mutant}")
     if options.beyond_drift:

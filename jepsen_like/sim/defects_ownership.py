@@ -11,6 +11,7 @@ from raftstore import ops
 from raftstore.store.core import leader
 from raftstore.store.core import replica as replicas
 from raftstore.store.core.replica import Replica
+from raftstore.store.node import status
 from raftstore.store.ownership import batches, nodes, transitions
 from raftstore.store.ownership import machine as machines
 from raftstore.store.ownership import sweep as sweeps
@@ -174,6 +175,14 @@ def _standing_for_ever(_machine: Any, record: Any, _now_ms: int) -> Any:
     return Reason.SESSION_TERMINATED if record.state == TERMINATED else None
 
 
+def _never_ended(machine: Any, record: Any, now_ms: int) -> bool:
+    return False
+
+
+def _lost_at_any_level(machine: Any, node: Any, now_ms: int) -> bool:
+    return is_lost(node, now_ms) and len(machine.cluster_map.members) > 1
+
+
 _reattach_row = transitions.TABLE[ops.reattach.number]
 _admits_frozen = tuple(None if state == FROZEN else code for state, code in enumerate(_reattach_row.admits))
 
@@ -300,6 +309,26 @@ OWNERSHIP_MUTANTS: dict[str, Defect] = {
         "Leases do not start again after a stop of all nodes.",
         "dual_owner",
         lambda: patched(nodes, "rearm", lambda *_: None),
+    ),
+    "loss-not-recorded": Defect(
+        "A lost owner that comes back before the sweep keeps its sessions with the policy `terminate`.",
+        "lost_owners",
+        attribute(nodes, "_lost_index", lambda _: lambda step, node: 0),
+    ),
+    "failover-outruns-the-policy": Defect(
+        "An operation that comes before the sweep saves a `terminate` session whose owner is lost.",
+        "lost_owners or versions",
+        attribute(transitions, "ended_with_owner", lambda _: _never_ended),
+    ),
+    "read-outruns-the-policy": Defect(
+        "Until the sweep, a read shows a `terminate` session alive although its owner is lost.",
+        "lost_owners",
+        attribute(status, "ended_with_owner", lambda _: _never_ended),
+    ),
+    "loss-recorded-below-its-level": Defect(
+        "A renewal records a loss although the cluster is still at protocol level 3.",
+        "lost_owners",
+        attribute(nodes, "counts_as_lost", lambda _: _lost_at_any_level),
     ),
     "ttl-not-checked": Defect(
         "Sessions live on after their time.",

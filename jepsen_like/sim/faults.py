@@ -68,7 +68,7 @@ class Faults(NetworkFaults, MachineFaults, RestoreFaults, AilmentFaults, Certifi
             kind in CONTESTED and has_rivals and len(self.world.machine_list) > 1
         )
         wait_ms = 0
-        if is_contested:
+        if is_contested or kind == "short_stall":
             self.rivals.let_own(target.node_id, rng)
             wait_ms = rng.randint(20, 600)
         if kind in CATCHES_WRITES:

@@ -145,6 +145,13 @@ class MachineFaults(FaultBase):
     def _stall(self, rng: Random, target: SimMachine) -> str | None:
         return self._sleep(rng, "stall", target, "stalled_until", self._duration(rng))
 
+    def _short_stall(self, rng: Random, target: SimMachine) -> str | None:
+        """The loop stalls for about `loop_stall_max_ms`. It often runs again before the watchdog has looked."""
+        if target.process is None:
+            return None
+        lasts_ms = target.process.config.timing.loop_stall_max_ms * rng.uniform(0.9, 1.2)
+        return self._sleep(rng, "short_stall", target, rng.choice(("stalled_until", "paused_until")), lasts_ms)
+
     # --- disks -----------------------------------------------------------------------------------------------
     def _slow_disk(self, rng: Random, target: SimMachine) -> str | None:
         disk = target.disk

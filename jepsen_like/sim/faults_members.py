@@ -16,7 +16,6 @@ from random import Random
 from jepsen_like.sim.faults_operator import SPREAD_OPS, OperatorFaults, difference, other_values
 from jepsen_like.sim.plan import address_of
 from jepsen_like.sim.process import SimMachine
-from jepsen_like.sim.releases import NEW, OLD
 from jepsen_like.sim.virtual_time import MS
 from raftstore.members import LEARNER, SHORT_LEASE, VOTER, WITNESS, ClusterMap, Member
 
@@ -63,15 +62,16 @@ class MemberFaults(OperatorFaults):
 
     def _upgrade(self, rng: Random, target: SimMachine) -> str | None:
         """Install the new release on one node after the other. Try to raise the protocol level all the while."""
+        level = self.world.plan.new_release
         for machine in self.world.machine_list:
             self._upgrade_later(rng, machine, UPGRADE_MS)
 
         def raised(now: ClusterMap) -> ClusterMap | None:
-            if now.level == NEW:
+            if now.level == level:
                 return None
             if rng.random() < GOES_BACK:  # The leader hears of the request at about the same time.
                 self.world.later(rng.randint(0, 30) * MS, self._go_back, rng, rng.choice(self.world.machine_list))
-            return now._replace(version=now.version + 1, level=NEW)
+            return now._replace(version=now.version + 1, level=level)
 
         for _ in range(RAISES):
             self.world.later(rng.randint(0, 2 * UPGRADE_MS) * MS, self._ask, rng, raised, _nothing, 0)
@@ -79,12 +79,13 @@ class MemberFaults(OperatorFaults):
 
     def _upgrade_later(self, rng: Random, machine: SimMachine, within_ms: int) -> None:
         """Install the new release at some moment, or when the run ends."""
-        self._until(rng, "upgrade", machine, lambda: self.install(machine, NEW), rng.randint(0, within_ms))
+        release = self.world.plan.new_release
+        self._until(rng, "upgrade", machine, lambda: self.install(machine, release), rng.randint(0, within_ms))
 
     def _go_back(self, rng: Random, machine: SimMachine) -> None:
         """Somebody puts the old release back on a node for a while."""
-        if not self.world.is_ending and machine.release == NEW:
-            self.install(machine, OLD)
+        if not self.world.is_ending and machine.release == self.world.plan.new_release:
+            self.install(machine, self.world.plan.old_release)
             self._upgrade_later(rng, machine, UPGRADE_MS // 3)
 
     def install(self, machine: SimMachine, release: int) -> None:

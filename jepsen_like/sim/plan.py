@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from jepsen_like.checkers import unconfirmed
 from jepsen_like.checkers.compose import CHECKERS
 from jepsen_like.sim.bounds import draw_bounds
+from jepsen_like.sim.releases import OLD
 from raftstore.config import ClusterConfig
 from raftstore.config.tables import SHARED
 from raftstore.members import ClusterMap
@@ -139,6 +140,7 @@ class Plan:
     begins_again: float = 0.0  # chance that callers want the id of an ended session again
     leaves_broken: bool = False  # whether a minority stays broken at first when the run ends
     is_upgraded: bool = False  # whether the cluster begins with an old release, and a newer one exists
+    old_release: int = OLD  # the highest protocol level that the nodes speak at first
     releases: bool = True  # whether the programs have a data path outside of their process, and release sessions
     has_values: bool = False  # whether callers give their sessions values
     follows_recipe: bool = False  # whether the programs are the recipe of the manual
@@ -168,6 +170,11 @@ class Plan:
     def has_fetching(self) -> bool:
         """Whether the packets of a client reach one gateway only, which fetches the client."""
         return self.mode != SHARED
+
+    @property
+    def new_release(self) -> int:
+        """The highest protocol level of the newest release that exists in this run."""
+        return self.old_release + 1 if self.is_upgraded else self.old_release
 
     @property
     def acting_lease_ms(self) -> int:
@@ -225,6 +232,7 @@ class Plan:
             "beyond_drift": self.beyond_drift,
             "bounds": self.bounds,
             "callers_in_process": True,
+            "records_losses": True,
             "give_up_delay_ms": 5,
             # Nobody records what gateways ask of their nodes.
             **({"checkers": [name for name in CHECKERS if name != unconfirmed.NAME]} if self.has_gateways else {}),

@@ -25,7 +25,6 @@ from jepsen_like.sim.links import SimLinks
 from jepsen_like.sim.network import SimNetwork
 from jepsen_like.sim.pace import Pace
 from jepsen_like.sim.plan import Plan
-from jepsen_like.sim.releases import NEW, OLD
 from jepsen_like.sim.virtual_time import MS, Life, Scheduler, SimClock, SimLoop
 from jepsen_like.sim.watch import Promise, Tracker
 from raftstore.config import ClusterConfig
@@ -65,11 +64,12 @@ class MachineWorld(Protocol):
     on_assigned: Callable[[Process, Session], object]
     on_leader: Callable[[Process], object]
     on_vote: Callable[[Process], object]
-    on_events: list[Callable[[Process, list[Event]], object]]
 
     def record(self, process: Any, kind: str, f: str, **fields: Any) -> object: ...
 
     def violation(self, kind: str, detail: str) -> None: ...
+
+    def entry_applied(self, process: Process, events: list[Event]) -> None: ...
 
     def map_appended(self, cluster_map: ClusterMap) -> None: ...
 
@@ -89,7 +89,7 @@ class SimMachine:
         self.world = world
         self.node_id = node_id
         self.config = world.config  # the `cluster.conf` that the next process reads
-        self.release = NEW if world.plan.is_upgraded else OLD  # the next process runs it
+        self.release = world.plan.new_release  # the next process runs it
         self.rng = Random(f"{seed}:{node_id}")
         self.disk = SimDisk(Random(f"{seed}:{node_id}:disk"))
         self.disk.usual_ns = (100_000, world.plan.sync_max_ms * MS)
@@ -272,8 +272,7 @@ class Process:
             disk.audited = last
 
         def applied(events: list[Event]) -> None:
-            for listener in list(self.world.on_events):
-                listener(self, events)
+            self.world.entry_applied(self, events)
 
         scheduler = self.world.scheduler
         return SimAudit(

@@ -14,6 +14,7 @@ import time
 import traceback
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import replace
 from pathlib import Path
 from types import FrameType
 from typing import Any, NamedTuple
@@ -40,6 +41,7 @@ from jepsen_like.sim.modes import ModeWatch
 from jepsen_like.sim.mutants import MUTANTS
 from jepsen_like.sim.operators import Operators
 from jepsen_like.sim.plan import Plan, draw
+from jepsen_like.sim.plan_extras import with_extras
 from jepsen_like.sim.plan_gateways import with_gateway_timing, with_gateways
 from jepsen_like.sim.plan_short_lease import with_short_lease
 from jepsen_like.sim.process import Process, SimMachine
@@ -260,6 +262,7 @@ class Options(NamedTuple):
     mode: str | None = None  # of gateways, in place of the one that the seed chooses
     has_gateway_timing: bool = False  # whether GATEWAY_TIMING takes the place of what the seed chooses
     has_short_lease: bool = False
+    extras: tuple[str, ...] | None = None  # names from `plan_extras`, in place of those that the seed chooses
     store: str | None = None
     replay: str = ""  # the command that repeats the run, for its report
 
@@ -290,6 +293,9 @@ def plan_of(seed: int, options: Options) -> Plan:
         workload=options.workload,
         beyond_drift=options.beyond_drift,
     )
+    plan = with_extras(plan, options.extras)
+    if options.policy is not None and not plan.has_gateways:
+        plan = replace(plan, policy=options.policy)  # An extra may have chosen another one.
     if plan.has_gateways:
         plan = with_gateways(plan, options.mode)
     if options.has_gateway_timing:

@@ -17,12 +17,12 @@ from typing import Any
 from jepsen_like.sim.certificates import Certificates
 from jepsen_like.sim.gateway import DataPaths
 from jepsen_like.sim.kernel import Kernels, SimGateway
+from jepsen_like.sim.losses import Losses
 from jepsen_like.sim.maps import Maps, has_majority
 from jepsen_like.sim.network import SimNetwork
 from jepsen_like.sim.pace import Pace
 from jepsen_like.sim.plan import Plan
 from jepsen_like.sim.process import Process, SimMachine
-from jepsen_like.sim.releases import OLD
 from jepsen_like.sim.virtual_time import MS, Scheduler
 from jepsen_like.sim.watch import Promise
 from raftstore import IS_COMPILED
@@ -90,11 +90,12 @@ class World:
         self.machines: dict[str, SimMachine] = {}  # also those of nodes that were removed from the cluster
         self.machine_list: list[SimMachine] = []
         self.started: list[Process] = []  # also those that have ended
+        self._losses: dict[str, Losses] = {}  # by the id of the cluster
         self._reaches: dict[str, bool] = {}
         self._deaf: dict[str, bool] = {}
         self._risky_until: dict[int, int] = {}  # by number, until when a change of the members may still be decided
         for node_id in self.config.node_ids:
-            self.add_machine(node_id).release = OLD
+            self.add_machine(node_id).release = plan.old_release
 
     def _first_drift(self) -> int:
         """Clocks are often as wrong as they may be, because leases of two nodes come closest then."""
@@ -364,6 +365,17 @@ class World:
                 process.end()
 
     # --- what nodes tell -------------------------------------------------------------------------------------
+    def entry_applied(self, process: Process, events: list[Event]) -> None:
+        """That process has applied a log entry, which has these audit events."""
+        machine = None if process.core is None else process.core.replica.machine  # A starting node only replays.
+        if machine is not None and machine.cluster_map is not None:
+            cluster_id = machine.cluster_map.cluster_id
+            if cluster_id not in self._losses:
+                self._losses[cluster_id] = Losses(machine, self.record)
+            self._losses[cluster_id].applied(machine, events)
+        for listener in list(self.on_events) if events else ():
+            listener(process, events)
+
     def late_commit(self, process: Process, op_id: OpId, session: Session) -> bool:
         """Whether the gateway at that node keeps a binding that committed after its caller had given up."""
         confirmed = process.rng.random() < self.plan.confirm_late

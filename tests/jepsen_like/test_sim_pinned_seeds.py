@@ -32,5 +32,6 @@ SEEDS = {
 
 @pytest.mark.parametrize(("kind", "seed"), [(kind, seed) for kind, seeds in SEEDS.items() for seed in seeds])
 def test_a_seed_that_has_failed_once_passes(kind, seed):
-    result = run_seed(seed, OPTIONS[kind])
+    """Extras would change the course of a seed that has failed without them."""
+    result = run_seed(seed, OPTIONS[kind]._replace(extras=OPTIONS[kind].extras or ()))
     assert result.valid is True, result.line()

@@ -1,0 +1,88 @@
+"""Did the policy "terminate" end exactly the sessions whose owner was lost?
+
+From protocol level 4 on, such a session has ended with the first log entry by whose time its owner is lost, whether or
+not the sweep has come. Its next version is its end, no later read shows it alive, and its owner never acts for it
+again. Below that level, and in a cluster whose only member is the owner, a session may outlive the loss. Then only a
+sweep in an entry that finds the owner lost may end it, so a raise of the level does not revisit an earlier loss.
+
+The audit trail does not show leases, so only the simulator can record the losses. It writes an event `owner_lost` for
+each entry in which the owner (`node`) of a living "terminate" session (`key`) is lost. The value has the session's
+`epoch` and `state_version`, and the entry's `index`, protocol `level` and cluster `members`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from jepsen_like.checkers.dual_owner import gather, last_moment
+from jepsen_like.checkers.trail import is_transition, merged, trails_of
+from jepsen_like.checkers.verdict import Errors, Verdict
+from jepsen_like.history import Event, Finals, Op, by_key, finals_of, pair
+
+NAME = "lost_owners"
+SURVIVED = "a session with the policy terminate survived the loss of its owner"
+ACTED = "a lost owner acted again for a session with the policy terminate"
+STALE_READ = "a read showed a session alive that had ended with its owner"
+UNFOUNDED = "a session was ended for the loss of an owner that was not lost"
+FINAL_LEVEL = 4  # the first protocol level at which a loss is final
+OWNER_LOST = "OWNER_LOST"
+
+
+def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
+    """Compare the recorded losses with the audit trail, the answers and the data path.
+
+    The verdict is "not checked" unless test["records_losses"] is set and a session has lost its owner.
+    """
+    errors = Errors(SURVIVED, ACTED, STALE_READ, UNFOUNDED)
+    if not test.get("records_losses"):
+        return errors.verdict(NAME, {}, not_checked="only the simulator records when an owner is lost")
+    losses = [event for event in history if event["f"] == "owner_lost"]
+    final = final_losses(losses)
+    ops = by_key(pair(history))
+    sights = gather(history, 0)
+    for (key, _), loss in final.items():
+        for kind, what in _answers(loss, ops.get(key, ())):
+            errors.add(kind, f"{_words(loss)}, but {what}")
+        for sight in sights.get(key, ()):
+            if sight.epoch == loss["value"]["epoch"] and last_moment(sight) > loss["time"]:
+                errors.add(ACTED, f"{_words(loss)}, but {sight} acts for it")
+    in_entry = {(loss["key"], loss["value"]["state_version"], loss["value"]["index"]) for loss in losses}
+    for event in filter(is_transition, merged(trails_of(finals_of(history, finals)))):
+        before = (event["session_id"], event["state_version"] - 1)
+        what = f"audit event {event['number']} is {event['event']}"
+        if before in final and event["to_state"] != "TERMINATED":
+            errors.add(SURVIVED, f"{_words(final[before])}, but {what}")
+        elif event["reason"] == OWNER_LOST and before not in final and (*before, event["index"]) not in in_entry:
+            errors.add(UNFOUNDED, f"{event['session_id']}: {what} with {OWNER_LOST}, but {event['owner']} was not lost")
+    stats = {"losses": len(losses), "final_losses": len(final)}
+    return errors.verdict(NAME, stats, not_checked="" if losses else "no session with that policy has lost its owner")
+
+
+def final_losses(history: Sequence[Event]) -> dict[tuple[str, int], Event]:
+    """Return the losses that have ended a session, by its id and its last living version."""
+    final: dict[tuple[str, int], Event] = {}
+    for event in history:
+        value: Mapping[str, Any] = event.get("value") or {}
+        if event["f"] == "owner_lost" and value["level"] >= FINAL_LEVEL and value["members"] != [event["node"]]:
+            final.setdefault((event["key"], value["state_version"]), event)
+    return final
+
+
+def _answers(loss: Event, ops: Sequence[Op]) -> Iterator[tuple[str, str]]:
+    """Yield the answers that show the session alive after this loss."""
+    version = loss["value"]["state_version"]
+    for op in ops:
+        session = op.session
+        if session is None or session["state"] == "TERMINATED":
+            continue
+        if session["state_version"] == version + 1:
+            yield SURVIVED, f"{op} was told {op.answer}"
+        elif op.f == "get" and op.index > loss["index"] and session["state_version"] == version:
+            yield STALE_READ, f"{op} was told {op.answer}"
+
+
+def _words(loss: Event) -> str:
+    value = loss["value"]
+    when = f"at version {value['state_version']} (event {loss['index']}, log entry {value['index']})"
+    return f"{loss['key']} lost its owner {loss['node']} {when}"

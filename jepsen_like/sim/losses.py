@@ -1,0 +1,77 @@
+"""Records when a session with the policy "terminate" loses its owner. `checkers/lost_owners.py` judges what follows.
+
+Lease renewals leave no audit event, so only an observer of every log entry can tell that a lease had expired. This one
+reads the leases and the time of each entry, and none of the product's own conclusions about a loss.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from jepsen_like.checkers.trail import is_transition
+from raftstore.store.ownership import StateMachine
+from raftstore.store.ownership.events import Event, event_as_dict
+from raftstore.store.ownership.records import TERMINATED
+
+ENDS_A_LEASE = ("NodeLeft", "LeaseEndedEarly")
+
+
+class Holding(NamedTuple):
+    """Who owns a living session, and at which version."""
+
+    owner: str
+    epoch: int
+    version: int
+
+
+class Losses:
+    """Follows the log of one cluster, from the state after its first entry."""
+
+    def __init__(self, machine: StateMachine, record: Callable[..., object]) -> None:
+        self._record = record
+        self._holdings = {
+            one.session_id: Holding(one.owner, one.epoch, one.state_version)
+            for one in sorted(machine.sessions.values())
+            if one.policy == "terminate" and one.state != TERMINATED
+        }
+        self._remember(machine)
+
+    def _remember(self, machine: StateMachine) -> None:
+        self._index, self._clock_ms = machine.index, machine.clock_ms
+        self._ends_ms = {name: max(node.lease_until_ms, node.fence_until_ms) for name, node in machine.nodes.items()}
+
+    def applied(self, machine: StateMachine, events: Sequence[Event]) -> None:
+        """Follow the entry that a replica has just applied, unless another replica was faster."""
+        if machine.index <= self._index:
+            return
+        lines = [event_as_dict(event) for event in events]
+        # After a stop of the whole cluster, each lease that was still running starts again.
+        now_ms = self._clock_ms if any(line["event"] == "ClockResumed" for line in lines) else machine.clock_ms
+        for node_id, end_ms in self._ends_ms.items():
+            if end_ms <= now_ms:
+                self._lose(node_id, machine)
+        for line in lines:
+            if line["event"] in ENDS_A_LEASE:
+                node_id = line["detail"] or line["node"]
+                if machine.nodes[node_id].fence_until_ms <= machine.clock_ms:
+                    self._lose(node_id, machine)
+            elif is_transition(line):
+                session_id = line["session_id"]
+                self._holdings.pop(session_id, None)
+                if line["to_state"] != "TERMINATED" and _has_policy_terminate(machine, session_id):
+                    self._holdings[session_id] = Holding(line["owner"], line["epoch"], line["state_version"])
+        self._remember(machine)
+
+    def _lose(self, node_id: str, machine: StateMachine) -> None:
+        members = [] if machine.cluster_map is None else list(machine.cluster_map.node_ids)
+        entry = {"index": machine.index, "level": machine.level, "members": members}
+        for session_id, holding in self._holdings.items():
+            if holding.owner == node_id:
+                value = {"epoch": holding.epoch, "state_version": holding.version, **entry}
+                self._record("observer", "info", "owner_lost", key=session_id, value=value, node=node_id)
+
+
+def _has_policy_terminate(machine: StateMachine, session_id: str) -> bool:
+    record = machine.sessions.get(session_id)
+    return record is not None and record.policy == "terminate"

@@ -1,0 +1,64 @@
+"""Extras that some seeds add to their plan. The option `--with` chooses them instead.
+
+Each extra draws from a random source of its own, so a seed without it runs as if it did not exist.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import replace
+from random import Random
+from typing import NamedTuple
+
+from jepsen_like.sim.plan import RESTORE, UPGRADE, Moment, Plan
+from raftstore.members import LEVEL_MAX
+
+SHORT_STALL = "short_stall"
+SHORT_STALLS = 8
+FIRST_FAULT_MS = 2_000
+
+
+class Extra(NamedTuple):
+    """The share of seeds that have an extra, the plans that can have it, and how it changes them."""
+
+    share: float
+    fits: Callable[[Plan], bool]
+    add: Callable[[Plan, Random], Plan]
+
+
+def _with_faults(plan: Plan, kind: str, count: int, last_ms: int, rng: Random) -> Plan:
+    last_ms = max(FIRST_FAULT_MS, last_ms)
+    faults = [Moment(rng.randint(FIRST_FAULT_MS, last_ms), kind, rng.getrandbits(40)) for _ in range(count)]
+    return replace(plan, faults=tuple(sorted((*plan.faults, *faults))))
+
+
+def _with_short_stalls(plan: Plan, rng: Random) -> Plan:
+    """Event loops stall for about `loop_stall_max_ms`, which the watchdog may miss."""
+    return _with_faults(plan, SHORT_STALL, SHORT_STALLS, plan.time_limit_ms - 500, rng)
+
+
+def _with_old_level(plan: Plan, rng: Random) -> Plan:
+    """The cluster begins at the previous protocol level, with the policy "terminate", and is upgraded to this one."""
+    if not plan.is_upgraded:
+        plan = _with_faults(plan, UPGRADE, 1, plan.time_limit_ms // 3, rng)
+    return replace(plan, is_upgraded=True, old_release=LEVEL_MAX - 1, policy="terminate", takeover="manual")
+
+
+def _can_be_upgraded(plan: Plan) -> bool:
+    return plan.workload == "mix" and RESTORE not in plan.fault_kinds
+
+
+EXTRAS = {
+    "short-stalls": Extra(0.15, lambda plan: not plan.has_gateways, _with_short_stalls),
+    "old-level": Extra(0.1, _can_be_upgraded, _with_old_level),
+}
+
+
+def with_extras(plan: Plan, names: Collection[str] | None) -> Plan:
+    """Add the named extras, or with None those that the seed chooses. One that does not fit the plan is left out."""
+    for name, extra in EXTRAS.items():
+        rng = Random(f"extra:{name}:{plan.seed}")
+        is_drawn = rng.random() < extra.share
+        if (is_drawn if names is None else name in names) and extra.fits(plan):
+            plan = extra.add(plan, rng)
+    return plan
