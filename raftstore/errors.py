@@ -15,9 +15,20 @@ from raftstore.types import OpId, Reason, Session
 class RaftstoreError(Exception):
     """The base class of all errors that raftstore raises on purpose."""
 
+    def __reduce__(self) -> tuple[object, ...]:
+        """Pickle the text and the fields. The default would pass the text to a constructor that takes the fields."""
+        return _unpickle, (type(self), self.args), self.__dict__
+
+
+def _unpickle(kind: type[RaftstoreError], args: tuple[object, ...]) -> RaftstoreError:
+    return kind.__new__(kind, *args)
+
 
 class ConfigError(RaftstoreError):
-    """`cluster.conf` or a file to import cannot be used. The message names the file, the place and what to do."""
+    """`cluster.conf` or a file to import cannot be used. The message names the file, the place and what to do.
+
+    `Node.start` also raises it in a process that cannot give the node real threads.
+    """
 
 
 class StorageError(RaftstoreError):
