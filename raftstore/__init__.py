@@ -5,6 +5,8 @@ its `cluster.conf`. The node creates, binds and moves sessions, and `owns()` tel
 `local_cluster` starts several nodes in one process, to try the library and to test programs with it.
 """
 
+# uvloop needs this module, and Python refuses to import it once the main thread has returned. `Node` is imported later.
+import concurrent.futures.thread  # noqa: F401
 from importlib import import_module
 from importlib.machinery import PathFinder
 from typing import TYPE_CHECKING

@@ -20,6 +20,7 @@ from xdist.scheduler import LoadFileScheduling
 
 from raftstore import IS_COMPILED, calm_collector
 from raftstore.errors import RaftstoreError
+from raftstore.system.log_queue import LOG_QUEUE
 
 # Some environments forbid Python to keep compiled modules. Each node that a test starts would then compile all of
 # raftstore again, which takes longer than the rest of its start.
@@ -199,6 +200,20 @@ def restored_logging() -> Iterator[None]:
     if root.handlers != handlers or root.level != level:
         root.handlers[:] = handlers
         root.setLevel(level)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def flushed_caplog() -> Iterator[None]:
+    """Let `caplog` wait for the records that nodes have queued, so that a test can look right after a call."""
+    handler_of = vars(pytest.LogCaptureFixture)["handler"].fget
+
+    def flushed(caplog: pytest.LogCaptureFixture) -> Any:
+        LOG_QUEUE.flush()
+        return handler_of(caplog)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(pytest.LogCaptureFixture, "handler", property(flushed))
+        yield
 
 
 @pytest.fixture

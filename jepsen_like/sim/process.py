@@ -256,6 +256,7 @@ class Process:
             random_bits=self.rng.getrandbits,
             entropy=self.rng.randbytes,
             keep_entries=world.keep_entries,
+            queues_log=False,
         )
 
     def _make_audit(self, directory: Path, **options: Any) -> SimAudit:

@@ -18,7 +18,6 @@ import stat
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -39,6 +38,7 @@ from raftstore.store.audit.lines import FILE_NAME, TIME_ENDS, layout_of, parse_l
 from raftstore.store.audit.read import PIECE_BYTES
 from raftstore.store.audit.verify import VerifyReport
 from raftstore.store.transport.certs import READ
+from raftstore.system.threads import DaemonExecutor
 from raftstore.types import Reason
 
 if TYPE_CHECKING:
@@ -60,12 +60,12 @@ class AuditFileHandlers(Handlers):
         self._config = node.config
         self._own = node.config.node(node.node_id)
         self._archive = node.config.archive_of(node.node_id)
-        self._worker = ThreadPoolExecutor(1, "raftstore-audit-files")  # If the disk hangs, only these requests wait.
+        self._worker = DaemonExecutor("raftstore-audit-files")  # If the disk hangs, only these requests wait.
         self._jobs: Counter[str] = Counter()  # by the names of the callers
 
     def close(self) -> None:
         """Let the thread end."""
-        self._worker.shutdown(wait=False)
+        self._worker.shutdown()
 
     @route("listAuditFiles", "GET", "/v1/audit/files", READ, ApiAnswer(200, "Their names and lengths.", AuditFiles))
     async def files(self, request: web.Request) -> web.Response:

@@ -19,6 +19,7 @@ from raftstore.store.admin.routes import REJECTED, TEXT, UNAVAILABLE, UNKNOWN, A
 from raftstore.store.admin.values import Argument, checked
 from raftstore.store.node.listing import Turns
 from raftstore.store.transport.certs import OPERATOR, READ
+from raftstore.system.threads import in_thread
 
 if TYPE_CHECKING:
     from raftstore.store.node.node import Node
@@ -110,7 +111,7 @@ class NodeHandlers(Handlers):
         """
         async with self._describing:
             if not self._description:
-                self._description = orjson.dumps(await asyncio.to_thread(self._describe)) + b"\n"
+                self._description = orjson.dumps(await in_thread("raftstore-openapi", self._describe)) + b"\n"
         await self._turns.next()
         return web.Response(body=self._description, content_type="application/json")
 

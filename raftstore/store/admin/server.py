@@ -43,6 +43,7 @@ from raftstore.store.transport.counters import Notices
 from raftstore.store.transport.interfaces import AcceptLimits
 from raftstore.store.transport.listener import Listener
 from raftstore.store.transport.tls import TlsContexts
+from raftstore.system.log_queue import LOG_QUEUE
 
 if TYPE_CHECKING:
     from raftstore.store.node.node import Node
@@ -72,6 +73,7 @@ class BadRequestLog(logging.Logger):
     def __init__(self, notices: Notices) -> None:
         super().__init__(log.name)
         self.parent = log
+        LOG_QUEUE.cover(self)
         self._notices = notices
 
     def exception(self, msg: object, *args: object, exc_info: Any = True, **more: Any) -> None:

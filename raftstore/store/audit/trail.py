@@ -29,6 +29,7 @@ from raftstore.store.audit.lines import RENDER_SLICE_EVENTS, Line, Stretch, batc
 from raftstore.store.audit.read import OS_DISK, read_events
 from raftstore.store.ownership.events import GENESIS_HEAD, Event
 from raftstore.system.disk import Disk
+from raftstore.system.threads import NodeThread
 from raftstore.system.wording import counted
 
 GROUP_EVENTS_MAX = 8192  # how many events the writer turns into lines at a time, and keeps until they are on disk
@@ -107,7 +108,7 @@ class AuditTrail:
         self._closing = False
         self._tell(troubles)
         if start_writer:
-            self._thread = threading.Thread(target=self._run, name="raftstore-audit", daemon=True)
+            self._thread = NodeThread("raftstore-audit", self._run)
             self._thread.start()
 
     def append(self, index: int, first_number: int, events: list[Event], head: bytes) -> None:

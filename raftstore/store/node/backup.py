@@ -7,7 +7,6 @@ then has the whole log, as `recover` has. The entries are applied to a copy, whi
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
@@ -16,6 +15,7 @@ from raftstore.store.raft.entries import check_entries
 from raftstore.store.raft.journal import NO_OP
 from raftstore.store.storage.snapshot_format import SnapshotHeader, encode_file
 from raftstore.store.storage.wal_format import digest16
+from raftstore.system.threads import in_thread
 
 if TYPE_CHECKING:
     from raftstore.store.node.runtime import Runtime
@@ -36,7 +36,7 @@ class Backup:
         if not self._unapplied:
             return encode_file(SnapshotHeader(self._index, self._term, self._cluster), self._frozen.chunks())
         _, index, term = self._unapplied[-1]
-        state = await asyncio.to_thread(self._after_whole_log)
+        state = await in_thread("raftstore-backup", self._after_whole_log)
         return encode_file(SnapshotHeader(index, term, self._cluster), state.chunks())
 
     def _after_whole_log(self) -> FrozenState:

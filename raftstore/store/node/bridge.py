@@ -1,8 +1,10 @@
 """Carries requests to the node's event loop, and answers back to callers in other threads and on other event loops.
 
-The node's loop runs in a thread of its own, so that a program that blocks cannot hold the node up. Waking another loop
-costs a system call. So requests gather in an `Inbox`, answers gather in the `Bridge`, and each wake-up takes everything
-that has gathered.
+The node's loop runs in a thread of its own, so it goes on while the program waits for something. It still shares the
+GIL with the program: a long call that holds the GIL, such as `json.loads` of a large text, stalls the node too.
+
+Waking another loop costs a system call. So requests gather in an `Inbox`, answers gather in the `Bridge`, and each
+wake-up takes everything that has gathered.
 
 The node's loop empties the inbox whenever it turns, and answers OVERLOADED to what is beyond `limits.pending_ops_max`.
 If the loop stands still, `Node` refuses new requests as soon as INBOX_MAX wait. Each answer belongs to a caller that
@@ -13,15 +15,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import threading
 from collections import deque
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future as ThreadFuture
-from concurrent.futures import InvalidStateError
 from functools import partial
 from typing import Any, TypeVar
 
 from raftstore.errors import Unavailable
+from raftstore.system.threads import LoopThread, fulfil, loop_has_ended
 from raftstore.types import Reason
 
 T = TypeVar("T")
@@ -102,23 +103,29 @@ class Bridge:
         self._waiting: dict[
             asyncio.Future[Any], object
         ] = {}  # callers, with the answer that each gets if the loop ends
-        self._running: set[ThreadFuture[Any]] = set()  # coroutines that somebody waits for
-        self._node_thread: threading.Thread | None = None
+        self._thread: LoopThread | None = None
         if thread_name is not None:
-            self._node_thread = threading.Thread(target=loop.run_forever, name=thread_name, daemon=True)
-            self._node_thread.start()
+            self._thread = LoopThread(thread_name)
+            self._thread.ended.add_done_callback(self._answer_all)
+            self._thread.start(loop)
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the loop will never run again."""
+        return self.loop.is_closed() if self._thread is None else self._thread.has_ended
 
     async def run(self, work: Coroutine[object, None, T]) -> T:
         """Run a coroutine on the node's loop and return its result. Raises Unavailable if that loop ends first."""
         if self.loop is asyncio.get_running_loop():
             return await work
-        self.inbox.post(lambda: None)  # The coroutine has a way of its own, but takes a place in the inbox as well.
-        done = asyncio.run_coroutine_threadsafe(work, self.loop)
-        self._running.add(done)
         try:
-            return await asyncio.wrap_future(done)
-        finally:
-            self._running.discard(done)
+            self.inbox.post(lambda: None)  # The coroutine has a way of its own, but takes a place in the inbox as well.
+        except RuntimeError:
+            work.close()
+            raise loop_has_ended() from None
+        if self._thread is None:
+            return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self.loop))
+        return await asyncio.wrap_future(self._thread.submit(work))
 
     async def ask(self, begin: Callable[[Deliver], object], if_it_ends: T) -> T:
         """Call `begin(deliver)` on the node's loop, and return what that passes to `deliver` some time later.
@@ -131,6 +138,8 @@ class Bridge:
         try:
             if loop is self.loop:
                 begin(partial(settle, future))
+            elif self.has_ended:
+                return if_it_ends
             else:
                 try:
                     self.inbox.post(partial(begin, partial(self._answer, loop, future)))
@@ -149,25 +158,18 @@ class Bridge:
         if _running_loop() is self.loop:
             return function()
         done: ThreadFuture[T] = ThreadFuture()
-
-        def run() -> None:
-            if not done.set_running_or_notify_cancel():
-                return
-            try:
-                done.set_result(function())
-            except BaseException as problem:
-                done.set_exception(problem)
-
         try:
-            self.inbox.post(run)
+            self.inbox.post(partial(fulfil, done, function))
         except RuntimeError:
-            raise _ended() from None
+            raise loop_has_ended() from None
         try:
             return done.result(CALL_WAIT_S)
         except TimeoutError:
             if done.done():  # The function itself has raised the TimeoutError.
                 raise
             done.cancel()  # A refused request has no later effect.
+            if self.has_ended:
+                raise loop_has_ended() from None
             problem = f"the node's event loop has not answered for {CALL_WAIT_S:g} s; look for what holds it up"
             raise Unavailable(Reason.OVERLOADED, problem) from None
 
@@ -186,22 +188,16 @@ class Bridge:
 
     async def close(self) -> None:
         """End the node's thread, if it has one, and answer everybody who still waits."""
-        thread, self._node_thread = self._node_thread, None
-        if thread is None:
-            return
-        self.loop.call_soon_threadsafe(self.loop.stop)
-        await asyncio.get_running_loop().run_in_executor(None, thread.join)
-        self.loop.close()
-        for running in list(self._running):
-            with contextlib.suppress(InvalidStateError):  # It has just ended by itself.
-                running.set_exception(_ended())
+        if self._thread is not None:
+            self._thread.stop()
+            await asyncio.wrap_future(self._thread.ended)
+
+    def _answer_all(self, _ended: ThreadFuture[None]) -> None:
+        """Answer the callers of `ask`, because the node's thread has ended, by a stop or by an error."""
+        self.send_answers()
         for future, answer in list(self._waiting.items()):
             with contextlib.suppress(RuntimeError):  # The caller's loop has ended too.
                 future.get_loop().call_soon_threadsafe(settle, future, answer)
-
-
-def _ended() -> Unavailable:
-    return Unavailable(Reason.NODE_STOPPING, "the node's event loop has ended")
 
 
 def _running_loop() -> asyncio.AbstractEventLoop | None:

@@ -26,6 +26,7 @@ from raftstore.store.transport.links import PeerLinks
 from raftstore.store.transport.tls import TlsFiles
 from raftstore.system.clock import Clock
 from raftstore.system.disk import Disk, OsDisk
+from raftstore.system.threads import NodeThread
 
 log = logging.getLogger("raftstore.node")
 
@@ -55,7 +56,7 @@ class Watchdog:
         self._on_stall = on_stall
         self._stop = threading.Event()
         self._told_for_ns = -1
-        self._thread = threading.Thread(target=self._run, name="raftstore-watchdog", daemon=True)
+        self._thread = NodeThread("raftstore-watchdog", self._run)
 
     def start(self) -> None:
         """Begin to watch."""
@@ -123,6 +124,7 @@ class Environment:
     random_bits: Callable[[int], int] = secrets.randbits  # for incarnations, which nobody may guess or repeat
     entropy: Callable[[int], bytes] = os.urandom  # for the ids of new sessions and the names of log segments
     keep_entries: int = KEEP_ENTRIES
+    queues_log: bool = True  # whether a thread of its own calls the log handlers. Virtual time cannot wait for one.
 
 
 PRODUCTION = Environment()

@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from functools import partial
 
 from raftstore.config import ClusterConfig
 from raftstore.errors import StorageError
@@ -31,6 +32,7 @@ from raftstore.store.core.core import Core
 from raftstore.store.storage.identity import read_identity
 from raftstore.store.storage.start_mark import StartMark, read_mark
 from raftstore.system.disk import Disk
+from raftstore.system.threads import in_thread
 
 log = logging.getLogger("raftstore.node")
 
@@ -43,12 +45,11 @@ async def begin_if_marked(core: Core, disk: Disk) -> None:
 
     Returns when this node belongs to a cluster or has stopped.
     """
-    loop = asyncio.get_running_loop()
     unmarked: dict[str, int] | None = None  # the directories that were last found to lack a mark
     while core.stopped is None and not core.raft.cluster_id:
         running = _empty_founders(core)
         if running is not None and running != unmarked:
-            problem = await loop.run_in_executor(None, _why_unmarked, disk, core.file_config, running)
+            problem = await in_thread("raftstore-marks", partial(_why_unmarked, disk, core.file_config, running))
             if problem is not None:
                 unmarked = running
                 log.info("%s does not bootstrap the cluster by itself, because %s", core.node_id, problem)

@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import heapq
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 
 from raftstore.errors import InvalidArgument, Unavailable
@@ -26,6 +25,7 @@ from raftstore.store.ownership import StateMachine, to_session
 from raftstore.store.ownership.events import event_as_dict
 from raftstore.store.ownership.sessions import IdOrder, Sessions
 from raftstore.store.ownership.sweep import as_swept
+from raftstore.system.threads import DaemonExecutor
 from raftstore.types import Reason, Session, SessionState
 
 LIST_LIMIT_MAX = 1_000  # sessions in one page
@@ -156,13 +156,14 @@ class EventStream:
         self._loop = loop
         self._arrived = asyncio.Event()
         self._turns = Turns()
-        self._reader = ThreadPoolExecutor(1)  # If the disk hangs, other work must still find a thread.
+        self._reader = DaemonExecutor("raftstore-events")  # If the disk hangs, other work must still find a thread.
         self._waits: set[asyncio.Timeout] = set()  # one for each reader, by which `close` interrupts it
 
     def close(self) -> None:
         """Let all who wait raise Unavailable, because the node has stopped."""
         for wait in self._waits:
             wait.reschedule(self._loop.time())
+        self._reader.shutdown()
 
     def wake(self) -> None:
         """Tell all who wait that there may be new events."""

@@ -51,6 +51,8 @@ from raftstore.store.ownership.gateway_reports import check_names
 from raftstore.store.table_limits import operation_for
 from raftstore.store.transport.tls import TlsContexts, TlsFiles
 from raftstore.system.clock import Clock, SystemClock
+from raftstore.system.log_queue import LOG_QUEUE
+from raftstore.system.threads import loop_has_ended
 from raftstore.types import Binding, OpId, Reason, Session, SessionState, Table
 
 if TYPE_CHECKING:
@@ -68,8 +70,9 @@ class Node(SessionOps):
         async with Node(ClusterConfig.load("cluster.conf"), "vpn-1") as node:
             session = await node.create("alice")
 
-    The node runs on an event loop in a thread of its own, so your code cannot hold it up. You may await its methods on
-    any loop. Use `BlockingNode` in a program with threads.
+    The node runs on an event loop in a thread of its own. You may await its methods on any loop. Use `BlockingNode` in
+    a program with threads. The node shares the GIL with your program, so a call that holds the GIL for long, such as
+    `json.loads` of a large text, stalls the node and can fence its sessions.
 
     With `insecure` the nodes talk to each other without TLS, which works on loopback addresses only. With
     `own_thread=False` the node runs on the loop that starts it. Choose that only if nothing else runs there.
@@ -119,23 +122,27 @@ class Node(SessionOps):
     async def start(self, *, wait_ms: int | None = START_TIMEOUT_MS) -> None:
         """Start the node, and return when it has caught up with the cluster and holds its lease.
 
-        If that takes longer than `wait_ms` milliseconds, the node stops again, and Unavailable says why. With None this
-        method does not wait. It raises StorageError, TransportError or ConfigError if the node cannot start at all.
+        If that takes longer than `wait_ms` milliseconds, the node stops again, and Unavailable says why. Within that
+        time it waits for a data directory that another process still holds. With None it waits for neither. It raises
+        StorageError, TransportError or ConfigError if the node cannot start at all, for example under gevent.
         """
         runtime = self._runtime
         caller_loop = asyncio.get_running_loop()
         if runtime.dispatcher.loop is not None:
             raise Unavailable(Reason.NODE_STOPPING, f"{self.node_id} was started before, so make a new Node")
-        loop, thread = (new_event_loop(), f"raftstore-{self.node_id}") if self._own_thread else (caller_loop, None)
-        self._bridge = Bridge(loop, thread, runtime.end_of_inputs)
-        runtime.answers_ready = self._bridge.send_answers
-        runtime.dispatcher.loop = caller_loop
+        until_ns = runtime.clock.now_ns() + (wait_ms or 0) * 1_000_000
         try:
-            await self._bridge.run(runtime.open())
+            if runtime.environment.queues_log:
+                LOG_QUEUE.open(runtime, runs_here=not self._own_thread)
+            loop, thread = (new_event_loop(), f"raftstore-{self.node_id}") if self._own_thread else (caller_loop, None)
+            self._bridge = Bridge(loop, thread, runtime.end_of_inputs)
+            runtime.answers_ready = self._bridge.send_answers
+            runtime.dispatcher.loop = caller_loop
+            await self._bridge.run(runtime.open(until_ns))
             if self._server_class is not None:
                 await self._bridge.run(self._serve_api(self._server_class))
             if wait_ms is not None:
-                await self.wait_ready(wait_ms)
+                await self.wait_ready(max(0, (until_ns - runtime.clock.now_ns()) // 1_000_000))
         except BaseException:
             await self.stop()
             raise
@@ -143,18 +150,20 @@ class Node(SessionOps):
     async def stop(self, *, drain: bool = False) -> None:
         """Shut the node down gracefully, so that other nodes can take its sessions over at once.
 
-        With `drain` it moves its sessions to them first.
+        With `drain` it moves its sessions to them first. It also works in `atexit`, because it starts no thread.
         """
         runtime = self._runtime
-        if runtime.dispatcher.loop is None or self._bridge.loop.is_closed() or runtime.is_forked:
+        if runtime.is_forked:
             return
-        await self._bridge.run(runtime.stop(drain=drain, may_say_goodbye=runtime.gateway.may_say_goodbye))
-        if self._server is not None:  # Operators could watch the stop until now.
-            await self._bridge.run(self._server.stop())
-        await self._bridge.close()
+        if runtime.dispatcher.loop is not None:
+            with suppress(Unavailable):  # The node's loop has ended, for example by another stop.
+                await self._bridge.run(runtime.stop(drain=drain, may_say_goodbye=runtime.gateway.may_say_goodbye))
+            await self._bridge.close()
+        await LOG_QUEUE.close(runtime)
 
     async def _serve_api(self, server_class: type[AdminServer]) -> None:
         self._server = server_class(self, wait_for_address=self._wait_for_address)
+        self._runtime.stop_api = self._server.stop
         await self._server.start()
 
     def asked_by(self, name: str) -> Self:
@@ -188,6 +197,8 @@ class Node(SessionOps):
         runtime = self._runtime
         if not runtime.is_open:
             raise self.not_running()
+        if self._bridge.has_ended:
+            raise loop_has_ended()
         if self._bridge.inbox.is_full:
             problem = f"{INBOX_MAX} requests wait already, because the node's event loop stands still"
             raise Unavailable(Reason.OVERLOADED, problem)

@@ -19,11 +19,12 @@ would help nobody. `DiskState` says what each state of the disk forbids. Why thi
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
-from raftstore.errors import StorageError
+from raftstore.errors import StorageError, Unavailable
 from raftstore.store.converted import Conversion, read_conversion
 from raftstore.store.core.replica import Histogram
 from raftstore.store.node.snapshot_keeper import SnapshotKeeper
@@ -36,14 +37,19 @@ from raftstore.store.raft.hardened import HardenedSyncObj
 from raftstore.store.raft.journal import DiskState, HardenedJournal
 from raftstore.store.raft.seams import LEADER
 from raftstore.store.storage.replaced_mark import check_not_replaced
-from raftstore.store.storage.store import Store
+from raftstore.store.storage.store import DirectoryInUseError, Store
 from raftstore.store.storage.values import Entry, HardState, Limits, SnapshotInfo, StoredState
 from raftstore.store.storage.worker import CLOSE_MAX_S, Worker
 from raftstore.system.descriptors import ADVICE, RESERVE
 from raftstore.system.wording import counted
+from raftstore.types import Reason
 
 if TYPE_CHECKING:
     from raftstore.store.node.runtime import Runtime
+
+T = TypeVar("T")
+
+log = logging.getLogger("raftstore.node")
 
 # Entries before a snapshot stay in memory for slow followers, up to so many bytes and `Environment.keep_entries`.
 KEEP_BYTES = 32 << 20
@@ -51,6 +57,7 @@ AUDIT_WAIT_S = 10.0  # how long a snapshot waits for the audit files before it i
 SNAPSHOT_AGAIN_S = 30  # how long the node waits after a snapshot that has failed, because the next one may fail, too
 PUT_OFF_FACTOR = 8  # After so many times the usual interval a snapshot is not put off any more, to bound the memory.
 
+LOCK_AGAIN_S = 0.05  # how often a start tries to lock a data directory that is in use, until its `wait_ms` is over
 LOOKS_PER_S = 2  # how often the disk is looked at
 STALLED_AFTER_S = 5  # after how long without progress the disk counts as stalled, long before the backlog is full
 HAND_OVER_EVERY_S = 2  # A leader takes no operations while it asks a follower to take over, so it pauses between tries.
@@ -76,23 +83,39 @@ class Persistence:
         self.snapshots_written = 0
         self.bytes_since_snapshot = 0
 
-    async def open(self) -> StateMachine:
+    async def open(self, until_ns: int) -> StateMachine:
         """Recover the data directory, and return the ownership machine as the newest snapshot has it.
 
         The entries after the snapshot are applied later, when the cluster says that they are committed. Raises
-        StorageError or CorruptionError if the directory cannot be used.
+        StorageError or CorruptionError if the directory cannot be used, or is still in use at `until_ns`.
         """
-        opening = self._loop.run_in_executor(None, self._open_store)
+        node = self._node
+        has_logged = False
+        while True:
+            try:
+                return await self._open()
+            except DirectoryInUseError as problem:
+                if node.clock.now_ns() >= until_ns:
+                    raise
+                if not has_logged:
+                    log.warning("%s waits for %s, which is %s", node.node_id, self._directory, problem.holder)
+                    has_logged = True
+            await asyncio.sleep(LOCK_AGAIN_S)
+            if node.is_stop_wanted:
+                raise Unavailable(Reason.NODE_STOPPING, f"{node.node_id} was stopped while it waited for its directory")
+
+    async def _open(self) -> StateMachine:
+        opening = self._in_thread(self._open_store)
         try:
             store, recovered = await asyncio.shield(opening)
             for event in recovered.events:
                 self._node.report(event.kind, f"{event.file}, at offset {event.offset}: {event.detail}")
-            machine = await self._loop.run_in_executor(None, lambda: self._restore(recovered.snapshot))
+            machine = await self._in_thread(lambda: self._restore(recovered.snapshot))
         except BaseException:
             # If this start was cancelled, the other thread goes on, and the next attempt needs what it has locked.
             await asyncio.wait((opening,), timeout=CLOSE_MAX_S)
             if self._store is not None:
-                await self._loop.run_in_executor(None, self._store.close)
+                await self._in_thread(self._store.close)
                 self._store = None
             raise
         self._worker: Worker = self._node.environment.storage_worker(
@@ -117,6 +140,9 @@ class Persistence:
         )
         self._last_snapshot_index = self.journal.base_index
         return machine
+
+    def _in_thread(self, work: Callable[[], T]) -> asyncio.Future[T]:
+        return self._loop.run_in_executor(self._node.file_threads, work)
 
     def _open_store(self) -> tuple[Store, StoredState]:
         check_not_replaced(self._node.environment.disk(), self._directory)
@@ -161,13 +187,13 @@ class Persistence:
         if store is None:
             return
         self.keeper.stop_loading()
-        if not await self._loop.run_in_executor(None, self._worker.close):
+        if not await self._in_thread(self._worker.close):
             detail = f"{self._directory} stays locked until this process ends, because the disk does not answer"
             self._node.report("STORAGE_FAILED", detail)
             return
         try:
-            await self._loop.run_in_executor(None, self.keeper.close)
-            await self._loop.run_in_executor(None, store.close)
+            await self._in_thread(self.keeper.close)
+            await self._in_thread(store.close)
         except StorageError as problem:
             self._node.report("STORAGE_FAILED", str(problem))
 

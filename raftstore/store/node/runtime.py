@@ -15,7 +15,7 @@ import asyncio
 import logging
 import os
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from random import Random
@@ -58,6 +58,7 @@ from raftstore.store.storage.worker import CLOSE_MAX_S
 from raftstore.store.transport.links import PeerLinks
 from raftstore.store.transport.tls import is_authority_of_format_1
 from raftstore.system.clock import Clock
+from raftstore.system.threads import DaemonExecutor
 from raftstore.system.wording import counted
 from raftstore.types import Reason
 
@@ -68,6 +69,7 @@ log = logging.getLogger("raftstore.node")
 
 SECURITY_EVENTS_MAX = 256  # how many the status shows. The log has all of them.
 STOP_STEP_MS = 1_500  # how long each step of a graceful shutdown may take
+FILE_THREADS_MAX = 2  # for opening and closing files. The second one cleans up after an opening that hangs.
 
 _RUNTIMES: WeakSet[Runtime] = WeakSet()  # all that this process has, so that a forked child can disable its copies
 
@@ -86,6 +88,9 @@ class Runtime(Admission):
         self.security_events: deque[SecurityEvent] = deque(maxlen=SECURITY_EVENTS_MAX)
         self.failed: tuple[str, str] | None = None
         self.answers_ready: Callable[[], None] = lambda: None  # sends the answers that have gathered to the callers
+        self.stop_api: Callable[[], Awaitable[None]] | None = None  # set if the node serves the HTTP API itself
+        self.file_threads = DaemonExecutor("raftstore-files", FILE_THREADS_MAX)  # They stay, so a stop starts none.
+        self.is_stop_wanted = False
         self._handing_over: set[asyncio.Task[None]] = set()
         self._insecure = insecure
         self.gateway = AttachedGateway()
@@ -105,15 +110,16 @@ class Runtime(Admission):
         _RUNTIMES.add(self)
 
     # --- life ----------------------------------------------------------------------------------------------------
-    async def open(self) -> None:
+    async def open(self, until_ns: int = 0) -> None:
         """Recover the storage, open the audit files, connect to the others and begin to work.
 
-        Raises StorageError, TransportError or ConfigError if this node cannot start.
+        Waits until `until_ns` for a data directory that is in use. Raises StorageError, TransportError or ConfigError
+        if this node cannot start.
         """
         async with self._opening:
-            await self._open()
+            await self._open(until_ns)
 
-    async def _open(self) -> None:
+    async def _open(self, until_ns: int) -> None:
         # Not before the start. If the program forks first, parent and child must not have the same one.
         self.incarnation = self.environment.random_bits(INCARNATION_BITS) | 1
         loop = self._loop = asyncio.get_running_loop()
@@ -121,7 +127,7 @@ class Runtime(Admission):
         self._has_ended = asyncio.Event()  # set when the node has failed or was stopped
         self.events_stream = EventStream(loop)
         self.persistence = Persistence(self)
-        machine = await self.persistence.open()
+        machine = await self.persistence.open(until_ns)
         self.audit: AuditTrail = self.environment.audit_trail(
             node.audit_dir,
             cluster=self.config.cluster,
@@ -135,7 +141,7 @@ class Runtime(Admission):
         if conversion is not None and conversion.weights:
             self.former_mapping = FormerMapping(conversion.weights)
         knows_format_1 = conversion is not None or (cluster_map is not None and is_converted(cluster_map.cluster_id))
-        opening = loop.run_in_executor(None, lambda: self.audit.open(is_converted=knows_format_1))
+        opening = loop.run_in_executor(self.file_threads, lambda: self.audit.open(is_converted=knows_format_1))
         try:
             await asyncio.shield(opening)
             self.audit.skip_to(machine.event_seq, machine.index, machine.head)
@@ -225,6 +231,7 @@ class Runtime(Admission):
 
     async def stop(self, *, drain: bool, may_say_goodbye: bool = True) -> None:
         """Shut the node down gracefully. A second call waits for the first."""
+        self.is_stop_wanted = True  # A start that waits for the data directory gives up.
         async with self._opening:  # A start that was cancelled releases everything first.
             if self._stop_task is None:
                 self._stop_task = asyncio.get_running_loop().create_task(self._stop(drain, may_say_goodbye))
@@ -232,6 +239,7 @@ class Runtime(Admission):
 
     async def _stop(self, drain: bool, may_say_goodbye: bool) -> None:
         if not self.is_open:
+            self.file_threads.shutdown()
             return
         core = self.core
         if self._first_start is not None:
@@ -266,7 +274,10 @@ class Runtime(Admission):
         self._watchdog.stop()
         self.events_stream.close()
         await self.links.close()
+        if self.stop_api is not None:  # before the directory is free, because a successor then needs the API's address
+            await self.stop_api()
         await self._close_files()
+        self.file_threads.shutdown()
 
     async def _embedder_has_heard(self) -> bool:
         """Return whether `on_fenced` has run to its end for every session that was owned here.
@@ -302,7 +313,7 @@ class Runtime(Admission):
 
     async def _close_files(self) -> None:
         loop = asyncio.get_running_loop()
-        await loop.run_in_executor(None, lambda: self.audit.close(STOP_STEP_MS / 1000))
+        await loop.run_in_executor(self.file_threads, lambda: self.audit.close(STOP_STEP_MS / 1000))
         await self.persistence.close()
 
     def forget_after_fork(self) -> None:
@@ -500,7 +511,7 @@ class Runtime(Admission):
 
     def post(self, task: Callable[[], object]) -> None:
         """Call `task` on the node's event loop, unless that is closed. Any thread may call this."""
-        if not self._loop.is_closed():
+        with suppress(RuntimeError):
             self._loop.call_soon_threadsafe(task)
 
 

@@ -66,6 +66,14 @@ from raftstore.system.disk import Disk
 DEFAULT_LIMITS = Limits()
 
 
+class DirectoryInUseError(StorageError):
+    """Another process or node holds the lock of the data directory. `holder` says which one."""
+
+    def __init__(self, directory: str, holder: str) -> None:
+        super().__init__(f"{directory}: the directory is in use ({holder}); stop that process")
+        self.holder = holder
+
+
 class Store:
     """What one node has on disk. Make it with `Store.open`.
 
@@ -129,7 +137,7 @@ class Store:
         try:
             self._unlock = disk.lock(f"{directory}/lock")
         except BlockingIOError as error:
-            raise StorageError(f"{directory}: the directory is in use ({error.strerror}); stop that process") from None
+            raise DirectoryInUseError(directory, str(error.strerror)) from None
         identity = identities.read_identity(disk, directory)
         check_formats(disk, directory)
         if identity is None:

@@ -29,6 +29,7 @@ from raftstore.store.storage.snapshot import SnapshotReceiver
 from raftstore.store.storage.store import Store
 from raftstore.store.storage.values import Entry, SnapshotInfo
 from raftstore.system.descriptors import RESERVE
+from raftstore.system.threads import NodeThread
 
 Job = Callable[[Store], object]
 Steps = Iterator[None]
@@ -264,8 +265,8 @@ class StorageWorker(Worker):
         self._asides = SimpleQueue()
         self._closing = threading.Event()
         self._threads = [
-            threading.Thread(target=self._run, args=(self._do_jobs,), name="raftstore-log", daemon=True),
-            threading.Thread(target=self._run, args=(self._do_steps,), name="raftstore-snapshots", daemon=True),
+            NodeThread("raftstore-log", self._run, self._do_jobs),
+            NodeThread("raftstore-snapshots", self._run, self._do_steps),
         ]
         for thread in self._threads:
             thread.start()

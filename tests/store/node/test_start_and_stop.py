@@ -99,7 +99,7 @@ def test_a_second_process_on_the_same_directory_is_refused(tmp_path: Path) -> No
         async with LocalNode(config, "vpn-1", insecure=True) as first:
             await first.create("s", binding=BINDING)
             with pytest.raises(StorageError):
-                await LocalNode(config, "vpn-1", insecure=True).start()
+                await LocalNode(config, "vpn-1", insecure=True).start(wait_ms=None)
             assert first.owns("s")
         async with LocalNode(config, "vpn-1", insecure=True) as again:
             assert (await again.get("s")).state_version >= 1
@@ -254,7 +254,7 @@ def test_a_disk_that_hangs_during_a_stop_keeps_nobody_from_stopping(
         disk.before_sync = answers.wait
         await node.stop()
         with pytest.raises(StorageError, match="in use"):
-            await LocalNode(node.config, "vpn-1", insecure=True).start()
+            await LocalNode(node.config, "vpn-1", insecure=True).start(wait_ms=None)
 
     try:
         asyncio.run(main())

@@ -1,0 +1,142 @@
+"""Keeps the program's log handlers off the node's threads, because a handler may block for as long as it likes.
+
+A filter on each logger that a node uses takes the records that the node's threads make, and queues them. A thread of
+its own hands each record to the same logger again. So levels, filters, handlers and propagation apply as the program
+has configured them, and the record keeps its time and the name of its thread. Other threads log as usual.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import contextlib
+import contextvars
+import logging
+import os
+import threading
+import traceback
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from functools import partial
+from queue import SimpleQueue
+
+from raftstore.system.threads import NodeThread, start_thread
+
+LOG_QUEUE_MAX = 10_000  # So many log records may wait for the handlers. More are dropped, and the log says how many.
+LOG_FLUSH_MAX_S = 2.0  # how long a stop, or the exit of the process, waits for the log handlers. Then it goes on.
+PACKAGES = ("raftstore", "asyncio", "aiohttp", "pysyncobj", "concurrent")  # those that log on the node's threads
+
+log = logging.getLogger("raftstore.node")
+
+
+class LogQueue:
+    """The queue of all nodes in this process. Its thread runs while at least one node does."""
+
+    def __init__(self) -> None:
+        self._reset()
+
+    def _reset(self) -> None:
+        """Begin empty. A forked child does so too, because the parent logs its own records."""
+        self._lock = threading.RLock()
+        self._nodes: dict[object, threading.Thread | None] = {}  # with the program's thread that each one runs on
+        self._writer: _Writer | None = None
+
+    def open(self, node: object, *, runs_here: bool) -> None:
+        """Queue the records of a node until `close`. With `runs_here` its event loop is on the calling thread."""
+        with self._lock:
+            if not self._nodes:
+                self._writer = _Writer()
+            self._nodes[node] = threading.current_thread() if runs_here else None
+        for name, logger in list(logging.root.manager.loggerDict.items()):
+            if isinstance(logger, logging.Logger) and name.partition(".")[0] in PACKAGES:
+                self.cover(logger)
+
+    def cover(self, logger: logging.Logger) -> None:
+        """Queue this logger's records, too. `open` does that for all loggers of PACKAGES that have a name."""
+        with self._lock:
+            if not any(isinstance(known, _Diversion) for known in logger.filters):
+                logger.filters.insert(0, _Diversion(logger))  # The program's filters come later, and so run only once.
+
+    async def close(self, node: object) -> None:
+        """Wait up to LOG_FLUSH_MAX_S for the queued records, because this node has stopped."""
+        with self._lock:
+            writer = self._writer
+            if writer is None or node not in self._nodes:
+                return
+            del self._nodes[node]
+            flushed = writer.mark()
+            if not self._nodes:
+                self._writer = None
+                writer.close()
+        await asyncio.wait([asyncio.wrap_future(flushed)], timeout=LOG_FLUSH_MAX_S)
+
+    def flush(self) -> None:
+        """Block until the handlers have the queued records, for up to LOG_FLUSH_MAX_S."""
+        if (writer := self._writer) is not None:
+            wait([writer.mark()], LOG_FLUSH_MAX_S)
+
+    def take(self, logger: logging.Logger, record: logging.LogRecord) -> bool:
+        """Queue or drop the record if this is a node's thread, and return whether it is.
+
+        This takes no lock, because a finalizer or a signal handler may log between any two lines.
+        """
+        writer, thread = self._writer, threading.current_thread()
+        if writer is None or not (isinstance(thread, NodeThread) or thread in list(self._nodes.values())):
+            return False
+        writer.put(logger, record)
+        return True
+
+
+class _Diversion(logging.Filter):
+    def __init__(self, logger: logging.Logger) -> None:
+        super().__init__()
+        self._logger = logger
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        return not LOG_QUEUE.take(self._logger, record)
+
+
+class _Writer:
+    """The thread that calls the handlers, and what waits for it."""
+
+    def __init__(self) -> None:
+        self._jobs: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
+        self._dropped = 0
+        self._reported = 0
+        start_thread(threading.Thread(target=self._run, name="raftstore-logging", daemon=True))
+
+    def put(self, logger: logging.Logger, record: logging.LogRecord) -> None:
+        if self._jobs.qsize() < LOG_QUEUE_MAX:
+            self._jobs.put(partial(contextvars.copy_context().run, logger.handle, record))
+            return
+        self._dropped += 1
+        if self._dropped == self._reported + 1:  # The report takes the place of the first record that is missing.
+            self._jobs.put(self._report_drops)
+
+    def mark(self) -> Future[None]:
+        """Return a future that is done when the handlers have all records that are queued now."""
+        reached: Future[None] = Future()
+        reached.set_running_or_notify_cancel()
+        self._jobs.put(partial(reached.set_result, None))
+        return reached
+
+    def close(self) -> None:
+        self._jobs.put(None)
+
+    def _run(self) -> None:
+        while job := self._jobs.get():
+            try:
+                job()
+            except BaseException:  # A broken handler must not end the log. `logging` reports such errors the same way.
+                with contextlib.suppress(OSError, ValueError):
+                    traceback.print_exc()
+
+    def _report_drops(self) -> None:
+        while count := self._dropped - self._reported:
+            self._reported += count
+            log.warning("%d log records were dropped, because a log handler is too slow or blocked", count)
+
+
+LOG_QUEUE = LogQueue()
+atexit.register(LOG_QUEUE.flush)  # This runs before `logging` closes its handlers, because that was registered earlier.
+os.register_at_fork(after_in_child=LOG_QUEUE._reset)

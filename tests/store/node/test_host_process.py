@@ -1,0 +1,265 @@
+"""A node starts and stops whatever state the embedding process is in."""
+
+import asyncio
+import os
+import subprocess
+import sys
+import textwrap
+import threading
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftstore.errors import StorageError, Unavailable
+from raftstore.local import LocalNode, loopback_nodes, write_cluster
+from raftstore.store.admin.server import AdminServer
+from raftstore.store.node.environment import Environment
+from raftstore.store.node.runtime import Runtime
+from raftstore.system.disk import OsDisk
+from raftstore.testing.waiting import until
+from tests.store.node.one_node import PATIENCE_S, config_in
+from tests.support.virtual_cluster import BINDING
+
+ROOT = Path(__file__).parents[3]
+HEAD = """
+import asyncio, atexit, threading, time, raftstore
+
+def new_nodes(kind):
+    config = raftstore.ClusterConfig.load("cluster.conf")
+    return [getattr(raftstore, kind)(config, node_id, api=True) for node_id in config.node_ids]
+
+def start_blocking():
+    nodes = new_nodes("BlockingNode")
+    for node in nodes:
+        node.on_release(lambda session: print("released", session.session_id))
+        node.start(wait_ms=None)
+    nodes[0].bootstrap()
+    nodes[0].wait_ready(30_000)
+    nodes[0].create("alice", binding=raftstore.Binding("t", "udp", "203.0.113.9:1"), timeout_ms=10_000)
+    return nodes
+
+def stop_blocking(nodes):
+    for node in nodes:
+        node.stop()
+    print("stopped")
+
+async def start_async():
+    nodes = new_nodes("Node")
+    for node in nodes:
+        await node.start(wait_ms=None)
+    await nodes[0].bootstrap()
+    await nodes[0].wait_ready(30_000)
+    return nodes
+
+async def stop_async(nodes):
+    for node in nodes:
+        await node.stop()
+    print("stopped")
+
+def after_main(work):
+    threading.Thread(target=lambda: (threading.main_thread().join(), work())).start()
+
+def refuse_threads():
+    def refuse(thread):
+        raise RuntimeError("can't create new thread at interpreter shutdown")
+    threading.Thread.start = refuse
+"""
+LATE = pytest.mark.parametrize("late", ["after_main", "atexit.register"])
+STARTS_LATE_THREADS = pytest.mark.skipif(sys.version_info[:2] == (3, 12), reason="3.12 starts no threads so late")
+
+
+def output_of(program: str, directory: Path, *, first: str = "") -> list[str]:
+    """Run a program beside the files of a cluster of three nodes, which know each other by a host name."""
+    nodes = loopback_nodes(["vpn-1", "vpn-2", "vpn-3"])
+    for node in nodes.values():
+        node["peer"] = node["peer"].replace("127.0.0.1", "localhost")
+    write_cluster(directory, nodes)
+    command = [sys.executable, "-c", first + HEAD + textwrap.dedent(program)]
+    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, timeout=PATIENCE_S)
+    assert done.returncode == 0 and "Traceback" not in done.stderr, done.stderr
+    return done.stdout.splitlines()
+
+
+@pytest.mark.slow
+@LATE
+@STARTS_LATE_THREADS
+def test_a_blocking_node_starts_after_the_main_thread_has_returned(tmp_path: Path, late: str) -> None:
+    """Python has shut its executors down by then. The node and its API are imported only then, too."""
+    assert output_of(f"{late}(lambda: stop_blocking(start_blocking()))", tmp_path) == ["released alice", "stopped"]
+
+
+@pytest.mark.slow
+@LATE
+@STARTS_LATE_THREADS
+def test_a_node_starts_after_the_main_thread_has_returned(tmp_path: Path, late: str) -> None:
+    """The API also answers the requests that it hands to a thread."""
+    program = f"""
+        async def main():
+            from raftstore.client import Client
+            nodes = await start_async()
+            async with Client(f"unix:{{nodes[0].config.nodes[0].api.path}}") as client:
+                await client.audit_files()
+            await stop_async(nodes)
+        {late}(lambda: asyncio.run(main()))
+    """
+    assert output_of(program, tmp_path) == ["stopped"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "program",
+    [
+        "atexit.register(stop_blocking, start_blocking())",
+        "atexit.register(asyncio.run, stop_async(asyncio.run(start_async())))",
+    ],
+)
+def test_a_stop_in_atexit_needs_no_new_thread(tmp_path: Path, program: str) -> None:
+    """Python 3.12 would refuse one."""
+    assert output_of(f"{program}\natexit.register(refuse_threads)", tmp_path)[-1] == "stopped"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("start", ["start_blocking()", "asyncio.run(start_async())"])
+@pytest.mark.parametrize(
+    ("first", "then", "says"),
+    [
+        ("from gevent import monkey; monkey.patch_all()", "", "gevent"),
+        ("from gevent import monkey; monkey.patch_all(thread=False)", "", "gevent"),
+        ("", "refuse_threads()", "interpreter shutdown"),
+    ],
+)
+def test_a_process_without_threads_is_refused(tmp_path: Path, start: str, first: str, then: str, says: str) -> None:
+    """The error says why, and the start does not hang."""
+    if first:
+        pytest.importorskip("greenlet", reason="install gevent")
+    program = f"""
+        {then}
+        try:
+            {start}
+        except raftstore.ConfigError as refusal:
+            print(refusal)
+    """
+    (line,) = output_of(program, tmp_path, first=first)
+    assert says in line
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("end", ["node._bridge.loop.stop", "sys.exit"])
+def test_the_end_of_the_nodes_thread_fails_all_who_wait(tmp_path: Path, end: str) -> None:
+    """Later callers are refused, and a stop returns. Such a node frees nothing, so it gets a process of its own."""
+    program = f"""
+        import logging, sys
+        logging.disable()
+
+        async def main():
+            node, *others = await start_async()
+            waiting = asyncio.create_task(node.wait_failed())
+            await node.create("alice", timeout_ms=10_000)
+            node._bridge.inbox.post({end})
+            for call in (lambda: waiting, lambda: node.create("bob"), lambda: node.get("alice")):
+                try:
+                    await call()
+                except raftstore.Unavailable as refusal:
+                    print(refusal.reason)
+            await stop_async([node, *others])
+
+        asyncio.run(main())
+    """
+    assert output_of(program, tmp_path) == ["NODE_STOPPING"] * 3 + ["stopped"]
+
+
+class CountingDisk(OsDisk):
+    """A disk that counts the attempts to lock a directory."""
+
+    attempts = 0
+
+    def lock(self, path: str) -> Any:
+        self.attempts += 1
+        return super().lock(path)
+
+
+def successor_of(node: LocalNode, *, api: bool = False) -> tuple[LocalNode, CountingDisk]:
+    disk = CountingDisk()
+    return LocalNode(node.config, "vpn-1", insecure=True, api=api, environment=Environment(disk=lambda: disk)), disk
+
+
+def test_a_start_waits_for_the_directory_of_its_predecessor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A server that reloads its worker starts the new one first. The API's address is free before the directory."""
+    stop_api = AdminServer.stop
+
+    async def main() -> None:
+        old = LocalNode(config_in(tmp_path), "vpn-1", insecure=True, api=True)
+        new, disk = successor_of(old, api=True)
+
+        async def stop_api_slowly(server: AdminServer) -> None:
+            attempts = disk.attempts
+            await until(lambda: disk.attempts > attempts + 1 or start.done())
+            await stop_api(server)
+
+        await old.start()
+        await old.create("s", binding=BINDING)
+        start = asyncio.create_task(new.start())
+        await until(lambda: disk.attempts > 1 or start.done())
+        with monkeypatch.context() as patch:
+            patch.setattr(AdminServer, "stop", stop_api_slowly)
+            await old.stop()
+        await start
+        assert (await new.get("s")).epoch == 1
+        await new.stop()
+
+    asyncio.run(main())
+
+
+def test_the_wait_for_the_directory_ends(tmp_path: Path) -> None:
+    """It ends with `wait_ms` and with a stop. Without `wait_ms` there is one attempt."""
+
+    async def main() -> None:
+        async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as old:
+            for wait_ms in (200, None):
+                new, disk = successor_of(old)
+                with pytest.raises(StorageError, match="in use"):
+                    await new.start(wait_ms=wait_ms)
+            assert disk.attempts == 1
+            new, disk = successor_of(old)
+            start = asyncio.create_task(new.start(wait_ms=3_600_000))
+            await until(lambda: disk.attempts > 1 or start.done())
+            async with asyncio.timeout(PATIENCE_S):
+                await new.stop()
+                with pytest.raises(Unavailable, match="NODE_STOPPING"):
+                    await start
+
+    asyncio.run(main())
+
+
+def test_the_whole_start_has_one_budget(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The wait for the lease gets only what the wait for the directory has left."""
+    budgets: list[int] = []
+
+    async def note(_runtime: Runtime, wait_ms: int) -> None:
+        budgets.append(wait_ms)
+
+    async def main() -> None:
+        async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as old:
+            new, disk = successor_of(old)
+            monkeypatch.setattr(Runtime, "wait_ready", note)
+            start = asyncio.create_task(new.start(wait_ms=60_000))
+            await until(lambda: disk.attempts > 1 or start.done())
+        await start
+        await new.stop()
+
+    asyncio.run(main())
+    assert 0 < budgets[0] < 60_000
+
+
+def test_a_stopped_node_leaves_no_thread(tmp_path: Path) -> None:
+    """A program may start and stop many nodes."""
+
+    async def main() -> None:
+        before = set(threading.enumerate())
+        async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True, api=True):
+            pass
+        await until(lambda: set(threading.enumerate()) <= before)
+
+    asyncio.run(main())
