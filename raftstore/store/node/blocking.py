@@ -1,6 +1,7 @@
 """`BlockingNode` offers the methods of `Node` to programs with threads. Each call blocks until it is done.
 
-It runs a `Node` and an event loop for it in a thread, and adds no behaviour of its own.
+It awaits the methods of a `Node` on an event loop in a thread of its own. None of the program's code runs on that loop,
+so each call ends in time. The callbacks have other threads (callback_threads.py).
 """
 
 from __future__ import annotations
@@ -8,20 +9,22 @@ from __future__ import annotations
 import asyncio
 import copy
 import functools
-import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from contextlib import suppress
 from typing import Concatenate, ParamSpec, Self, TypeVar
 
 from raftstore.config import ClusterConfig
 from raftstore.errors import Unavailable
 from raftstore.store.audit.lines import Line
+from raftstore.store.node.callback_threads import CallbackThreads
 from raftstore.store.node.node import START_TIMEOUT_MS, Node
+from raftstore.system.threads import LoopThread
 from raftstore.types import Reason
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
-LAST_ANSWERS_S = 5.0  # how long a stopping node waits until the threads that still ask it have their answers
+LAST_ANSWERS_S = 5.0  # how long a stop waits for calls that are under way, and then for callbacks. Then it goes on.
 
 
 def _waits(
@@ -49,8 +52,12 @@ def _same(method: Callable[Concatenate[Node, P], T]) -> Callable[Concatenate[Blo
 class BlockingNode:
     """`Node` for programs with threads. Any thread may call it, and each call blocks until it is done.
 
-    Callbacks run one after the other on a thread of their own. A callback must not call a method that blocks. Let it
-    pass the work to another thread. An `async def` runs as a task on the event loop of that same thread.
+    Callbacks run in order, one after the other, on a thread of their own. An `async def` runs as a task on the event
+    loop of that thread. A callback that blocks delays the later callbacks, but no call. A call that needs `on_release`
+    waits three seconds for it, and then the session stays.
+
+    A callback may call the node. If that call needs `on_release`, as `detach` does, `on_release` runs on another thread
+    while the callback waits. So hold no lock during such a call that `on_release` takes.
     """
 
     def __init__(
@@ -63,23 +70,31 @@ class BlockingNode:
         wait_for_address: bool = False,
     ) -> None:
         self._node = Node(config, node_id, insecure=insecure, api=api, wait_for_address=wait_for_address)
-        self._thread = threading.Thread(target=self._serve, name=f"raftstore-{node_id}-calls", daemon=True)
+        self._calls = LoopThread(f"raftstore-{node_id}-calls")
+        self._callbacks = CallbackThreads(f"raftstore-{node_id}-callbacks")
+        self._node._runtime.dispatcher.threads = self._callbacks
 
-    def _serve(self) -> None:
-        self._loop.run_forever()
+    @property
+    def node_id(self) -> str:
+        """The id of this node in `cluster.conf`."""
+        return self._node.node_id
+
+    @property
+    def config(self) -> ClusterConfig:
+        """The configuration that this node was made with."""
+        return self._node.config
 
     def _run(self, work: Coroutine[object, None, T]) -> T:
-        if not self._thread.is_alive():  # Nobody would do the work. In a forked child this is always so.
+        """Run a coroutine on the loop for calls, in the caller's context, and block until it has ended."""
+        if not self._calls.is_running:
             work.close()
             raise self._node.not_running()
-        if threading.current_thread() is self._thread:  # The thread would wait for itself, for ever.
-            work.close()
-            raise RuntimeError("a callback must not call a method that waits for the node; let another thread call it")
-        call = asyncio.run_coroutine_threadsafe(work, self._loop)
-        try:
-            return call.result()
-        finally:
-            call.cancel()  # This thread may have been interrupted, for example by Ctrl-C, and then nobody waits.
+        with self._callbacks.calling():
+            call = self._calls.submit(work)
+            try:
+                return call.result()
+            finally:
+                call.cancel()  # This thread may have been interrupted, for example by Ctrl-C, and then nobody waits.
 
     def __enter__(self) -> Self:
         self.start()
@@ -90,11 +105,11 @@ class BlockingNode:
 
     def start(self, *, wait_ms: int | None = START_TIMEOUT_MS) -> None:
         """Start the node, and return when it is ready. See `Node.start`."""
-        if self._thread.ident is not None:  # A second loop would take the place of the one on which the node runs.
+        if self._calls.thread is not None:  # A second loop would take the place of the one on which the node runs.
             raise Unavailable(Reason.NODE_STOPPING, f"{self._node.node_id} was started before, so make a new node")
-        self._loop = asyncio.new_event_loop()  # Not in the constructor, because a fork may come between the two.
-        self._thread.start()
+        self._calls.start(asyncio.new_event_loop())  # Not in the constructor, because a fork may come between the two.
         try:
+            self._callbacks.start()
             self._run(self._node.start(wait_ms=wait_ms))
         except BaseException:
             self._end()
@@ -102,21 +117,16 @@ class BlockingNode:
 
     def stop(self, *, drain: bool = False) -> None:
         """Shut the node down gracefully. See `Node.stop`."""
-        if self._thread.is_alive():
-            self._run(self._node.stop(drain=drain))
+        if self._calls.is_running:
+            with suppress(Unavailable):  # Another thread has stopped the node meanwhile.
+                self._run(self._node.stop(drain=drain))
             self._end()
 
     def _end(self) -> None:
-        self._run(self._last_answers())
-        self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join()
-        self._loop.close()
-
-    async def _last_answers(self) -> None:
-        """Let other threads that wait for the node hear that it has ended, before this loop ends too."""
-        waiting = asyncio.all_tasks() - {asyncio.current_task()}
-        if waiting:
-            await asyncio.wait(waiting, timeout=LAST_ANSWERS_S)
+        """End the threads, after the other callers have their answers and the last callbacks have run."""
+        self._calls.stop(LAST_ANSWERS_S)
+        self._calls.ended.result()
+        self._callbacks.stop(LAST_ANSWERS_S)
 
     @property
     def lease_until_ns(self) -> int:

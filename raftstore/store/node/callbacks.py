@@ -10,7 +10,7 @@ import asyncio
 import inspect
 import logging
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from raftstore.errors import InvalidArgument
 
@@ -30,18 +30,22 @@ def checked(callback: Callback) -> Callback:
 
 
 class Calls:
-    """The calls of callbacks that have not ended yet. Only the application's event loop uses it."""
+    """The calls of callbacks that have not ended yet. Only the threads that run callbacks use it."""
 
     def __init__(self) -> None:
         self._running: set[asyncio.Future[object]] = set()  # The loop itself keeps only weak references to its tasks.
+        self._entered: list[object] = []  # the callbacks that have not returned yet
 
     def call(self, callback: Callable[..., object], *arguments: object) -> object:
         """Return what the callback returns, or a future of it if that must be awaited. An error is logged."""
+        self._entered.append(callback)
         try:
             result = callback(*arguments)
         except Exception:  # Whatever this callback does, the others must be called.
             log.exception(FAILED)
             return None
+        finally:
+            self._entered.pop()
         if not inspect.isawaitable(result):
             return result
         loop = asyncio.get_running_loop()
@@ -56,11 +60,23 @@ class Calls:
         return running
 
     def after_all(self, then: Callable[[], object]) -> None:
-        """Call `then` when the calls have ended that are running now, in whatever way."""
-        if self._running:
-            asyncio.gather(*self._running, return_exceptions=True).add_done_callback(lambda _: then())
+        """Call `then` when the calls have ended that are running now, in whatever way.
+
+        It is never called if one of them has not returned yet, because that one is itself waiting for `then`.
+        """
+        if self._entered:
+            return
+        if running := [_on_this_loop(call) for call in list(self._running)]:
+            asyncio.gather(*running, return_exceptions=True).add_done_callback(lambda _: then())
         else:
             then()
+
+
+def _on_this_loop(call: asyncio.Future[object]) -> asyncio.Future[Any]:
+    """Return a future of the running loop that ends with the call, which may run on another thread for callbacks."""
+    if call.get_loop() is asyncio.get_running_loop():
+        return call
+    return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(asyncio.wait([call]), call.get_loop()))
 
 
 async def _logged(work: Awaitable[object]) -> object:

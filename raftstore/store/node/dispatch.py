@@ -4,6 +4,8 @@ The callbacks run on the application's own event loop, and never on the node's. 
 logged, and all other callbacks are still called. They begin in the order of the news. An `async def` goes on as a task
 (callbacks.py), and the node waits for it where a promise rests on it: before its goodbye for `on_fenced`, and before it
 acts for a session for `on_late_commit`, and before it gives a session up for `on_release` (releases.py).
+
+A `BlockingNode` carries out its calls on that loop, so its callbacks go on from there to `CallbackThreads`.
 """
 
 from __future__ import annotations
@@ -12,9 +14,11 @@ import asyncio
 import inspect
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from concurrent.futures import Future as ThreadFuture
 from functools import partial
 from typing import Any
 
+from raftstore.store.node.callback_threads import CallbackThreads, Work
 from raftstore.store.node.callbacks import Calls
 from raftstore.types import OpId, Session, SessionState, Table
 
@@ -47,6 +51,7 @@ class Dispatcher:
         self._lease_until_ns = 0
         self.on_release: list[ReleaseCallback] = []
         self.loop: asyncio.AbstractEventLoop | None = None  # the one that has started the node. Callbacks run there.
+        self.threads: CallbackThreads | None = None  # If there are any, callbacks run there instead.
         self._calls = Calls()
         self._fenced_calls = Calls()
 
@@ -60,7 +65,7 @@ class Dispatcher:
 
         Returns False if that loop is closed.
         """
-        return self.post(lambda: self._fenced_calls.after_all(then))
+        return self.post(lambda: self._begin(None, partial(self._fenced_calls.after_all, then), is_awaited=True))
 
     def assigned(self, session: Session, *, taken_over: bool = False) -> None:
         """Tell the application that a session waits for it here.
@@ -82,13 +87,24 @@ class Dispatcher:
         """Call all callbacks with the arguments in each of the news."""
 
         def tell(is_async: bool) -> None:
-            chosen = [callback for callback in callbacks if inspect.iscoroutinefunction(callback) == is_async]
+            chosen = [callback for callback in callbacks if self._makes_task(callback) == is_async]
             for arguments in news():
                 for callback in chosen:
-                    calls.call(callback, *arguments)
+                    self._begin(_session_of(*arguments), partial(calls.call, callback, *arguments))
 
-        for is_async in sorted({inspect.iscoroutinefunction(callback) for callback in callbacks}):
+        for is_async in sorted({self._makes_task(callback) for callback in callbacks}):
             self._post(partial(tell, is_async), makes_task=is_async)
+
+    def _makes_task(self, callback: Callable[..., object]) -> bool:
+        """Return whether the callback begins as a task on `loop`."""
+        return self.threads is None and inspect.iscoroutinefunction(callback)
+
+    def _begin(self, session_id: str | None, call: Callable[[], object], *, is_awaited: bool = False) -> None:
+        """Make a call that runs the application's code, here on `loop` or on the threads for callbacks."""
+        if self.threads is None:
+            call()
+        else:
+            self.threads.submit(session_id, call, is_awaited=is_awaited)
 
     def notify(self, callback: Callable[..., object], *arguments: object) -> None:
         """Call one callback after those that are due, without waiting for it. An error is logged."""
@@ -103,13 +119,7 @@ class Dispatcher:
 
         Raises what a callback raises, or TimeoutError after RELEASE_MAX_S.
         """
-        assert self.loop is not None
-        work = _call_in_order(callbacks, argument)
-        try:
-            done = asyncio.run_coroutine_threadsafe(work, self.loop)
-        except RuntimeError:  # The application's loop is closed, so nobody can tell what its data path does.
-            work.close()
-            raise
+        done = self._begin_release(partial(_call_in_order, callbacks, argument), _session_of(argument))
         async with asyncio.timeout(RELEASE_MAX_S):
             try:
                 return await asyncio.wrap_future(done)
@@ -118,6 +128,23 @@ class Dispatcher:
                 if task is not None and task.cancelling():
                     raise
                 raise RuntimeError("the callback was cancelled") from None
+            except (SystemExit, KeyboardInterrupt) as problem:  # These would end the node's loop.
+                raise RuntimeError(f"the callback has raised {problem!r}") from None
+
+    def _begin_release(self, work: Work, session_id: str | None) -> ThreadFuture[object]:
+        """Raises RuntimeError if the application's loop is closed, because nobody can tell what its data path does."""
+        assert self.loop is not None
+        if self.threads is not None:
+            done: ThreadFuture[object] = ThreadFuture()
+            if not self.post(partial(self.threads.run, session_id, work, done)):
+                raise RuntimeError("the node has stopped")
+            return done
+        coroutine = work()
+        try:
+            return asyncio.run_coroutine_threadsafe(coroutine, self.loop)
+        except RuntimeError:
+            coroutine.close()
+            raise
 
     def committed_late(self, op_id: OpId, session: Session, decide: Callable[[bool], None]) -> None:
         """Ask the application whether it still wants a session that was bound too late.
@@ -136,14 +163,22 @@ class Dispatcher:
             else:
                 decide(answer is True)
 
-        if not self._post(ask, makes_task=inspect.iscoroutinefunction(callback)):
+        if not self._post(partial(self._begin, _session_of(session), ask), makes_task=self._makes_task(callback)):
             decide(False)
 
     def table_changed(self, table: Table) -> None:
         """Tell the application that the table has changed. If it is slow, it gets a newer table than this one."""
         if table.version != self._table.version:
             self._table = table
-            self._tell(self.on_table_changed, lambda: [(self._table,)], self._calls)
+            self._tell([self._with_table(callback) for callback in self.on_table_changed], lambda: [()], self._calls)
+
+    def _with_table(self, callback: TableCallback) -> Callable[[], object]:
+        """Return a callback of the same kind, which looks the table up only when it begins."""
+
+        async def call_async() -> object:
+            return await _call_in_order([callback], self._table)
+
+        return call_async if inspect.iscoroutinefunction(callback) else lambda: callback(self._table)
 
     def lease_seen(self, until_ns: int) -> None:
         """Tell the gateway if the lease has been renewed, so that its gate follows at once."""
@@ -173,6 +208,11 @@ class Dispatcher:
         except RuntimeError:  # The loop is closed, so nobody is left there to be told.
             return False
         return True
+
+
+def _session_of(first: object = None, *_others: object) -> str | None:
+    """Return which session a callback with these arguments is about. The first is its id, or has a `session_id`."""
+    return first if isinstance(first, str) else getattr(first, "session_id", None)
 
 
 async def _call_in_order(callbacks: Sequence[Callable[[Any], object]], argument: object) -> object:

@@ -74,26 +74,6 @@ def test_a_thread_that_is_interrupted_leaves_no_call_behind(tmp_path: Path) -> N
         signal.signal(signal.SIGALRM, former)
 
 
-def test_a_callback_that_would_wait_for_itself_is_told(tmp_path: Path) -> None:
-    """Callbacks run in the thread that carries out all calls, so a call from there raises an error."""
-    problems: list[RuntimeError] = []
-    called = threading.Event()
-
-    def ask(op_id: OpId, session: Session) -> bool:
-        try:
-            node.get("s")
-        except RuntimeError as problem:
-            problems.append(problem)
-        called.set()
-        return False
-
-    with blocking_node(config_in(tmp_path)) as node:
-        node.on_late_commit(ask)
-        node._run(cancelled_create(node._node))
-        assert called.wait(PATIENCE_S)
-    assert "another thread" in str(problems[0])
-
-
 @pytest.mark.parametrize("wait", [lambda node: node.wait_failed(), lambda node: next(node.events(after=1_000))])
 def test_a_thread_that_waits_hears_that_the_node_has_stopped(tmp_path: Path, wait: Callable[[Any], object]) -> None:
     """A thread that waits for news gets an error when the node stops, and so does each later call."""
