@@ -155,8 +155,8 @@ class Node(SessionOps):
         runtime = self._runtime
         if runtime.is_forked:
             return
-        if runtime.dispatcher.loop is not None:
-            with suppress(Unavailable):  # The node's loop has ended, for example by another stop.
+        if runtime.dispatcher.loop is not None and not self._bridge.has_ended:
+            with suppress(Unavailable):  # The node's loop has ended meanwhile, for example by another stop.
                 await self._bridge.run(runtime.stop(drain=drain, may_say_goodbye=runtime.gateway.may_say_goodbye))
             await self._bridge.close()
         await LOG_QUEUE.close(runtime)
