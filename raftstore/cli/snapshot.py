@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import shlex
 from collections import Counter
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -18,7 +19,7 @@ from raftstore.cli.target import Target, api_command, common_options, node_optio
 from raftstore.errors import ConfigError, FormatError
 from raftstore.install.machine import locked
 from raftstore.manage.backup.recovery import CONFIRMATION, recover_cluster, restore_cluster
-from raftstore.manage.backup.saving import SavedState, load_backup, save_backup
+from raftstore.manage.backup.saving import SavedState, UnreadBackup, download_backup, load_backup
 from raftstore.ops import NUMBER_MAX
 from raftstore.store.ownership.records import STATE_NAMES
 from raftstore.store.storage.wal_format import digest16
@@ -41,10 +42,18 @@ def save(target: Target, file: Path, local: bool) -> None:
 
     The file holds the addresses of clients, so only you can read it.
 
+    This also works if the cluster runs a later release. Then the command verifies the checksums, and warns of what it
+    cannot check and of unknown keys in cluster.conf.
+
     \b
       raftstore snapshot save monday.snap
     """
-    _show(target, asyncio.run(save_backup(target, file, local=local)))
+    target = replace(target, on_unknown_key=_warn)
+    saved = asyncio.run(download_backup(target, file, local=local))
+    if isinstance(saved, UnreadBackup):
+        _show_unread(target, saved)
+    else:
+        _show(target, saved)
 
 
 @snapshot.command()
@@ -148,19 +157,10 @@ def _show_changed_settings(target: Target, differences: list[str]) -> None:
 def _show(target: Target, saved: SavedState) -> None:
     machine = saved.machine
     now = saved.cluster_map
-    # The file has only a digest of the cluster's name. So the name is known if cluster.conf is here and has the same.
-    try:
-        cluster = target.config.cluster
-    except ConfigError:
-        cluster = ""
     states = Counter(str(STATE_NAMES[record.state]) for record in machine.sessions.values())
-    shown = {
-        "whole": True,
-        "cluster": cluster if digest16(cluster) == saved.cluster else None,
+    shown = _facts_of_frame(target, saved) | {
         "cluster_id": now.cluster_id,
         "map_version": now.version,
-        "index": saved.end[0],
-        "term": saved.end[1],
         "cluster_time_ms": machine.clock_ms,
         "wall_time": datetime.fromtimestamp(machine.last_wall_ms / 1_000, UTC).isoformat(timespec="seconds"),
         "members": now.node_ids,
@@ -168,3 +168,37 @@ def _show(target: Target, saved: SavedState) -> None:
     }
     texts = {"members": ", ".join(now.node_ids), "sessions": ", ".join(f"{n} {state}" for state, n in states.items())}
     show(target.output, shown, table_of_one({**shown, **texts}.items()))
+
+
+def _show_unread(target: Target, saved: UnreadBackup) -> None:
+    shown = _facts_of_frame(target, saved)
+    show(target.output, shown | {"unchecked": str(saved.reason)}, table_of_one(shown.items()))
+    _warn(
+        f"{saved.reason}. The backup is saved and its checksums are correct, but its sessions, nodes and settings were "
+        "not checked. To check them, run `raftstore snapshot inspect` with that release."
+    )
+
+
+def _facts_of_frame(target: Target, saved: SavedState | UnreadBackup) -> dict[str, object]:
+    """Return all keys of the output. Those that only the content can fill are None."""
+    # The file has only a digest of the cluster's name. So the name is known if cluster.conf is here and has the same.
+    try:
+        cluster = target.config.cluster
+    except ConfigError:
+        cluster = ""
+    return {
+        "whole": True,
+        "cluster": cluster if digest16(cluster) == saved.cluster else None,
+        "cluster_id": None,
+        "map_version": None,
+        "index": saved.end[0],
+        "term": saved.end[1],
+        "cluster_time_ms": None,
+        "wall_time": None,
+        "members": None,
+        "sessions": None,
+    }
+
+
+def _warn(message: str) -> None:
+    print_progress(f"warning: {message}")

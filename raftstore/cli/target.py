@@ -38,12 +38,13 @@ class Target(Cluster):
     """What the common options of a command say: which cluster and node to ask, how long to wait, and how to print."""
 
     output: str = "table"
+    on_unknown_key: Callable[[str], None] | None = None  # as for `ClusterConfig.load`
 
     @functools.cached_property
     def config(self) -> ClusterConfig:
         """What cluster.conf says. Raises ConfigError if there is none, or if it cannot be used."""
         check_was_found(self.config_path)
-        return ClusterConfig.load(self.config_path)
+        return ClusterConfig.load(self.config_path, on_unknown_key=self.on_unknown_key)
 
     def client(self, node: NodeConfig, timeout_s: float | None = None) -> Client:
         """A client of that node. If its API is of a deprecated kind, the user is told so."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from functools import cached_property
 from pathlib import Path
@@ -51,10 +51,16 @@ class ClusterConfig(Tables):
     machine_params = compat.machine_params
 
     @classmethod
-    def load(cls, path: str | Path) -> Self:
-        """Read and check the file. Raises ConfigError, which names the file, the key, the problem and what to do."""
+    def load(cls, path: str | Path, *, on_unknown_key: Callable[[str], None] | None = None) -> Self:
+        """Read and check the file. Raises ConfigError, which names the file, the key, the problem and what to do.
+
+        With `on_unknown_key`, an unknown key or table is skipped, and the function gets a warning about it. That is for
+        tools that must read the file of a later release. Never use it for a node, which would run with the default of
+        a misspelled key.
+        """
         file = ConfigFile.read(path)
-        return cls._checked(file.values, ConfigReader(str(path), expanded(path).parent.absolute(), file))
+        reader = ConfigReader(str(path), expanded(path).parent.absolute(), file, on_unknown_key)
+        return cls._checked(file.values, reader)
 
     @classmethod
     def from_dict(cls, data: Mapping[str, object], *, base_dir: str | Path = ".", source: str = "<dict>") -> Self:

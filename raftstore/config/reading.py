@@ -73,22 +73,33 @@ class ConfigReader:
     """Checks plain data and turns them into the arguments of ClusterConfig.
 
     `source` is the file's name for messages. Relative paths start at `base_dir`. `file` tells the lines of keys.
+    With `on_unknown_key`, an unknown key or table is skipped, and the function gets a warning about it.
     """
 
-    def __init__(self, source: str, base_dir: Path, file: ConfigFile | None = None) -> None:
+    def __init__(
+        self,
+        source: str,
+        base_dir: Path,
+        file: ConfigFile | None = None,
+        on_unknown_key: Callable[[str], None] | None = None,
+    ) -> None:
         self.source = source
         self.base_dir = base_dir
         self.deprecated: list[compat.Deprecated] = []
         self._file = file
+        self._on_unknown_key = on_unknown_key
 
     def fail(self, key: str, problem: str, remedy: str) -> ConfigError:
         """Return the error for one key. `remedy` says what to do, and ends with a full stop or a question mark."""
         return self._error(key, f"{problem}. {remedy}")
 
     def _error(self, key: str, sentences: str) -> ConfigError:
+        return ConfigError(self._message(key, sentences))
+
+    def _message(self, key: str, sentences: str) -> str:
         line = self._line_of(key) or self._line_of(key.rpartition(".")[0])  # A missing key has only its table.
         place = f"{self.source}: line {line}" if line else self.source
-        return ConfigError(f"{place}: {key if key.isprintable() else repr(key)}: {sentences}")
+        return f"{place}: {key if key.isprintable() else repr(key)}: {sentences}"
 
     def _line_of(self, key: str) -> int | None:
         return None if self._file is None else self._file.line_of(key)
@@ -99,7 +110,7 @@ class ConfigReader:
 
     def read(self, data: Mapping[str, Any]) -> dict[str, Any]:
         """Return the arguments of ClusterConfig. Raises ConfigError at the first problem."""
-        self.known("", data, _TOP_KEYS)
+        data = self.known("", data, _TOP_KEYS)
         values: dict[str, Any] = {"base_dir": self.base_dir, "source": self.source}
         values["cluster"] = self.cluster_name(data)
         values["strategy"] = self.choice(data, "strategy", STRATEGIES)
@@ -116,15 +127,21 @@ class ConfigReader:
             values["wireguard"] = read_wireguard(self, data["wireguard"], values["strategy"], values["nodes"])
         return values
 
-    def known(self, where: str, data: Mapping[str, object], keys: tuple[str, ...]) -> None:
-        """Check that a table has no key but `keys`. `where` is its name, or empty for the top of the file.
+    def known(self, where: str, data: Mapping[str, Any], keys: tuple[str, ...]) -> dict[str, Any]:
+        """Check that a table has no key but `keys`, and return their entries. `where` is its name, or empty at the top.
 
         A misspelled key would otherwise be ignored, and its default would count without anybody noticing.
         """
         for name in data:
-            if name not in keys:
+            if name in keys:
+                continue
+            key = f"{where}.{name}" if where else str(name)
+            if self._on_unknown_key is None:
                 remedy = self._proper_place(where, name, keys) or _spelling_advice(str(name), keys)
-                raise self.fail(f"{where}.{name}" if where else str(name), "this key is unknown here", remedy)
+                raise self.fail(key, "this key is unknown here", remedy)
+            warning = "ignoring this unknown key. It is misspelled, misplaced, or belongs to a later release."
+            self._on_unknown_key(self._message(key, warning))
+        return {name: value for name, value in data.items() if name in keys}
 
     def _proper_place(self, where: str, name: str, keys: tuple[str, ...]) -> str | None:
         """Say where a key of another table belongs. People add keys at the end, which is in the last node's table."""
@@ -188,7 +205,7 @@ class ConfigReader:
         if not isinstance(data, Mapping):
             raise self.fail(name, "this must be a table", f"Write [{name}] on a line of its own.")
         specs = {f.name: f for f in fields(kind)}  # type: ignore[arg-type]  # every kind is a dataclass
-        self.known(name, data, tuple(specs))
+        data = self.known(name, data, tuple(specs))
         for key, value in data.items():
             meta = specs[key].metadata
             default = specs[key].default
@@ -279,7 +296,7 @@ class ConfigReader:
         if not isinstance(node_id, str) or not NODE_ID.match(node_id):
             raise self.refuse(f"node[{i}].id", node_id, "Use 1 to 32 of the characters a-z, 0-9 and '-'.")
         where = f"node {node_id}"
-        self.known(where, table, _NODE_KEYS)
+        table = self.known(where, table, _NODE_KEYS)
         for key, value in table.items():
             if key not in ("role", "weight"):
                 self.text(f"{where}.{key}", value)

@@ -10,7 +10,6 @@ import msgpack
 import pytest
 
 from raftstore import manage, ops
-from raftstore.client import Client
 from raftstore.config import ClusterConfig
 from raftstore.config.tables import AuditTable
 from raftstore.errors import Unavailable
@@ -221,16 +220,6 @@ def test_a_backup_of_a_newer_level_is_not_restored(conf, saved, monkeypatch):
     refused = cli("snapshot", "restore", str(saved), "--node", "vpn-1", "-c", str(conf))
     assert refused.exit_code == 1 and "uses protocol level 1, but this release knows only level 0" in refused.stderr
     assert sorted(conf.parent.iterdir()) == [conf, saved]
-
-
-def test_a_backup_from_a_node_of_a_newer_release_is_kept(cluster, tmp_path, monkeypatch):
-    async def pieces(self, consistency):
-        yield of_data_format(5)
-
-    monkeypatch.setattr(Client, "snapshot", pieces)
-    result = cluster.run("snapshot", "save", str(tmp_path / "out.snap"))
-    assert result.exit_code == 1 and "has data format 5" in result.stderr
-    assert (tmp_path / "out.snap").read_bytes() == of_data_format(5)
 
 
 def test_every_command_names_the_upgrade_for_a_directory_of_data_format_1(conf, saved):

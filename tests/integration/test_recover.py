@@ -10,6 +10,8 @@ import subprocess
 
 import pytest
 
+from jepsen_like.cluster.programs import of_next_release
+from jepsen_like.sim.releases import NEW
 from raftstore.manage.backup.recovery import CONFIRMATION
 from raftstore.manage.backup.saving import load_backup
 from raftstore.testing.processes import LocalProcesses
@@ -176,6 +178,24 @@ def test_a_local_backup_after_a_restart_without_a_majority_has_the_whole_log(clu
             assert saved.returncode == 0, saved.stderr
             assert {record.session_id for record in load_backup(file).machine.sessions.values()} == set(owners)
             assert await cluster.clients["vpn-1"].list_sessions() == []
+
+    asyncio.run(story())
+
+
+def test_a_backup_is_saved_after_the_level_is_raised_beyond_this_release(cluster):
+    async def story() -> None:
+        async with cluster:
+            await fill(cluster)
+            cluster.kill(*cluster.node_ids)
+            next_release = of_next_release(cluster.program())
+            cluster.program = lambda: next_release
+            cluster.start(*cluster.node_ids)
+            await cluster.wait_ready(*cluster.node_ids)
+            raised = await run(cluster, "config", "set", "level", str(NEW))
+            assert raised.returncode == 0, raised.stderr
+            saved = await run(cluster, "snapshot", "save", str(cluster.directory / "backup.snap"))
+            assert saved.returncode == 0, saved.stderr
+            assert f"protocol level {NEW}" in saved.stderr and "were not checked" in saved.stderr
 
     asyncio.run(story())
 

@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import BinaryIO, NamedTuple
+from typing import TYPE_CHECKING, BinaryIO, NamedTuple
 
 from raftstore.config import NodeConfig
 from raftstore.errors import CorruptionError, FormatError
@@ -26,7 +26,10 @@ from raftstore.store.storage.snapshot_format import check_file, check_format, re
 from raftstore.store.storage.store import Store
 from raftstore.store.storage.values import REMEDY, Entry, Limits
 from raftstore.store.storage.wal_format import digest16
-from raftstore.system.disk import Disk, OsDisk
+from raftstore.system.disk import Disk, File, OsDisk
+
+if TYPE_CHECKING:
+    from raftstore.client import Client
 
 DISK = OsDisk()
 CHUNK_BYTES_MAX = Limits().snapshot_chunk_bytes_max
@@ -45,6 +48,16 @@ class SavedState(NamedTuple):
     """The members and the shared settings."""
 
 
+class UnreadBackup(NamedTuple):
+    """A backup file whose checksums are correct, but whose content only another release can read."""
+
+    end: tuple[int, int]
+    """The index and the term of the last entry that it covers."""
+    cluster: bytes
+    """The digest of the cluster's name."""
+    reason: FormatError
+
+
 async def save_backup(cluster: Cluster, file: Path, *, local: bool = False) -> SavedState:
     """Save all sessions, nodes and settings to a new file that only this user can read, and return what it holds.
 
@@ -52,19 +65,48 @@ async def save_backup(cluster: Cluster, file: Path, *, local: bool = False) -> S
     After an error there is no file. The exception is FormatError: the node runs another release, which can use the
     file, so it stays.
     """
-    saved: SavedState | FormatError
+    saved = await download_backup(cluster, file, local=local)
+    if isinstance(saved, UnreadBackup):
+        raise saved.reason
+    return saved
+
+
+async def download_backup(cluster: Cluster, file: Path, *, local: bool = False) -> SavedState | UnreadBackup:
+    """Do what `save_backup` does, but succeed if the file is whole and only its content is of another release.
+
+    FormatError then means that even the frame is unknown, so that nothing proves that the download is complete.
+    """
+    saved: SavedState | UnreadBackup | FormatError
     with _new_file(file) as output:
         async with cluster.connect() as client:
             async for piece in client.snapshot(consistency="local" if local else "linearizable"):
                 output.write(piece)
-        output.flush()
-        try:
-            saved = load_backup(file)  # This proves that the file is whole.
-        except FormatError as other_release:
-            saved = other_release
+            output.flush()
+            try:
+                saved = await _check_download(client, file, local=local)
+            except FormatError as unknown_frame:
+                saved = unknown_frame
     if isinstance(saved, FormatError):
         raise saved
     return saved
+
+
+async def _check_download(client: Client, file: Path, *, local: bool) -> SavedState | UnreadBackup:
+    """Verify the frame, and then the content if this release can read it."""
+    with _open_backup(file, DISK) as opened:
+        header, _ = check_file(opened, str(file), CHUNK_BYTES_MAX)
+    try:
+        try:
+            return load_backup(file)
+        except DamagedBackupError:
+            # The node sent exactly these bytes. Only a later protocol level excuses content that looks invalid. A local
+            # backup includes entries that the node has not applied, so it can be of any level that the node speaks.
+            status = await client.status()
+            level = status.get("level_max", 0) if local else status.get("level", 0)
+            check_level(str(file), level, LEVEL_MAX)
+            raise
+    except FormatError as other_release:
+        return UnreadBackup((header.index, header.term), header.cluster, other_release)
 
 
 def load_backup(file: Path, disk: Disk = DISK) -> SavedState:
@@ -72,15 +114,22 @@ def load_backup(file: Path, disk: Disk = DISK) -> SavedState:
 
     Raises DamagedBackupError if the file is not whole, and FormatError if another release has written it.
     """
+    with _open_backup(file, disk) as opened:
+        check_format(opened, str(file))
+        header, _ = check_file(opened, str(file), CHUNK_BYTES_MAX)
+        machine = restore(data for _, data in read_chunks(opened, str(file), CHUNK_BYTES_MAX))
+    return _checked_state(str(file), (header.index, header.term), header.cluster, machine)
+
+
+@contextmanager
+def _open_backup(file: Path, disk: Disk) -> Iterator[File]:
+    """Open a backup file, and raise DamagedBackupError for any damage that the block finds."""
     try:
         with closing(disk.open(str(file), read_only=True)) as opened:
-            check_format(opened, str(file))
-            header, _ = check_file(opened, str(file), CHUNK_BYTES_MAX)
-            machine = restore(data for _, data in read_chunks(opened, str(file), CHUNK_BYTES_MAX))
+            yield opened
     except (CorruptionError, ValueError) as problem:
         text = str(problem).removesuffix(f"; {REMEDY}")
         raise DamagedBackupError(f"{text}. The file is not whole, so use another one.") from None
-    return _checked_state(str(file), (header.index, header.term), header.cluster, machine)
 
 
 def _checked_state(source: str, end: tuple[int, int], cluster: bytes, machine: StateMachine) -> SavedState:
