@@ -37,9 +37,10 @@ ACCEPTED = {
 
 # The exit statuses that test_callers.py finds changed when a released command meets a new cluster.
 ACCEPTED_ENDINGS = {
-    # This release checks each backup that it has saved. At a protocol level above its own it cannot. It then keeps the
-    # file, and fails with the advice to use the newer release.
+    # These releases check each backup that they have saved, which they cannot do at a protocol level above their own.
+    # They keep the file, and fail with the advice to use the newer release. From 0.4.0 on the command succeeds.
     "4f510df": {"raftstore snapshot save saved.snap": 1},
+    "c71e050": {"raftstore snapshot save saved.snap": 1},
 }
 
 

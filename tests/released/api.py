@@ -1,5 +1,6 @@
 """The HTTP API of a node, called with the standard library alone, so that no `Client` can hide a change."""
 
+import base64
 import contextlib
 import http.client
 import json
@@ -24,6 +25,11 @@ def until(condition, what):
 
 def binding(number):
     return {"transport_id": f"t{number}", "proto": "udp", "remote": f"198.51.100.{number % 250 + 1}:51820"}
+
+
+def as_value(text):
+    """Return a session value as the API takes and shows it."""
+    return base64.b64encode(text.encode()).decode()
 
 
 def stored_part(session):

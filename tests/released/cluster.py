@@ -38,6 +38,7 @@ disk_free_min_bytes = 0
 file_bytes_max = 65536
 files_max = 1000
 """
+SHORT_LEASE_MS = 3_000  # the longest that SETTINGS allow
 WIREGUARD = """
 [wireguard]
 address = "198.51.100.10"
@@ -103,6 +104,10 @@ class Cluster:
     def type(self, tree, lines):
         """Run these command lines, and return how each has ended."""
         return [Ending(*ending) for ending in tree.ask("typed_commands.py", lines, cwd=self.directory)]
+
+    def use_short_lease(self, tree):
+        """Switch the short lease on, which needs protocol level 3."""
+        self.run(tree, "config", "set", "timing.short_lease_ms", SHORT_LEASE_MS)
 
     def write_gateways_conf(self):
         """Write gateways.conf, with which `raftstore wireguard` keeps its clients in nodes that are no gateways."""
@@ -172,6 +177,10 @@ class Cluster:
 
     def wait_ready(self, *node_ids):
         self.wait_for("/readyz", *node_ids)
+
+    def level(self):
+        """Return the protocol level at the first node, which is 0 for a release without levels."""
+        return self.api[self.ids[0]].must("GET", "/v1/status").get("level", 0)
 
     def make_leader(self, node_id):
         """Transfer the leadership to this node."""

@@ -3,7 +3,7 @@
 from tests.released.writing import is_short
 
 # What stays the same in a session while it is only detached or resumed.
-LASTING = ("owner", "epoch", "created_at_ms", "expires_at_ms", "policy")
+LASTING = ("owner", "epoch", "created_at_ms", "expires_at_ms", "policy", "value")
 
 
 def check_same(old, new, what):
@@ -49,7 +49,7 @@ def _unchanged_part(session):
 
 def _lasting_part(session):
     """A restart releases each binding, but the session remembers it."""
-    part = {key: session[key] for key in LASTING}
+    part = {key: session[key] for key in LASTING if key in session}
     if last_binding := session["binding"] or session.get("last_binding"):
         part["last_binding"] = last_binding
     return part

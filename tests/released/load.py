@@ -4,7 +4,7 @@ import itertools
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-from tests.released.api import binding, stored_part, until
+from tests.released.api import as_value, binding, stored_part, until
 from tests.released.comparing import check_same, transitions
 
 CALLERS = ("a", "b")
@@ -18,6 +18,7 @@ class Load:
     def __init__(self, cluster):
         self.acknowledged = []  # pairs of the node that was asked and the session that it answered with
         self._cluster = cluster
+        self._has_values = cluster.level() >= 3
         self._is_over = threading.Event()
         self._pool = ThreadPoolExecutor(len(CALLERS))
 
@@ -49,8 +50,9 @@ class Load:
                 return
             node_id, other = ids[number % len(ids)], ids[(number + 1) % len(ids)]
             endings = [("detach", {}), ("migrate", {"to": other}), ("terminate", {}), ("renew", {"ttl_ms": 900_000})]
+            with_value = {"value": as_value(f"key {number}")} if self._has_values and name == CALLERS[0] else {}
             life = [
-                ("create", {"binding": binding(number)}),
+                ("create", {"binding": binding(number), **with_value}),
                 ("reattach", {"binding": binding(number + 1), "nonce": 1}),
                 endings[number % len(endings)],
             ]

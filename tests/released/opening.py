@@ -84,5 +84,6 @@ def _check_backup(cluster, saved, tree):
     for session_id, was in saved.items():
         now, what = restored[session_id], f"session {session_id} of the backup"
         check_same({key: was[key] for key in ("owner", "created_at_ms", "policy")}, now, what)
+        assert now.get("value") == was.get("value"), f"{what} has another value"
         assert (now["state"] == "TERMINATED") == (was["state"] == "TERMINATED"), f"{what} is {now['state']}"
         assert now["epoch"] >= was["epoch"] and now["state_version"] >= was["state_version"], f"{what} went back"

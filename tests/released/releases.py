@@ -15,6 +15,7 @@ RELEASES = [
     Release("07bbe2d", needs_upgrade=True),
     Release("e376b77"),
     Release("4f510df", has_new_data_format=False),
+    Release("c71e050"),  # Values and the short lease have changed its snapshots, and how a node ends its lease.
 ]
 
 ROLLING = [release for release in RELEASES if not release.needs_upgrade]

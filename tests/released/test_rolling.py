@@ -1,8 +1,10 @@
-"""A serving cluster of a release becomes one of this checkout, node by node, and loses nothing."""
+"""A serving cluster of a release becomes one of this checkout, node by node, raises its level, and loses nothing."""
 
 import pytest
 
+from raftstore.members import LEVEL_MAX
 from tests.released import audit_files
+from tests.released.api import until
 from tests.released.cluster import Cluster
 from tests.released.load import Load, check_nothing_lost
 from tests.released.releases import ROLLING
@@ -12,7 +14,10 @@ from tests.released.trees import LONGER_RENEWAL, PRESENT, plant
 def roll(released, tree):
     with Cluster(released) as cluster:
         cluster.begin(released)
-        level = cluster.api["vpn-1"].must("GET", "/v1/map")["map"]["level"]
+        level = cluster.level()
+        if level >= 3:
+            cluster.use_short_lease(released)
+        raise_level = ("config", "set", "level", LEVEL_MAX)
         with Load(cluster) as load:
 
             def serve_and_check():
@@ -34,10 +39,17 @@ def roll(released, tree):
             replace("vpn-2", cluster.kill)
             cluster.make_leader("vpn-1")  # A released node leads two new ones, until it is replaced itself.
             serve_and_check()
+            refused = tree.raftstore(*raise_level, cwd=cluster.directory)
+            assert refused.returncode == 1 and f"vpn-1 does not speak level {LEVEL_MAX}" in refused.stderr
             replace("vpn-1", cluster.stop)
+            assert cluster.level() == level, "the level has risen by itself"
+
+            cluster.run(tree, *raise_level)
+            until(lambda: cluster.level() == LEVEL_MAX, "vpn-1 uses the new level")
+            serve_and_check()
+            replace("vpn-2", cluster.kill)  # It replays a log that has both levels.
 
         check_nothing_lost(cluster, load.acknowledged)
-        assert cluster.api["vpn-1"].must("GET", "/v1/map")["map"]["level"] == level, "the level has risen by itself"
         cluster.stop(*cluster.ids)
         for node_id in cluster.ids:
             assert "STATE_DIVERGENCE" not in cluster.log(node_id)

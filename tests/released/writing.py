@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
 from tests.released import audit_files
-from tests.released.api import binding, until
+from tests.released.api import as_value, binding, until
 from tests.released.names import has_command, route_facts
 
 NONCE = 7
@@ -48,6 +48,7 @@ class Writer:
         self._routes = {route for _, route in route_facts(released)}
         self._first = cluster.api[cluster.ids[0]]
         self._serving = cluster.ids  # the nodes that have an API
+        self._has_level_3 = False  # with session values and the short lease
         self._numbers = itertools.count()
         self._written = Written()
 
@@ -56,6 +57,9 @@ class Writer:
         cluster, written = self._cluster, self._written
         cluster.write_gateways_conf()
         cluster.begin(self._released)
+        self._has_level_3 = cluster.level() >= 3
+        if self._has_level_3 and not cluster.is_sticky:
+            cluster.use_short_lease(self._released)
         self._change_shared_state("alice", {"kept": "AAH/", "changed": "b2xk", "removed": "eA=="}, sessions_max=54_321)
         written.with_nonce += self._round()
         self._fill_until_snapshot()
@@ -97,6 +101,9 @@ class Writer:
         api.change(self._create(api, "detached", binding=binding(2)), "detach", reason="ROAMING")
         api.change(self._create(api, "renewed", binding=binding(3)), "renew", ttl_ms=86_400_000)
         api.change(self._create(api, "ended", binding=binding(4), policy="terminate"), "terminate", reason="LOGOUT")
+        if self._has_level_3:
+            self._create(api, "valued", binding=binding(12), value=as_value("first"))
+            api.change(self._create(api, "revalued", value=as_value("first")), "set_value", value=as_value("second"))
         if not self._cluster.is_sticky:
             for other in self._serving:
                 if other != node_id:
@@ -164,6 +171,12 @@ class Writer:
             states.add("FROZEN")
         for held in sessions.values():
             assert {session["state"] for session in held.values()} == states
+            if self._has_level_3:
+                assert {session.get("value") for session in held.values()} == {
+                    None,
+                    as_value("first"),
+                    as_value("second"),
+                }
 
     # --- all else ----------------------------------------------------------------------------------------------------
     def _has(self, command):
