@@ -19,6 +19,7 @@ from raftstore.members import Member, read_map_entry
 from raftstore.store.audit.read import read_events
 from raftstore.store.audit.trail import AuditTrail
 from raftstore.store.audit.verify import verify_files
+from raftstore.store.formats import SNAPSHOT_FORMATS
 from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.snapshot import FrozenState
 from raftstore.store.storage.snapshot_format import SnapshotHeader, encode_file
@@ -204,7 +205,9 @@ def of_data_format(version: int) -> bytes:
     return b"".join(encode_file(SnapshotHeader(2, 1, digest16("test")), [first_chunk]))
 
 
-@pytest.mark.parametrize(("version", "advice"), [(1, "type `raftstore upgrade`"), (5, "use the newer release")])
+@pytest.mark.parametrize(
+    ("version", "advice"), [(1, "type `raftstore upgrade`"), (max(SNAPSHOT_FORMATS) + 1, "use the newer release")]
+)
 def test_a_backup_of_another_release_is_not_called_damaged(conf, saved, version, advice):
     saved.write_bytes(of_data_format(version))
     seen = cli("snapshot", "inspect", str(saved), "-o", "json")

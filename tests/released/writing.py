@@ -172,11 +172,8 @@ class Writer:
         for held in sessions.values():
             assert {session["state"] for session in held.values()} == states
             if self._has_level_3:
-                assert {session.get("value") for session in held.values()} == {
-                    None,
-                    as_value("first"),
-                    as_value("second"),
-                }
+                values = {session.get("value") for session in held.values()}
+                assert values == {None, as_value("first"), as_value("second")}
 
     # --- all else ----------------------------------------------------------------------------------------------------
     def _has(self, command):
