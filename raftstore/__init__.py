@@ -1,8 +1,9 @@
 """A few VPN gateways agree on which of them owns a session, and each can check its ownership before it acts.
 
-A gateway embeds a `Node`, or a `BlockingNode` if the program works with threads, and gives it the `ClusterConfig` of
-its `cluster.conf`. The node creates, binds and moves sessions, and `owns()` tells whether it may act for one now.
-`local_cluster` starts several nodes in one process, to try the library and to test programs with it.
+A server embeds a `Node` with the `ClusterConfig` of its `cluster.conf`, and puts a `SessionHost` on top. The host's
+`login` and `reconnect` return a handle, which is true while the server may serve that client. Programs with threads use
+`BlockingNode` and `BlockingSessionHost`. `local_cluster` starts several nodes in one process, to try the library and to
+test programs with it.
 """
 
 # uvloop needs this module, and Python refuses to import it once the main thread has returned. `Node` is imported later.
@@ -31,6 +32,8 @@ from raftstore.version import __version__
 __all__ = [
     "Binding",
     "BlockingNode",
+    "BlockingSessionHandle",
+    "BlockingSessionHost",
     "ChangeUnknown",
     "ClusterConfig",
     "ConfigError",
@@ -47,6 +50,8 @@ __all__ = [
     "Seal",
     "SealError",
     "Session",
+    "SessionHandle",
+    "SessionHost",
     "SessionState",
     "StorageError",
     "Table",
@@ -71,15 +76,21 @@ if TYPE_CHECKING:
     from raftstore.local import blocking_local_cluster, local_cluster
     from raftstore.sealing import Seal, SealError
     from raftstore.store.node.blocking import BlockingNode
+    from raftstore.store.node.handles import BlockingSessionHandle, SessionHandle
+    from raftstore.store.node.host import BlockingSessionHost, SessionHost
     from raftstore.store.node.node import Node
 else:
     _HOMES = {
         "BlockingNode": "raftstore.store.node.blocking",
+        "BlockingSessionHandle": "raftstore.store.node.handles",
+        "BlockingSessionHost": "raftstore.store.node.host",
         "ClusterConfig": "raftstore.config",
         "Gateway": "raftstore.gateway",
         "Node": "raftstore.store.node.node",
         "Seal": "raftstore.sealing",
         "SealError": "raftstore.sealing",
+        "SessionHandle": "raftstore.store.node.handles",
+        "SessionHost": "raftstore.store.node.host",
         "blocking_local_cluster": "raftstore.local",
         "local_cluster": "raftstore.local",
     }

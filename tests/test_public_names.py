@@ -16,6 +16,7 @@ PUBLIC_NAMES = {
         "Gateway", "InvalidArgument", "Node", "OpId", "OutcomeUnknown", "RaftstoreError", "Reason", "Rejected",
         "Seal", "SealError", "Session", "SessionState", "StorageError", "Table", "TransportError", "Unavailable",
         "__version__", "blocking_local_cluster", "calm_collector", "local_cluster",
+        "BlockingSessionHandle", "BlockingSessionHost", "SessionHandle", "SessionHost",
     },
     "raftstore.client": {
         "CertificateEnded", "Client", "Forbidden", "NoAnswer", "Placed", "RequestFailed", "Unreachable",

@@ -31,7 +31,7 @@ def _forgets_the_life(original: Any) -> Any:
 
 
 def _any_policy(original: Any) -> Any:
-    return lambda self, session: original(self, session._replace(policy="deny"))
+    return lambda self, session, binding: original(self, session._replace(policy="deny"), binding)
 
 
 def _never_fresh(original: Any) -> Any:

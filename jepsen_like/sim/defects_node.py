@@ -267,7 +267,7 @@ def _noted_as_released(original: Any) -> Any:
     return release
 
 
-async def _skips_the_owner(self: Any, session: Any) -> Any:
+async def _skips_the_owner(self: Any, session: Any, _binding: Any) -> Any:
     """A node where a client has arrived serves the client without asking the owner of its session."""
     return session._replace(state=SessionState.ATTACHED)
 

@@ -26,6 +26,10 @@ wait until the new lease has ended.
 With `timing.short_lease_ms` the node also stops when its short lease ends, and the machine can then end the logged
 lease early. short_lease.py explains why this node has stopped by then.
 
+**No silent gap.** A session for which `owns` may have said no leaves the list before the answer can become yes again,
+and the application is told. That holds when the lease or the event loop comes back (`LeaseKeeper._extend`), and when a
+renewal of the time to live arrives late (`Owned.renew`).
+
 A process that leaves stops acting first and says so afterwards. Then nobody has to wait for its lease.
 
 `LeaseKeeper` gets the lease and renews it. `ClusterClock` estimates cluster time, in which the machine measures leases
@@ -54,6 +58,7 @@ EPOCH_MASK: Final = (1 << EPOCH_BITS) - 1
 AFTER_ALL_NS = 1 << 100  # later than any lease and any TTL can end
 
 LEASE_LAPSED = "LEASE_LAPSED"
+LOOP_STALLED = "LOOP_STALLED"
 OWN_TIMEOUT_MS = 2_000  # for what the node itself proposes, however short `timing.op_timeout_ms` is for callers
 REFUSED_MAX = 5  # how often a node that is refused a lease asks again in the time that a lease lasts
 
@@ -138,9 +143,15 @@ class Owned:
         # again if the session stays, or 0 if it may not. The epoch is negative when the application has released it.
         self._released: dict[str, int] = {}
         self.has_given_up_all = False  # whether this process leaves
-        self.fences = 0  # how often `fence` was called, so that a gap in the lease can be told afterwards
+        self.fences = 0  # how often the list was emptied, so that a gap in the lease can be told afterwards
+        self.before_grant: Callable[[str], None] | None = None  # ends the handle of the session's previous binding
         self.lease_until_ns = 0  # the end of this node's lease, by its own monotonic clock
         self._own_until_ns = 0  # `owns` is false from then on. It is never later than the end of the lease.
+
+    @property
+    def own_until_ns(self) -> int:
+        """From when on `owns` is false for all sessions, unless the event loop extends that in time."""
+        return self._own_until_ns
 
     def owns(self, session_id: Any, epoch: Any = None) -> bool:
         """Return whether this node may act for the session at this instant, and has this `epoch` if one is given.
@@ -179,6 +190,8 @@ class Owned:
 
         Returns False if this node is giving the session up or is leaving.
         """
+        if self.before_grant is not None:
+            self.before_grant(session_id)
         if self.has_given_up_all or session_id in self._giving_up:
             if session_id in self._released:
                 self._released[session_id] = -epoch
@@ -186,10 +199,18 @@ class Owned:
         self._held[session_id] = expires_ns << EPOCH_BITS | epoch
         return True
 
-    def renew(self, session_id: str, epoch: int, expires_ns: int) -> None:
-        """Note the new end of the session's time to live. A session that is not on the list stays off it."""
-        if self.epoch_held(session_id) == epoch:
+    def renew(self, session_id: str, epoch: int, expires_ns: int) -> bool:
+        """Note the new end of the session's time to live. A session that is not on the list stays off it.
+
+        Returns False if the previous time to live has run out first. The caller must then report the session as lost.
+        """
+        held = self._held.get(session_id)
+        if held is None or held & EPOCH_MASK != epoch:
+            return True
+        previous_ns = held >> EPOCH_BITS
+        if self._now_ns() < previous_ns:
             self._held[session_id] = expires_ns << EPOCH_BITS | epoch
+        return self._now_ns() < previous_ns  # This thread may have been paused just before it stored the new end.
 
     def begin_giving_up(self, session_id: str) -> None:
         """Take the session off the list, because this node is about to propose something that ends its right to it.
@@ -304,6 +325,10 @@ class Owned:
         """
         self._own_until_ns = 0  # first, so that `owns` is false at once, however long the list is
         self.lease_until_ns = 0
+        return self.strike_all()
+
+    def strike_all(self) -> list[tuple[str, int]]:
+        """Empty the list and keep the lease. Returns the sessions that the application may carry, with their epochs."""
         lost = self.carried()
         self._released.update(dict.fromkeys(self._released.copy(), 0))
         for session_id, _ in lost:
@@ -363,6 +388,11 @@ class LeaseKeeper:
         """Whether this node's lease still runs."""
         return self._clock.now_ns() < self._owned.lease_until_ns
 
+    @property
+    def may_act(self) -> bool:
+        """Whether `owns` would say yes now for a session on the list."""
+        return self._clock.now_ns() < self._owned.own_until_ns
+
     def remaining_ms(self) -> int:
         """Return how many milliseconds of the lease are left."""
         return max(0, (self._owned.lease_until_ns - self._clock.now_ns()) // 1_000_000)
@@ -370,8 +400,8 @@ class LeaseKeeper:
     def tick(self, *, has_quorum: bool, keeps_up: bool) -> None:
         """Do what is due now. The event loop calls this about ten times a second, and when the lease ends.
 
-        If the lease has ended, the node owns nothing any more. If the replica keeps up with the log, `owns` may go on
-        saying yes for `loop_stall_max_ms`. If it is time, this sends a renewal.
+        If the lease has ended or the event loop has stalled, the node owns nothing any more. If the replica keeps up
+        with the log, `owns` may go on saying yes for `loop_stall_max_ms`. If it is time, this sends a renewal.
         """
         now = self._clock.now_ns()
         if now >= self._owned.lease_until_ns and (lost := self._owned.fence()):
@@ -381,7 +411,8 @@ class LeaseKeeper:
             self.logged = LoggedLease(0, self._replica.early_ends)
             self.renew_soon()
         if keeps_up:
-            self._stay_awake(now)
+            self._awake_until_ns = now + self._loop_stall_max_ns
+        self._extend(0)
         self._may_ask = has_quorum
         self.renew_if_due(now)
 
@@ -442,16 +473,31 @@ class LeaseKeeper:
         if self._granted is None or not self._core.agreement.is_reached:
             return
         self.logged, self._granted = self._granted, None
-        self._owned.extend_lease(self._earlier_end_ns())
         # The node takes operations from now on. A caller who gets a binding must find that `owns` is true.
         now_ns = self._clock.now_ns()
-        self._stay_awake(now_ns)
+        self._awake_until_ns = now_ns + self._loop_stall_max_ns
+        self._extend(self._earlier_end_ns())
         if self._core.short_lease.pulses.until_ns() <= now_ns:
             self._core.short_lease.pulse_now()
 
-    def _stay_awake(self, now_ns: int) -> None:
-        self._awake_until_ns = now_ns + self._loop_stall_max_ns
-        self._owned.keep_until(self._awake_until_ns)
+    def _extend(self, lease_until_ns: int) -> None:
+        """Let `owns` say yes for longer. If it has said no in between, all sessions are lost first."""
+        owned = self._owned
+        previous_ns = owned.own_until_ns
+        reason = LEASE_LAPSED if previous_ns >= owned.lease_until_ns else LOOP_STALLED
+        had_gap = self._report_gap(previous_ns, reason)
+        owned.extend_lease(lease_until_ns)
+        owned.keep_until(self._awake_until_ns)
+        if not had_gap:  # This thread may have been paused just before it stored the new end.
+            self._report_gap(previous_ns, reason)
+
+    def _report_gap(self, until_ns: int, reason: str) -> bool:
+        """Empty the list and tell the application if `until_ns` has passed. Returns whether it has."""
+        if self._clock.now_ns() < until_ns:
+            return False
+        if lost := self._owned.strike_all():
+            self._core.observer.fenced(lost, reason)
+        return True
 
     def _earlier_end_ns(self) -> int:
         """Return the earlier of the ends of the logged lease and the short lease."""
@@ -466,8 +512,7 @@ class LeaseKeeper:
             return
         until_ns = self._earlier_end_ns()
         if until_ns > max(self._owned.lease_until_ns, self._clock.now_ns()):
-            self._owned.extend_lease(until_ns)
-            self._owned.keep_until(self._awake_until_ns)
+            self._extend(until_ns)
             self.on_extended()
 
     def until_ns_within(self, logged: LoggedLease) -> int:

@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from raftstore.config import Address
 from raftstore.members import SHORT_LEASE_LEVEL
+from raftstore.ops import HANDLES_LEVEL
 from raftstore.store.codec import MessageCodec, Schemas, is_bytes
 from raftstore.store.core.agreement import StateSum
 from raftstore.store.ownership.batches import pack_group
@@ -57,6 +58,8 @@ _SCHEMAS: Schemas = {  # To change a message, add its new form, as raftstore/sto
     ("hand_over", HAND_OVER_DEADLINE_LEVEL): (43, "number session_id nonce deadline_ms is_certain"),
     # The epoch is 0 if any one will do.
     ("hand_over", HAND_OVER_EPOCH_LEVEL): (44, "number session_id nonce deadline_ms is_certain epoch"),
+    # The token is a digest, or empty.
+    ("hand_over", HANDLES_LEVEL): (48, "number session_id nonce deadline_ms is_certain epoch token"),
     # An empty reason means that the session was handed over.
     "hand_over_response": (41, "number reason detail retry_after_ms"),
     # See short_lease.py. The answer repeats the pulse, and `is_promised` is 1 or 0.
@@ -64,7 +67,8 @@ _SCHEMAS: Schemas = {  # To change a message, add its new form, as raftstore/sto
     ("pulse_response", SHORT_LEASE_LEVEL): (46, "incarnation sent_ns lease is_promised"),
     ("withdrawal", SHORT_LEASE_LEVEL): (47, "node lease"),
 }
-_BYTES = ("asked_by", "detail", "entry", "group", "node", "reason", "refusal", "session_id")  # All others are numbers.
+# All other fields are numbers.
+_BYTES = ("asked_by", "detail", "entry", "group", "node", "reason", "refusal", "session_id", "token")
 
 PROTOCOL = MessageCodec(_SCHEMAS, dict.fromkeys(_BYTES, is_bytes))
 FIRST_KIND = 32  # Lower numbers belong to Raft's own messages.
@@ -174,6 +178,7 @@ class HandOverRequest(NamedTuple):
     deadline_ms: int | None = None  # the cluster time after which the move must not begin
     is_certain: bool = False  # whether the client's packets are known to arrive only at the node that asks
     epoch: int | None = None  # the one under which the node that asks has seen the session
+    token: bytes | None = None  # the digest of the client's single-use token
 
 
 class HandOverAnswer(NamedTuple):
@@ -370,6 +375,7 @@ class PeerExchange:
                 "deadline_ms": request.deadline_ms or 0,
                 "is_certain": int(request.is_certain),
                 "epoch": request.epoch or 0,
+                "token": request.token or b"",
             }
             self.send(owner, message)
 
@@ -389,6 +395,7 @@ class PeerExchange:
             deadline_ms=message.get("deadline_ms") or None,
             is_certain=bool(message.get("is_certain")),
             epoch=message.get("epoch") or None,
+            token=message.get("token") or None,
         )
         self.on_hand_over(peer_id, request, answer)
 

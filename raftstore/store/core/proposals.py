@@ -121,6 +121,8 @@ class Request:
         "deadline_ms",
         "fields",
         "gives_up",
+        "is_in_release",
+        "is_own_version",
         "is_upkeep",
         "op",
         "session_id",
@@ -144,6 +146,9 @@ class Request:
         self.binds = op.binding_at > 0 and self.fields[op.binding_at] is not None  # whether it lets this node act
         self.gives_up = op.gives_up  # whether this node stops acting for the session before it sends the operation
         self.is_upkeep = False  # whether a gateway, a drain or a takeover asks, see raftstore/store/node/upkeep.py
+        # These two are for raftstore/store/node/releases.py.
+        self.is_in_release = False  # whether the program asks from inside `on_release` for the same session
+        self.is_own_version = False  # whether the node has chosen the expected version, and no caller
 
     def field(self, name: str) -> Any:
         """Return the value of the field that has this name in the operation's definition."""

@@ -43,7 +43,7 @@ from raftstore.store.ownership.records import (
     is_lost,
     lease_length_ms,
 )
-from raftstore.store.ownership.sweep import LEFT_OVER, DueIndex, as_swept, ended_with_owner
+from raftstore.store.ownership.sweep import LEFT_OVER, TTL_EXPIRED, DueIndex, as_swept, ended_with_owner
 
 COMPARE_EVERY_MS = 60_000  # of cluster time. So often the nodes compare their states, and after each join.
 
@@ -117,7 +117,8 @@ class Replica:
         self._agreement = core.agreement
         self._agreement.loaded(machine)
         self._lease_terms = NO_LEASE  # length in ms and drift in ppm of a lease that the present entry grants
-        self.late: deque[SessionRecord] = deque(maxlen=LATE_BINDINGS_MAX)  # those that `detach_again` looks at
+        # The bindings that `detach_again` looks at, each with the reason for the audit trail.
+        self.late: deque[tuple[SessionRecord, str]] = deque(maxlen=LATE_BINDINGS_MAX)
         self._lost: dict[str, dict[tuple[str, int], None]] = {}  # by reason, until the application is told
         self.last_fence_ms = _last_fence_ms(machine)  # No tombstone of this node has a later fence.
 
@@ -210,7 +211,9 @@ class Replica:
                     if taken.state == ATTACHED:
                         self._take_binding(ticket, taken, waits, now_ns)
         elif ticket.request.op is ops.renew:
-            self._owned.renew(record.session_id, record.epoch, self._expires_ns(record, now_ns))
+            if not self._owned.renew(record.session_id, record.epoch, self._expires_ns(record, now_ns)):
+                self._owned.strike(record.session_id)
+                self._lose(record.session_id, record.epoch, TTL_EXPIRED)
         elif ticket.request.binds and record.state == ATTACHED:
             self._take_binding(ticket, record, waits, now_ns)
 
@@ -299,14 +302,18 @@ class Replica:
         expires_ns = self._expires_ns(record, self._local_clock.now_ns())
         return self._owned.grant(record.session_id, record.epoch, expires_ns)
 
-    def detach(self, record: SessionRecord) -> None:
-        """Detach a session that was bound after its caller had given up, unless somebody has changed it since.
+    def detach(self, record: SessionRecord, reason: str = LATE_COMMIT) -> None:
+        """Detach a session whose binding nobody serves, unless somebody has changed it since.
 
         No promise depends on that, because this node does not act for the session in any case.
         """
         if self.machine.sessions.get(record.session_id) == record:
-            request = Request(ops.detach, (record.session_id, record.state_version, LATE_COMMIT), OWN_TIMEOUT_MS)
-            self._core.submit(Ticket(request, lambda _: self.late.append(record)))
+            request = Request(ops.detach, (record.session_id, record.state_version, reason), OWN_TIMEOUT_MS)
+            self._core.submit(Ticket(request, lambda _: self.detach_later(record, reason)))
+
+    def detach_later(self, record: SessionRecord, reason: str) -> None:
+        """Do the same in the background, as soon as this node can propose."""
+        self.late.append((record, reason))
 
     def detach_again(self) -> None:
         """Try again what may have failed. Call this now and then while this node can propose.
@@ -315,7 +322,7 @@ class Replica:
         ended.
         """
         for _ in range(min(len(self.late), TRIES_AT_ONCE_MAX)):
-            self.detach(self.late.popleft())
+            self.detach(*self.late.popleft())
 
     # --- ownership -----------------------------------------------------------------------------------------
     def _note_change(self, record: SessionRecord, assigned: list[SessionRecord]) -> None:

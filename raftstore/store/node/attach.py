@@ -10,35 +10,25 @@ cannot both get it. If the session has a living owner, only that owner can move 
 
 **The first look** decides what the request is worth. It comes before all waiting. A nonce that is used up then is a
 replay, and one that is used up later has lost a race. A session that a call has seen alive is the only one that the
-call may bind, so no call undoes an end that it has waited for.
-
-**A refusal means that nothing has happened, and that nothing will.** So the caller hears OutcomeUnknown instead if a
-step has had its effect, or if the owner may have begun to move the session. The one exception is a session that has
-ended. Nothing is left of the steps before its end, and OutcomeUnknown would invite a second call, which revives it.
+call may bind, so no call undoes an end that it has waited for. `claim.py` says when a call may be refused.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
-from raftstore.store.node.fetch import PASSING, Fetch, lease_left_ms, lease_patience_ms
-from raftstore.store.node.holds import advice
+from raftstore.errors import Rejected, Unavailable
+from raftstore.store.core.peer_exchange import HandOverRequest
+from raftstore.store.node.claim import AGAIN_S, Claim
+from raftstore.store.node.fetch import PASSING
 from raftstore.store.ownership import TERMINATED, SessionRecord, to_session
-from raftstore.store.ownership.gateway_reports import GatewayReport
-from raftstore.store.ownership.records import FROZEN
-from raftstore.store.ownership.sweep import has_stopped
-from raftstore.store.ownership.transitions import standing, succession
-from raftstore.store.ownership.ungated import hold_of
+from raftstore.store.ownership.transitions import standing
 from raftstore.types import Binding, Reason, Session, SessionState
 
 if TYPE_CHECKING:
     from raftstore.store.node.node import Node
-
-AGAIN_S = 0.05  # how long `attach` waits before it looks again, for example whether the owner's lease has ended
 
 
 class Terms(NamedTuple):
@@ -51,7 +41,7 @@ class Terms(NamedTuple):
     value: bytes | None = None
 
 
-class Attachment:
+class Attachment(Claim[Session]):
     """One call of `Node.attach`. It runs on the caller's loop, so that its answer comes before any callback.
 
     With `is_certain` the client's packets are known to arrive only here, so the owner gives it up however new it is.
@@ -67,56 +57,17 @@ class Attachment:
         *,
         is_certain: bool = False,
     ) -> None:
-        self._node = node
-        self._runtime = node._runtime
-        self._session_id = session_id
+        super().__init__(node, HandOverRequest(session_id, nonce, is_certain=is_certain))
         self._binding = binding
         self._nonce = nonce
         self._terms = terms
         self._may_create = terms.create is not False and terms.expected_epoch is None and not node.config.is_sticky
-        self._fetch = Fetch(node, session_id, nonce, is_certain)
-        self._until_ns = 0
         # One id can have many sessions, one after the other. The time of their creation tells them apart.
         self._first_life: int | None = None  # the one that the first look has found
         self._life: int | None = None  # the only one that this call may bind, once that is known
         self._was_fresh = True  # whether the nonce was unused at the first look
-        self._has_begun = False  # whether a step has had its effect
-        self._obstacle: Rejected | None = None  # why the last step was not possible yet. It is raised at the deadline.
-        self._on_record: Exception | None = None  # the last refusal that an operation has audited or counted
 
-    async def run(self, timeout_ms: int) -> Session:
-        """Return the session when it is bound here, or raise Rejected with the time after which to try again.
-
-        If that fails halfway, this raises OutcomeUnknown, because a refusal would say that nothing has happened. Its
-        `op_id` has the number 0 then, because the fate of one operation would not tell what became of the whole.
-        """
-        self._until_ns = self._runtime.clock.now_ns() + timeout_ms * 1_000_000
-        try:
-            return await self._attach()
-        except OutcomeUnknown as unknown:
-            if not self._has_begun and not self._fetch.is_in_doubt:
-                raise
-            reason = unknown.reason
-        except (Rejected, Unavailable) as refusal:
-            if await self._may_refuse(refusal):
-                if refusal is not self._on_record:
-                    self._runtime.count_refusal(refusal.reason)
-                self._runtime.add_owner_address(refusal)
-                raise
-            reason = Reason.DEADLINE_PASSED if refusal is self._obstacle and self._is_late() else refusal.reason
-        record = self._record()
-        session = None if record is None else to_session(record)
-        raise OutcomeUnknown(self._runtime.op_id(0), reason, self._session_id, session=session)
-
-    async def _may_refuse(self, refusal: Rejected | Unavailable) -> bool:
-        """Return whether it is certain that nothing is left of this call, and that nothing will follow from it."""
-        if isinstance(refusal, Rejected) and _tells_of_the_end(refusal):
-            return await self._fetch.is_over(self._look)
-        if self._has_begun:
-            return False
-        return await self._fetch.is_over(self._look) and not await self._fetch.may_have_frozen()
-
-    async def _attach(self) -> Session:
+    async def _claim(self) -> Session:
         self._judge_request(await self._look(self._left_ms()))
         while True:
             async with AsyncExitStack() as stack:
@@ -171,31 +122,6 @@ class Attachment:
             # A move was under way when the binding was committed, so the node does not act for the session yet.
         await asyncio.sleep(min(AGAIN_S, self._left_ms() / 1_000))
         return None
-
-    def _retry_after_ms(self, record: SessionRecord | None) -> int:
-        lease_ms = 0 if record is None else lease_patience_ms(self._runtime, record.owner)
-        return max(lease_ms, int(AGAIN_S * 1_000))
-
-    # --- looking ------------------------------------------------------------------------------------------------------
-    async def _look(self, left_ms: int) -> SessionRecord | None:
-        try:
-            await self._node.get(self._session_id, timeout_ms=left_ms)
-        except Rejected as refusal:
-            if refusal.reason is not Reason.SESSION_NOT_FOUND or self._runtime.config.is_sticky:
-                raise
-        return self._record()
-
-    def _record(self) -> SessionRecord | None:
-        return self._runtime.machine.sessions.get(self._session_id)
-
-    def _now_ms(self) -> int:
-        return max(self._runtime.machine.clock_ms, self._runtime.core.cluster_clock.now_ms())
-
-    def _left_ms(self) -> int:
-        return max(1, (self._until_ns - self._runtime.clock.now_ns()) // 1_000_000)
-
-    def _is_late(self) -> bool:
-        return self._runtime.clock.now_ns() >= self._until_ns
 
     # --- refusals for good --------------------------------------------------------------------------------------------
     def _judge_request(self, record: SessionRecord | None) -> None:
@@ -271,9 +197,7 @@ class Attachment:
         """Do what leads further from this state of the session. Returns the session as that has left it."""
         node = self._node
         session_id = self._session_id
-        if self._runtime.gateway.lacks_gate and not self._has_reported_no_gate():
-            detail = f"the others do not know yet that {node.node_id} has no gate"
-            raise Rejected(Reason.OWNER_STILL_LIVE, detail=detail, session_id=session_id)
+        self._check_gate_report()
         if record is None:
             return await self._create(None)
         session = to_session(record)
@@ -287,7 +211,7 @@ class Attachment:
         if session.state is SessionState.TERMINATED:
             return await self._create(record)
         if record.owner != node.node_id:
-            return await self._take(session)
+            return await self._take(session, self._early_binding)
         version = record.state_version
         left_ms = self._left_ms()
         if session.state is SessionState.FROZEN:
@@ -317,58 +241,3 @@ class Attachment:
             timeout_ms=self._left_ms(),
         )
         return await self._propose(step)
-
-    async def _take(self, session: Session) -> Session:
-        """Get the session from another node."""
-        if lease_left_ms(self._runtime, session.owner):
-            await self._fetch.ask(session, self._left_ms())
-            return session._replace(state=SessionState.FROZEN)
-        if session.policy == "terminate":
-            # Below protocol level 4 the machine accepts a failover that is faster than the sweep.
-            detail = 'its owner is lost, and its policy is "terminate"'
-            raise Rejected(Reason.SESSION_EXPIRED, session, detail=detail)
-        step = self._node.failover(
-            self._session_id,
-            expected_version=session.state_version,
-            binding=self._early_binding,
-            timeout_ms=self._left_ms(),
-        )
-        return await self._propose(step)
-
-    async def _propose(self, step: Awaitable[Session]) -> Session:
-        try:
-            return await step
-        except (Rejected, Unavailable) as refusal:
-            self._on_record = refusal
-            raise
-
-    def _has_reported_no_gate(self) -> bool:
-        report = GatewayReport.read(self._runtime.machine.table, self._node.node_id)
-        return report.is_from(self._runtime.incarnation) and not report.has_gate
-
-    def _why_too_early(self, record: SessionRecord) -> Rejected | None:
-        """Return the refusal that the next operation would get now. To ask anyway would only fill the audit trail."""
-        machine = self._runtime.machine
-        me = self._node.node_id
-        session = to_session(record)
-        now_ms = self._now_ms()
-        hold = hold_of(machine, me, record, now_ms)
-        if hold is not None and (record.state == TERMINATED or hold.reason is not Reason.OWNER_STILL_LIVE):
-            return Rejected(hold.reason, session, detail=advice(hold))
-        if self._runtime.owned.is_giving_up(record.session_id):
-            # The node would not act for a new binding, and its version would make the cluster refuse what is under way.
-            return Rejected(Reason.SESSION_FROZEN, session, detail=f"{me} is just giving the session up")
-        if record.state == TERMINATED:
-            reason = None if has_stopped(record, now_ms, machine.jumped_ms) else Reason.OWNER_STILL_LIVE
-        else:
-            reason = standing(machine, record, now_ms)  # The sweep has to end it first.
-            if reason is None and record.owner == me and (own := machine.nodes.get(me)) is not None:
-                is_leaving = record.state == FROZEN and not record.transferred
-                reason = Reason.SESSION_FROZEN if is_leaving else succession(own, record, now_ms)
-        return None if reason is None else Rejected(reason, session)
-
-
-def _tells_of_the_end(refusal: Rejected) -> bool:
-    """Return whether the session has ended, and has not begun again."""
-    is_gone = refusal.session is None or refusal.session.state is SessionState.TERMINATED
-    return refusal.reason is Reason.SESSION_TERMINATED and is_gone

@@ -15,11 +15,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from raftstore.store.core.lease import LEASE_LAPSED, LOOP_STALLED
 from raftstore.store.core.replica import LATE_BINDINGS_MAX
 from raftstore.store.node.session_lists import living, living_sessions
 from raftstore.store.ownership import ATTACHED, SessionRecord, to_session
+from raftstore.store.ownership.sweep import TTL_EXPIRED
 from raftstore.store.ownership.transitions import standing
 
 if TYPE_CHECKING:
@@ -35,10 +38,6 @@ class Comeback:
         self._node = node
         self.is_wanted = True  # False if the library itself has `on_assigned`, and no program hears of a session
         self._gaps_seen: int | None = None  # None before the first lease
-        self._fences_seen = 0
-        # Sessions that were bound during a gap, with their epochs. They are on the list, but `owns` was false when the
-        # caller heard of them, so the program has not begun to serve them.
-        self._bound_in_gap: dict[str, int] = {}
         self._task: asyncio.Task[None] | None = None
         self._late: OrderedDict[str, int] = OrderedDict()  # the versions of bindings that the program has not accepted
 
@@ -49,13 +48,22 @@ class Comeback:
         if gaps == self._gaps_seen or not self._may_act():
             return
         is_back = self._gaps_seen is not None
-        was_fenced = core.owned.fences != self._fences_seen
-        self._gaps_seen, self._fences_seen = gaps, core.owned.fences
-        if is_back and self.is_wanted and self._node.dispatcher.on_assigned:
-            if was_fenced:
-                self._bound_in_gap = dict(core.owned.held())
+        self._gaps_seen = gaps
+        if is_back and self._is_heard():
             self.cancel()
             self._task = asyncio.get_running_loop().create_task(self._name_all())
+
+    def note_lost(self, lost: Sequence[tuple[str, int]], reason: str) -> None:
+        """Bring sessions back that the node has lost although it has kept its lease. Call this after `on_fenced`."""
+        if reason == LOOP_STALLED:
+            self.tick()
+        elif reason == TTL_EXPIRED and self._is_heard() and self._may_act():  # A renewal may have come late.
+            for session_id, _ in lost:
+                if record := living(self._node, session_id, self._node.node_id):
+                    self._name(record)
+
+    def _is_heard(self) -> bool:
+        return self._node.bindings.is_used or (self.is_wanted and bool(self._node.dispatcher.on_assigned))
 
     def cancel(self) -> None:
         """Name no further session."""
@@ -75,12 +83,12 @@ class Comeback:
 
     def _may_act(self) -> bool:
         core = self._node.core
-        return core.lease.is_held and core.raft.has_quorum and not core.is_stopping
+        return core.lease.may_act and core.raft.has_quorum and not core.is_stopping
 
     async def _name_all(self) -> None:
         node = self._node
         undecided = [one.session_id async for one in living_sessions(node, node.node_id) if not self._name(one)]
-        while undecided and node.core.lease.is_held:  # Otherwise all begins anew with the next lease.
+        while undecided and node.core.lease.may_act:  # Otherwise all begins anew with the next lease.
             await asyncio.sleep(UNDECIDED_AGAIN_S)
             records = filter(None, (living(node, session_id, node.node_id) for session_id in undecided))
             undecided = [record.session_id for record in records if not self._name(record)]
@@ -89,20 +97,22 @@ class Comeback:
         """Tell the program of a session of this node if it has to. Returns False if it is too early to know."""
         node = self._node
         core = node.core
-        if not core.lease.is_held or core.owned.is_giving_up(record.session_id):
+        if not core.lease.may_act or core.owned.is_giving_up(record.session_id):
             return False
         if standing(node.machine, record, core.cluster_clock.now_ms()) is not None:
             return True  # Its time is over.
         if core.replica.waits_here(record):
             node.assigned(record)  # The program may have tried in vain to take it up.
-        elif self._was_bound_in_gap(record) or (self._is_left_bound(record) and core.replica.confirm(record)):
-            node.dispatcher.assigned(to_session(record), taken_over=True)
+        elif self._is_left_bound(record):
+            self._bring_back(record)
         return True
 
-    def _was_bound_in_gap(self, record: SessionRecord) -> bool:
-        """Return whether the node acts for the session without the program's knowledge. This says so only once."""
-        epoch = self._bound_in_gap.pop(record.session_id, None)
-        return epoch == record.epoch == self._node.owned.epoch_held(record.session_id)
+    def _bring_back(self, record: SessionRecord) -> None:
+        node = self._node
+        if not node.dispatcher.on_assigned and node.dispatcher.take_up is None:
+            node.core.replica.detach_later(record, LEASE_LAPSED)  # Its handle has ended, so its client must reconnect.
+        elif node.core.replica.confirm(record):
+            node.dispatcher.assigned(to_session(record), taken_over=True)
 
     def _is_left_bound(self, record: SessionRecord) -> bool:
         """Return whether this very process has bound the session, and does not act for it."""

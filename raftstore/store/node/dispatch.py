@@ -42,6 +42,7 @@ class Dispatcher:
     def __init__(self) -> None:
         self.on_fenced: list[FencedCallback] = []
         self.on_assigned: list[AssignedCallback] = []
+        self.take_up: Callable[[str], None] | None = None  # A host hears the same as `on_assigned`, but at once.
         self.on_node_gone: list[NodeCallback] = []
         self.on_node_back: list[NodeCallback] = []
         self.on_late_commit: LateCommitCallback | None = None
@@ -70,14 +71,17 @@ class Dispatcher:
     def assigned(self, session: Session, *, taken_over: bool = False) -> None:
         """Tell the application that a session waits for it here.
 
-        An application that releases no sessions hears only of those that came here from another node.
+        An application that releases no sessions does not hear of one that has merely lost its binding here.
         """
-        if self.on_release or taken_over or session.state is SessionState.FROZEN:
+        if self.on_release or self.take_up or taken_over or session.state is not SessionState.RECOVERING:
             self.arrived([session])
 
     def arrived(self, sessions: Sequence[Session]) -> None:
-        """Tell every application that these sessions wait for it here."""
+        """Tell every application that these sessions wait for it here. Call this on the node's loop."""
         self._tell(self.on_assigned, lambda: [(session,) for session in sessions], self._calls)
+        if self.take_up is not None:
+            for session in sessions:
+                self.take_up(session.session_id)
 
     def node_seen(self, node_id: str, is_gone: bool) -> None:
         """Tell the application that another node is gone or back."""

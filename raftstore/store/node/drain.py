@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -20,7 +21,7 @@ from raftstore import ops
 from raftstore.errors import InvalidArgument, OutcomeUnknown, RaftstoreError, Rejected, Unavailable
 from raftstore.status import DrainProgress
 from raftstore.store.core.proposals import Request, Requests
-from raftstore.store.node.migration import migrate
+from raftstore.store.node.migration import migrate, resume_unclaimed, unclaimed_session
 from raftstore.store.node.session_lists import (
     for_each,
     living,
@@ -315,6 +316,10 @@ class Drain(DrainBase):
             self._check_goes_on()
             if record.state != FROZEN:
                 return record
+            with node.turns.take_free((session_id,)) as free, suppress(RaftstoreError):  # The next round looks again.
+                if free and unclaimed_session(node, session_id):
+                    await resume_unclaimed(node, self._requests, session_id)
+                    continue
             await asyncio.sleep(THAW_LOOK_S)
         raise Rejected(Reason.SESSION_FROZEN, detail="it is still frozen for another move")
 

@@ -6,7 +6,7 @@ this node knows the first from its own replica (`Freezes`). A request has no lat
 - From protocol level 2 on it has the caller's deadline, and the machine refuses a later freeze. So it is void when the
   log has passed that deadline.
 - From level 3 on it also names the session's epoch, and the owner obeys it under no other one. Epochs never come back.
-  So it is void as soon as the session has another epoch, has ended, or has seen the request's nonce.
+  So it is void as soon as the session has another epoch, has ended, or has spent the request's nonce or token.
 
 At level 1 the silence of an owner proves nothing.
 """
@@ -32,7 +32,7 @@ from raftstore.store.core.proposals import BEFORE_PROPOSAL, Request
 from raftstore.store.core.renewals import pulse_interval_ms
 from raftstore.store.ownership import TERMINATED, SessionRecord
 from raftstore.store.ownership.events import EVENT_CODES, FIELDS, Event
-from raftstore.store.ownership.records import may_act_ms
+from raftstore.store.ownership.records import may_act_ms, why_stale
 from raftstore.types import Reason, Session
 
 if TYPE_CHECKING:
@@ -54,6 +54,7 @@ PASSING = (BEFORE_PROPOSAL - {Reason.NOT_RELEASED}) | {
     Reason.INVALID_TRANSITION,
     Reason.OWNER_STILL_LIVE,
     Reason.REPLAY_DETECTED,
+    Reason.TOKENS_EXHAUSTED,
 }
 
 _KIND_AT, _SESSION_AT, _TARGET_AT = (FIELDS.index(name) for name in ("event", "session_id", "detail"))
@@ -105,20 +106,15 @@ class Freezes:
 
 
 class Fetch:
-    """The requests that one call of `attach` sends to owners. It runs on the caller's loop.
+    """The requests that one call sends to owners. Each is `wanted` with a deadline and an epoch of its own."""
 
-    With `is_certain` the client's packets are known to arrive only here, so the owner gives it up however new it is.
-    """
-
-    def __init__(self, node: Node, session_id: str, nonce: int | None, is_certain: bool) -> None:
+    def __init__(self, node: Node, wanted: HandOverRequest) -> None:
         self._node = node
         self._runtime = runtime = node._runtime
-        self._session_id = session_id
-        self._nonce = nonce
-        self._is_certain = is_certain
+        self._wanted = wanted
         self._is_in_doubt = False  # whether an owner may have frozen the session without saying so
         self._open: list[HandOverRequest] = []  # those on which an owner may still act
-        self._tally = runtime.freezes.watch(session_id)
+        self._tally = runtime.freezes.watch(wanted.session_id)
         self._freezes_before = self._tally.freezes
         self._snapshots_before = runtime.core.raft.snapshots_installed
 
@@ -131,12 +127,12 @@ class Fetch:
         """Return when the owner has handed the session over. After a reason of PASSING, look again."""
         core = self._runtime.core
         # A node with a short disk is to get no new sessions, unless nobody else can serve the client.
-        if not self._is_certain and (problem := core.why_storage_refuses()):
+        if not self._wanted.is_certain and (problem := core.why_storage_refuses()):
             raise Unavailable(Reason.OVERLOADED, f"{self._node.node_id}: {problem}")
         level = self._runtime.machine.level
         deadline_ms = core.cluster_clock.now_ms() + left_ms if level >= HAND_OVER_DEADLINE_LEVEL else None
         epoch = session.epoch if level >= HAND_OVER_EPOCH_LEVEL else None
-        request = HandOverRequest(self._session_id, self._nonce, deadline_ms, self._is_certain, epoch)
+        request = self._wanted._replace(deadline_ms=deadline_ms, epoch=epoch)
         answer = await self._answer_to(request, session.owner, left_ms)
         if answer is not None and not answer.reason:
             return
@@ -214,7 +210,7 @@ def _is_void(request: HandOverRequest, record: SessionRecord | None) -> bool:
         return False
     if record is None or record.state == TERMINATED or record.epoch != request.epoch:
         return True
-    return request.nonce is not None and request.nonce <= record.nonce
+    return why_stale(record, request.nonce, request.token) is not None
 
 
 def _refusal_for(answer: HandOverAnswer, session: Session) -> Rejected:

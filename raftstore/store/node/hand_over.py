@@ -11,11 +11,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftstore import ops
-from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
+from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
 from raftstore.store.core.peer_exchange import HAND_OVER_AGAIN_MS, HandOverAnswer, HandOverRequest
-from raftstore.store.core.proposals import Requests
-from raftstore.store.node.migration import move
+from raftstore.store.core.proposals import TOKENS_EXHAUSTED, Requests
+from raftstore.store.node.migration import move, resume_unclaimed, unclaimed_session
 from raftstore.store.node.session_lists import usable
+from raftstore.store.ownership.records import why_stale
 from raftstore.types import Reason
 
 if TYPE_CHECKING:
@@ -41,12 +42,14 @@ async def hand_over(node: Runtime, to: str, asked: HandOverRequest) -> HandOverA
 
 
 def _why_kept(node: Runtime, to: str, asked: HandOverRequest) -> HandOverAnswer | None:
-    record = usable(node, asked.session_id)
+    unclaimed = unclaimed_session(node, asked.session_id)
+    record = unclaimed or usable(node, asked.session_id)
     if record is None or asked.epoch not in (None, record.epoch):
         return HandOverAnswer(Reason.SESSION_FROZEN, f"{node.node_id} does not have the session, or is moving it")
-    if asked.nonce is not None and asked.nonce <= record.nonce:
-        return HandOverAnswer(Reason.REPLAY_DETECTED)
-    stays_ms = node.core.stays_ms(record) if asked.nonce is None and not asked.is_certain else 0
+    if stale := why_stale(record, asked.nonce, asked.token):
+        return HandOverAnswer(stale, TOKENS_EXHAUSTED if stale is Reason.TOKENS_EXHAUSTED else "")
+    is_proven = asked.nonce is not None or asked.token is not None or asked.is_certain
+    stays_ms = 0 if is_proven or unclaimed else node.core.stays_ms(record)
     if stays_ms:
         return HandOverAnswer(Reason.OWNERSHIP_CONFLICT, f"the session has just come to {node.node_id}", stays_ms)
     if not node.is_node_live(to):
@@ -58,14 +61,20 @@ def _why_kept(node: Runtime, to: str, asked: HandOverRequest) -> HandOverAnswer 
 
 async def _move(node: Runtime, to: str, asked: HandOverRequest) -> HandOverAnswer:
     """The freeze has the deadline of the request, so no move begins after the caller of `attach` has been refused."""
-    version = node.machine.sessions[asked.session_id].state_version
     requests = Requests(node.config, node.present_map, f"node:{to}")
+    try:
+        await resume_unclaimed(node, requests, asked.session_id)
+    except RaftstoreError as problem:
+        return HandOverAnswer(Reason.SESSION_FROZEN, f"{node.node_id} could not resume the session: {problem}")
+    if refusal := _why_kept(node, to, asked._replace(is_certain=True)):
+        return refusal
+    version = node.machine.sessions[asked.session_id].state_version
     freeze = requests.make(ops.freeze, (asked.session_id, version, "MIGRATION", to))
     freeze.deadline_ms = asked.deadline_ms
     try:
-        await move(node, requests, freeze)
-    except (Rejected, Unavailable) as refusal:
-        return HandOverAnswer(refusal.reason, refusal.detail, HAND_OVER_AGAIN_MS)
+        await move(node, requests, freeze, is_own_version=True)
+    except (Rejected, Unavailable) as problem:
+        return HandOverAnswer(problem.reason, problem.detail, HAND_OVER_AGAIN_MS)
     except OutcomeUnknown as unknown:
         return HandOverAnswer(unknown.reason)
     return HandOverAnswer("")

@@ -20,7 +20,7 @@ from uvloop import new_event_loop
 from raftstore import ops
 from raftstore.compat import node as compat
 from raftstore.config import ClusterConfig
-from raftstore.errors import InvalidArgument, Unavailable
+from raftstore.errors import InvalidArgument, Rejected, Unavailable
 from raftstore.members import ClusterMap, plain_settings
 from raftstore.routing import Placement
 from raftstore.session_ops import CONSISTENCY, PROMISE_MS, PROMISED_FOR, SessionOps
@@ -28,7 +28,7 @@ from raftstore.status import DrainProgress, Explanation, FailoverResult, Gateway
 from raftstore.store.audit.lines import Line
 from raftstore.store.converted import is_converted
 from raftstore.store.core.proposals import Answer, Request, Requests, Ticket
-from raftstore.store.node import cluster_changes, status
+from raftstore.store.node import cluster_changes, releases, status
 from raftstore.store.node.attach import Attachment, Terms
 from raftstore.store.node.attached_gateway import of_gateway
 from raftstore.store.node.backup import Backup
@@ -239,6 +239,11 @@ class Node(SessionOps):
             fields = (self._runtime.id_of_new_session(chosen_id, self._runtime.environment.entropy), *others)
         request = self._requests.make(op, fields, timeout_ms)
         runtime = self._opened()
+        if releases.is_inside_release(runtime, request.session_id):
+            if op not in releases.WRITES:  # It would wait for the callback that asks, or void the release.
+                detail = "on_release is running for it, and may only call set_value and renew"
+                raise Rejected(Reason.SESSION_FROZEN, detail=detail, session_id=request.session_id)
+            request.is_in_release = True
         if op is ops.migrate:  # It takes several operations.
             session_id, version, to = fields[:3]
             steps = migrate(runtime, self._requests, session_id, version, to, "MIGRATION", timeout_ms)
@@ -247,8 +252,8 @@ class Node(SessionOps):
             session_id, binding, nonce, *terms = request.fields
             timeout = self.config.timing.op_timeout_ms if timeout_ms is None else timeout_ms
             return Attachment(self, session_id, Binding(*binding), nonce, Terms(*terms)).run(timeout)
-        if request.gives_up and (runtime.dispatcher.on_release or request.asked_by):  # The program must hear of it.
-            return self._give_up(runtime, request)
+        if request.gives_up and (runtime.dispatcher.on_release or runtime.bindings.is_used or request.asked_by):
+            return self._give_up(runtime, request)  # The program must hear of it.
         if request.gives_up and runtime.promises.would_break(request):
             return self._give_up(runtime, request)
         return self._propose(runtime, request)
@@ -570,11 +575,12 @@ class Node(SessionOps):
         acts for it. If it had none, it is RECOVERING and waits for its client.
 
         When a lease comes back, you hear of all sessions that are still here. One that `on_fenced` has taken away is
-        ATTACHED, and this node acts for it again, under the same epoch.
+        ATTACHED, and this node acts for it again, under the same epoch. So is one whose move has failed.
 
-        With `on_release` there are two more cases. If it is ATTACHED, it stays here although your program has released
-        it, and the node acts for it again. If it is RECOVERING, it has lost its binding, but not by its client. So
-        reattach it.
+        With `on_release` you also hear of a session that is RECOVERING because it has lost its binding, but not by its
+        client. So reattach it.
+
+        Without this callback, the node resumes a FROZEN session itself as soon as that has to move on.
         """
         self._runtime.dispatcher.on_assigned.append(checked(callback))
 
@@ -584,6 +590,9 @@ class Node(SessionOps):
         That is so when the session moves to another node, is detached or ended here, or when this node stops. `owns` is
         false already. Nobody else can act for the session before the callback has ended. If it raises an error or takes
         longer than three seconds, the session stays with this node.
+
+        The callback may call `set_value` and `renew` for the session, and the move then follows the new version. Other
+        operations on that session are refused with SESSION_FROZEN.
         """
         self._runtime.dispatcher.on_release.append(checked(callback))
 

@@ -11,21 +11,28 @@ which does this in order:
 
 If step 3 fails, nothing is proposed, and the session stays. It also stays if the cluster refuses the operation. In both
 cases this node acts for it again, and `on_assigned` tells the application (`Replica.end_giving_up`).
+
+**Writes during step 3.** `on_release` is the natural place to save a last value. That raises the session's version, so
+the cluster would refuse the operation each time, and the session could never leave. Therefore the node waits for such
+writes, and lets the operation name the version that they have left. A version that a caller has named follows only the
+callback's own writes, so it still guards against everybody else's. These writes change neither owner nor binding.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, nullcontext
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager, nullcontext
+from contextvars import ContextVar
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
+from raftstore import ops
 from raftstore.errors import Unavailable
 from raftstore.status import UnreleasedSession
-from raftstore.store.core.proposals import Answer, Request
-from raftstore.store.node import dispatch
+from raftstore.store.core.proposals import Answer, Request, Ticket
+from raftstore.store.node import dispatch, waiting
 from raftstore.store.node.session_lists import for_each, living_sessions
 from raftstore.store.node.upkeep import why_not_taken
 from raftstore.store.ownership import ATTACHED, to_session
@@ -37,6 +44,41 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftstore.callbacks")
 
 UNRELEASED_SHOWN_MAX = 256  # how many sessions that could not be released the status names
+WRITES = (ops.renew, ops.set_value)  # what a program may do with a session while it releases it
+
+
+class Release:
+    """One release that is under way, with the writes that its operation has to follow."""
+
+    def __init__(self, node: Runtime, session_id: str, follows_any_write: bool) -> None:
+        self.node = node
+        self.session_id = session_id
+        self.follows_any_write = follows_any_write
+        self.is_running = True
+        self.writes: list[Ticket] = []
+
+    async def version_after_writes(self, version: int) -> int:
+        """Wait for the writes, and return the version to which they have taken the session from `version`."""
+        core = self.node.core
+        await waiting.becomes_true(core, self._are_answered, core.config.timing.op_timeout_ms)
+        for write in self.writes:
+            answer = write.answer
+            is_committed = answer is not None and answer.decided and answer.reason is None
+            if is_committed and write.request.field("expected_version") == version:
+                version += 1
+        return version
+
+    def _are_answered(self) -> bool:
+        return all(write.answer is not None for write in self.writes)
+
+
+_current: ContextVar[Release | None] = ContextVar("release", default=None)  # set inside `on_release`
+
+
+def is_inside_release(node: Runtime, session_id: str | None) -> bool:
+    """Return whether the caller is an `on_release` callback for this session. Any thread may ask."""
+    release = _current.get()
+    return release is not None and release.is_running and release.node is node and release.session_id == session_id
 
 
 class Releases:
@@ -46,6 +88,7 @@ class Releases:
         self._node = node
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._problems: dict[str, str] = {}
+        self._running: dict[str, Release] = {}
         self._turns: asyncio.Semaphore | None = None
         self._upkeep_turns: asyncio.Semaphore | None = None
 
@@ -87,11 +130,33 @@ class Releases:
                 return await node.execute(request)  # The session stays, so the application need not notice.
             node.core.owned.begin_release(session_id)
             try:
-                await self._release(session_id)
-                await node.promises.wait_for(request)
+                with self._writes_noted(session_id, request.is_own_version) as release:
+                    node.bindings.end(session_id, "MOVED" if request.op is ops.freeze else request.field("reason"))
+                    await self._release(session_id)
+                    await node.promises.wait_for(request)
+                    version = await release.version_after_writes(request.field("expected_version"))
+                request.fields = (session_id, version, *request.fields[2:])
                 return await node.execute(request)
             finally:
                 node.core.replica.end_giving_up(session_id)
+
+    @contextmanager
+    def _writes_noted(self, session_id: str, follows_any_write: bool) -> Iterator[Release]:
+        release = self._running[session_id] = Release(self._node, session_id, follows_any_write)
+        token = _current.set(release)
+        try:
+            yield release
+        finally:
+            _current.reset(token)
+            release.is_running = False
+            del self._running[session_id]
+
+    def note_write(self, ticket: Ticket) -> None:
+        """Let the operation of a running release follow this write, if it may."""
+        request = ticket.request
+        release = self._running.get(request.session_id or "")
+        if release is not None and (request.is_in_release or release.follows_any_write):
+            release.writes.append(ticket)
 
     def _lock(self, session_id: str) -> asyncio.Lock:
         return self._locks.setdefault(session_id, asyncio.Lock())
@@ -102,32 +167,38 @@ class Releases:
         The application is asked even if this node does not act for the session now. The node may have lost its lease
         for a moment, or have just started, while the data path goes on.
         """
-        owned = self._node.core.owned
-        if not self._node.dispatcher.on_release:
-            return  # It hears with `on_fenced` that the session is lost, if the cluster does not refuse the operation.
-        record = self._node.machine.sessions.get(session_id)
+        node = self._node
         try:
-            await self._node.dispatcher.release(None if record is None else to_session(record))
+            await node.bindings.release(session_id)
+            if not node.dispatcher.on_release:
+                return  # It hears with `on_fenced` that the session is lost, unless the cluster refuses the operation.
+            record = node.machine.sessions.get(session_id)
+            await node.dispatcher.release(None if record is None else to_session(record))
         except Exception as problem:
-            why = f"on_release: {problem!r}"
-            if isinstance(problem, TimeoutError):
-                why = f"on_release did not end within {dispatch.RELEASE_MAX_S:g} s"
-            log.warning("%s keeps session %s, because %s", self._node.node_id, session_id, why)
-            self._problems[session_id] = why
-            if len(self._problems) > UNRELEASED_SHOWN_MAX:
-                del self._problems[next(iter(self._problems))]
-            self._node.count_refusal(Reason.NOT_RELEASED)
-            detail = f"{self._node.node_id} keeps the session, because your program has not released it: {why}"
-            raise Unavailable(Reason.NOT_RELEASED, detail) from None
-        owned.end_release(session_id)
+            raise self.failure(session_id, problem) from None
+        node.core.owned.end_release(session_id)
         self._problems.pop(session_id, None)
+
+    def failure(self, session_id: str, problem: Exception) -> Unavailable:
+        """Record that the application could not release the session, and return the error for whoever wanted that."""
+        node = self._node
+        why = f"on_release: {problem!r}"
+        if isinstance(problem, TimeoutError):
+            why = f"on_release did not end within {dispatch.RELEASE_MAX_S:g} s"
+        log.warning("%s keeps session %s, because %s", node.node_id, session_id, why)
+        self._problems[session_id] = why
+        if len(self._problems) > UNRELEASED_SHOWN_MAX:
+            del self._problems[next(iter(self._problems))]
+        node.count_refusal(Reason.NOT_RELEASED)
+        detail = f"{node.node_id} keeps the session, because your program has not released it: {why}"
+        return Unavailable(Reason.NOT_RELEASED, detail)
 
     async def release_all(self) -> bool:
         """Let the application release all sessions, because the node stops. Returns whether it has.
 
         If it has not, the node says no goodbye, and `on_fenced` tells of the sessions that are left.
         """
-        if not self._node.dispatcher.on_release:
+        if not self._node.dispatcher.on_release and self._node.bindings.on_release is None:
             return True
         # The node may have lost its lease for a moment and not act for all of them, while the data path goes on.
         mine = living_sessions(self._node, self._node.node_id)
@@ -145,8 +216,11 @@ class Releases:
         try:
             async with self._lock(session_id):
                 owned.begin_release(session_id)
-                await self._release(session_id)
-                owned.strike(session_id)  # It is not among those that the application must still hear of.
+                with self._writes_noted(session_id, follows_any_write=False):
+                    self._node.bindings.end(session_id, Reason.NODE_STOPPING)
+                    await self._release(session_id)
+                if self._node.dispatcher.on_release:
+                    owned.strike(session_id)  # It is not among those that the application must still hear of.
         except Unavailable:
             return False
         return True

@@ -28,13 +28,14 @@ from raftstore.status import SecurityEvent
 from raftstore.store.audit.trail import AuditTrail
 from raftstore.store.converted import FormerMapping, is_converted
 from raftstore.store.core.core import INCARNATION_BITS, Core
-from raftstore.store.core.lease import Owned
+from raftstore.store.core.lease import LOOP_STALLED, Owned
 from raftstore.store.core.peer_exchange import HAND_OVERS_MAX, HandOverAnswer, HandOverRequest
 from raftstore.store.core.proposals import Requests, Ticket
 from raftstore.store.core.replica import GIVEN_UP, LATE_COMMIT
 from raftstore.store.node import cluster_changes, waiting
 from raftstore.store.node.admission import Admission
 from raftstore.store.node.attached_gateway import AttachedGateway
+from raftstore.store.node.bindings import Bindings
 from raftstore.store.node.comeback import Comeback
 from raftstore.store.node.dispatch import Dispatcher
 from raftstore.store.node.drain import Drain, StickyDrain
@@ -46,7 +47,7 @@ from raftstore.store.node.holds import TAKES, why_held
 from raftstore.store.node.listing import EventStream, Listings
 from raftstore.store.node.persistence import LOOKS_PER_S, Persistence
 from raftstore.store.node.promises import PROMISED, Promises
-from raftstore.store.node.releases import Releases
+from raftstore.store.node.releases import WRITES, Releases
 from raftstore.store.node.session_lists import living
 from raftstore.store.node.session_turns import SessionTurns
 from raftstore.store.node.takeover import Takeovers
@@ -54,6 +55,7 @@ from raftstore.store.node.upkeep import why_not_taken
 from raftstore.store.ownership import ATTACHED, SessionRecord, StateMachine, to_session
 from raftstore.store.ownership.events import Event
 from raftstore.store.ownership.records import FROZEN
+from raftstore.store.ownership.sweep import TTL_EXPIRED
 from raftstore.store.storage.worker import CLOSE_MAX_S
 from raftstore.store.transport.links import PeerLinks
 from raftstore.store.transport.tls import is_authority_of_format_1
@@ -95,6 +97,7 @@ class Runtime(Admission):
         self._insecure = insecure
         self.gateway = AttachedGateway()
         self.dispatcher = Dispatcher()
+        self.bindings = Bindings(self)
         self.promises = Promises(self)
         self.releases = Releases(self)
         self.give_up = self.releases.give_up
@@ -205,6 +208,7 @@ class Runtime(Admission):
                 self.persistence.tick()
                 self.takeovers.tick()
                 self.comeback.tick()
+                self.bindings.tick()
             except Exception as problem:  # This is a bug. Without snapshots, the node would run out of memory one day.
                 log.exception("%s cannot look after its files", self.node_id)
                 self.core.fail("INTERNAL_ERROR", repr(problem))
@@ -261,6 +265,7 @@ class Runtime(Admission):
             # soon as the cluster has heard it. If any step fails, the node leaves silently, and the others wait until
             # its lease has ended.
             self.fenced(core.owned.give_up_all(), "NODE_STOPPING")
+            has_released &= await self.bindings.stop(STOP_STEP_MS)
             await self.promises.wait_for_all()
             can_leave = has_released and core.replica.is_joined and await waiting.regains_quorum(core, STOP_STEP_MS)
             # A binding may still be on its way. The application must hear of it, and that it is over already.
@@ -268,6 +273,7 @@ class Runtime(Admission):
                 with suppress(RaftstoreError):  # Then the others take the sessions over when the lease has ended.
                     await self.execute(self.requests.make(ops.leave, (), STOP_STEP_MS))
             core.close("stopped")
+        await self.bindings.stop(STOP_STEP_MS)  # A node that has failed still owes its program the last `on_release`.
         self.is_open = False
         self._has_ended.set()
         self._housekeeping.cancel()
@@ -336,12 +342,18 @@ class Runtime(Admission):
         refusal = why_held(self, ticket.request) if is_taking else None
         if ticket.request.gives_up and self.promises.would_break(ticket.request):
             refusal = PROMISED
-        if refusal is None:
-            super().submit(ticket)
-        else:
+        if refusal is not None:
             assert refusal.reason is not None
             self.count_refusal(refusal.reason)
             ticket.answered(refusal)
+            return
+        if ticket.request.op in WRITES:
+            self.releases.note_write(ticket)
+        core = self.core
+        if ticket.request.is_in_release and core.is_stopping and core.stopped is None and core.raft.has_quorum:
+            core.submit(ticket)  # A node that stops takes no other operations, but it waits for a last value.
+        else:
+            super().submit(ticket)
 
     def submit_ordered(self, ticket: Ticket) -> None:
         """Propose a failover that an operator has ordered. The order is committed, but this replica may lack it yet."""
@@ -375,6 +387,8 @@ class Runtime(Admission):
         if lost:
             self.answers_ready()  # A caller must hear that it has a session before it hears that the session is lost.
             self._tell_fenced(lost, reason)
+            if reason in (LOOP_STALLED, TTL_EXPIRED):
+                self._loop.call_soon(self.comeback.note_lost, lost, reason)
 
     def _tell_fenced(self, lost: Sequence[tuple[str, int]], reason: str) -> None:
         """Do the same from any thread."""
@@ -384,6 +398,7 @@ class Runtime(Admission):
                 self.counters["fenced_sessions"] += len(lost)
             level = logging.WARNING if is_unwanted else logging.INFO
             log.log(level, "%s may not act for %s any more: %s", self.node_id, counted(len(lost), "session"), reason)
+            self.bindings.lost(lost, reason)
             self.dispatcher.fenced(lost, reason)
 
     def _stalled(self, stalled_ms: int) -> None:

@@ -173,8 +173,9 @@ def test_a_loop_that_stands_still_or_a_replica_that_lags_ends_the_answers() -> N
     rig.clock.pass_ms(1)
     rig.tick(keeps_up=False)
     assert rig.keeper.is_held and not rig.owned.owns("s")
+    assert rig.fenced == [([("s", 1)], "LOOP_STALLED")]
     rig.tick(keeps_up=True)
-    assert rig.owned.owns("s")
+    assert rig.keeper.may_act and not rig.owned.owns("s")
 
 
 def test_a_lease_that_counts_late_lets_the_node_act_at_once() -> None:

@@ -74,7 +74,10 @@ def test_ownership_ends_with_the_session_s_ttl() -> None:
     owned.renew("s", 2, FAR_NS)
     clock.pass_ms(1)
     assert not owned.owns("s")
-    owned.renew("s", 1, FAR_NS)
+    assert not owned.renew("s", 1, FAR_NS) and not owned.owns("s")
+    owned.grant("s", 1, clock.ns + 100 * MS)
+    assert owned.renew("s", 1, FAR_NS)
+    clock.pass_ms(100)
     assert owned.owns("s")
 
 

@@ -152,13 +152,14 @@ def comes_back(*, incarnation=INCARNATION, keeps_lease=True):
     rig = ReplicaRig()
     rig.do(REQUESTS.create("s", HOME, None, None, None))
     named = []
-    lease = SimpleNamespace(is_held=True)
+    lease = SimpleNamespace(may_act=True)
     raft = SimpleNamespace(has_quorum=True, snapshots_installed=0)
     parts = {"owned": rig.owned, "replica": rig.replica, "cluster_clock": rig.cluster_clock}
     node = SimpleNamespace(
         node_id=ME,
         incarnation=incarnation,
         owned=rig.owned,
+        bindings=SimpleNamespace(is_used=False),
         machine=rig.replica.machine,
         core=SimpleNamespace(lease=lease, raft=raft, is_stopping=False, **parts),
         dispatcher=SimpleNamespace(on_assigned=True, assigned=lambda session, taken_over: named.append(session)),
@@ -169,7 +170,7 @@ def comes_back(*, incarnation=INCARNATION, keeps_lease=True):
         comeback.tick()
         rig.owned.fence()
         comeback.tick()
-        lease.is_held = keeps_lease
+        lease.may_act = keeps_lease
         await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
 
     asyncio.run(main())

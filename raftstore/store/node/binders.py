@@ -1,0 +1,320 @@
+"""The three ways in which a `SessionHost` binds a session: a login, a reconnect, and taking up one that has arrived.
+
+They run on the node's event loop, and consist of ordinary operations that each name a version. So like `attach`, they
+add no way to own a session, and a step that loses a race is refused.
+
+**One call binds at most once.** Each operation gets all the time that the call has left, and the node itself sends it
+again to a new leader. So the call retries only what was certainly refused. It ends with the first operation that has
+bound the session, or whose outcome is unknown.
+
+**A stale proof evicts nobody.** It is checked here before each step, by the owner before it releases the session, and
+by the machine in the transition that spends it. Calls and hand-overs take turns, so no check goes stale before its
+release.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from abc import abstractmethod
+from contextlib import AsyncExitStack
+from typing import Any
+
+from raftstore import ops
+from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
+from raftstore.members import why_level_too_low
+from raftstore.store.core.peer_exchange import HandOverRequest
+from raftstore.store.core.proposals import TOKENS_EXHAUSTED, Request
+from raftstore.store.node.bindings import Bindings, is_passing, is_same_binding
+from raftstore.store.node.claim import AGAIN_S, Claim
+from raftstore.store.node.handles import BaseHandle
+from raftstore.store.node.upkeep import why_not_taken
+from raftstore.store.ownership import ATTACHED, TERMINATED, SessionRecord, to_session
+from raftstore.store.ownership.records import FROZEN, to_binding, why_stale
+from raftstore.store.ownership.sweep import LEFT_OVER, as_swept
+from raftstore.types import Binding, Reason
+
+NEW_LOGIN = "NEW_LOGIN"  # why a life has ended that a login has replaced
+REPLACED = "REPLACED"  # why a handle has ended whose session was bound again at the same node
+# With these reasons a session has lost its binding, although its client may still be there.
+_CLIENT_MAY_STAY = LEFT_OVER | {None, "FAILOVER", "AUTOMATIC_FAILOVER"}
+
+
+class Binder(Claim[BaseHandle]):
+    """One call that ends with a handle. It rides out elections, and waits for lost owners, until its time is up."""
+
+    def __init__(self, bindings: Bindings, request: HandOverRequest) -> None:
+        super().__init__(bindings.node, request)
+        self._bindings = bindings
+        self._nonce = request.nonce
+        self._is_abandoned = False
+        self._handle: BaseHandle | None = None
+
+    @abstractmethod
+    def _check(self, record: SessionRecord | None) -> None:
+        """Raise the refusal that no later look would change, if there is one."""
+
+    @abstractmethod
+    async def _step_here(self, record: SessionRecord | None) -> SessionRecord | None:
+        """Take the next step for a session that no other node owns. Returns its record if that has bound it."""
+
+    def abandon(self) -> None:
+        """Close the handle, now or as soon as it exists, because the caller was cancelled and will never get it."""
+        self._is_abandoned = True
+        if self._handle is not None:
+            self._bindings.drop(self._handle)
+
+    async def _claim(self) -> BaseHandle:
+        while True:
+            self._obstacle = None
+            try:
+                await self._first_look()
+                self._handle = await self._in_turn()
+            except Unavailable as refusal:
+                if not is_passing(self._runtime, refusal):
+                    raise
+                self._obstacle = refusal
+            if self._handle is not None:
+                if self._is_abandoned:
+                    self.abandon()
+                return self._handle
+            assert self._obstacle is not None
+            await asyncio.sleep(min(AGAIN_S, self._left_ms() / 1_000))
+            if self._is_late():
+                raise self._obstacle
+
+    async def _first_look(self) -> None:
+        self._check(await self._look(self._left_ms()))
+
+    async def _in_turn(self) -> BaseHandle | None:
+        """Return the handle, or None if `_obstacle` is in the way for now."""
+        async with AsyncExitStack() as stack:
+            try:
+                turn = self._runtime.turns.take(self._session_id, self._left_ms() / 1_000, self._nonce)
+                await stack.enter_async_context(turn)
+            except TimeoutError:
+                detail = f"{self._node.node_id} is still binding or moving the session for another call"
+                self._obstacle = Rejected(Reason.SESSION_FROZEN, detail=detail, session_id=self._session_id)
+                return None
+            bound = await self._steps()
+            return None if bound is None else await self._handle_of(bound)
+
+    async def _steps(self) -> SessionRecord | None:
+        while True:
+            record = self._record()
+            self._check(record)
+            try:
+                if bound := await self._step(record):
+                    return bound
+            except Rejected as refusal:
+                was_slower = refusal.reason is Reason.OWNERSHIP_CONFLICT and refusal is self._on_record
+                if not is_passing(self._runtime, refusal) and not (was_slower and self._record() != record):
+                    raise
+                refusal.retry_after_ms = self._retry_after_ms(record)
+                self._obstacle = refusal
+                return None
+
+    async def _step(self, record: SessionRecord | None) -> SessionRecord | None:
+        if refusal := self._why_level_too_low():
+            raise refusal
+        self._check_gate_report()
+        if record is not None and (obstacle := self._why_too_early(record)):
+            raise obstacle
+        if record is None or record.state == TERMINATED or record.owner == self._node.node_id:
+            return await self._step_here(record)
+        self._check_takes_sessions()
+        await self._take(to_session(record), None)
+        self._has_begun = True
+        await self._look(self._left_ms())
+        return None
+
+    def _why_level_too_low(self) -> Unavailable | None:
+        cluster_map = self._runtime.machine.cluster_map  # Without one the node refuses for a better reason.
+        return None if cluster_map is None else why_level_too_low(cluster_map, ops.HANDLES_LEVEL, "SessionHost")
+
+    def _check_takes_sessions(self) -> None:
+        """Refuse before anybody's client is interrupted for a session that this node could not get."""
+        if refusal := self._runtime.core.why_not_taken():
+            raise refusal
+        me = self._runtime.machine.nodes.get(self._node.node_id)
+        if me is not None and me.draining:
+            record = self._record()
+            session = None if record is None or record.state == TERMINATED else to_session(record)
+            detail = f"{me.node_id} is being drained, so ask another node"
+            raise Rejected(Reason.NODE_DRAINING, session, detail=detail, session_id=self._session_id)
+
+    def _request(self, op: ops.Operation, *fields: Any) -> Request:
+        return self._bindings.requests.make(op, (self._session_id, *fields), self._left_ms())
+
+    async def _commit(self, request: Request) -> SessionRecord:
+        try:
+            record = await self._bindings.commit(request)
+        except (Rejected, Unavailable) as refusal:
+            self._on_record = refusal
+            raise
+        self._has_begun = True
+        return record
+
+    async def _release_previous(self, request: Request) -> bool:
+        """Let the program release the session's previous handle before this request. Returns whether there was one."""
+        if not self._bindings.must_release(self._session_id):
+            return False
+        if refusal := why_not_taken(self._runtime.core, request):
+            raise refusal
+        self._has_begun |= self._bindings.end(self._session_id, REPLACED)
+        try:
+            await self._bindings.release(self._session_id)
+        except Exception as problem:
+            raise self._runtime.releases.failure(self._session_id, problem) from None
+        finally:
+            self._bindings.offer(self._session_id)  # It gets a new handle if this call does not bind it after all.
+        return True
+
+    async def _handle_of(self, bound: SessionRecord) -> BaseHandle:
+        """Return a live handle. The node may have lost its lease while the binding was on its way."""
+        core = self._runtime.core
+        while not core.is_stopping and (record := self._record()) is not None and is_same_binding(record, bound):
+            if (
+                self._session_id not in core.owned
+                and core.lease.may_act
+                and not core.owned.is_giving_up(bound.session_id)
+            ):
+                core.replica.confirm(record)  # comeback.py explains why this is safe.
+            if core.owned.owns(self._session_id, record.epoch):
+                return self._bindings.open(record)
+            if self._is_late():
+                break
+            await asyncio.sleep(AGAIN_S)
+        reason = Reason.NODE_STOPPING if core.is_stopping else Reason.LEASE_LOST
+        raise OutcomeUnknown(self._runtime.op_id(0), reason, self._session_id, session=to_session(bound))
+
+
+class Login(Binder):
+    """Begins a new life. A living session is brought here and ended first, so that its owner releases it."""
+
+    def __init__(
+        self,
+        bindings: Bindings,
+        session_id: str,
+        binding: Binding,
+        ttl_ms: int,
+        policy: str | None,
+        value: bytes | None,
+    ) -> None:
+        super().__init__(bindings, HandOverRequest(session_id, None, is_certain=True))
+        self._binding = binding
+        self._terms = (binding, ttl_ms, policy)
+        self._value = value
+
+    def _check(self, record: SessionRecord | None) -> None:
+        """Nothing about the session can refuse a login for good."""
+
+    async def _first_look(self) -> None:
+        if not self._runtime.config.is_sticky:  # There the id is new.
+            await super()._first_look()
+
+    async def _step_here(self, record: SessionRecord | None) -> SessionRecord | None:
+        self._check_takes_sessions()
+        if record is not None and record.state != TERMINATED:
+            await self._end_life(record)
+            return None
+        if record is not None:
+            request = self._request(ops.login, *self._terms, record.state_version, self._value)
+        elif self._value is not None:
+            request = self._request(ops.create_with_value, *self._terms, self._value)
+        else:
+            request = self._request(ops.create, *self._terms)
+        return None if await self._release_previous(request) else await self._commit(request)
+
+    async def _end_life(self, record: SessionRecord) -> None:
+        if record.owner_inc != self._runtime.incarnation:
+            # If a session of a previous process is ended as it is, its id stays reserved for a whole lease.
+            op = ops.resume if record.state == FROZEN else ops.reattach
+            await self._commit(self._request(op, record.state_version, self._binding))
+            return
+        request = self._request(ops.terminate, record.state_version, NEW_LOGIN, False)
+        request.is_own_version = True
+        await self._commit(request)
+
+
+class Reconnect(Binder):
+    """Continues the life that began at `created_at_ms`. `request` has the proof of freshness."""
+
+    def __init__(
+        self,
+        bindings: Bindings,
+        request: HandOverRequest,
+        created_at_ms: int,
+        binding: Binding,
+        ttl_ms: int | None,
+        value: bytes | None,
+    ) -> None:
+        super().__init__(bindings, request)
+        self._token = request.token
+        self._created_at_ms = created_at_ms
+        self._binding = binding
+        self._ttl_ms = ttl_ms
+        self._value = value
+        self._was_fresh = False  # whether an earlier look has found the proof unspent
+
+    def _check(self, record: SessionRecord | None) -> None:
+        if record is None or record.created_at_ms != self._created_at_ms:
+            detail = "the life that you have verified has ended, so the client must log in again"
+            raise Rejected(Reason.SESSION_TERMINATED, detail=detail, session_id=self._session_id)
+        session = to_session(as_swept(self._runtime.machine, record))
+        if session.state == TERMINATED:
+            raise Rejected(Reason.SESSION_TERMINATED, session)
+        stale = why_stale(record, self._nonce, self._token)
+        if stale is Reason.TOKENS_EXHAUSTED:
+            raise Rejected(stale, session, detail=TOKENS_EXHAUSTED)
+        if stale is not None and self._was_fresh:
+            raise Rejected(Reason.OWNERSHIP_CONFLICT, session, detail="another request of the client was faster")
+        if stale is not None:
+            detail = "the token is spent" if self._nonce is None else f"the last counter was {record.nonce}"
+            raise Rejected(stale, session, detail=detail)
+        self._was_fresh = True
+
+    async def _step_here(self, record: SessionRecord | None) -> SessionRecord | None:
+        assert record is not None
+        if record.state == FROZEN:
+            await self._commit(self._request(ops.resume, record.state_version, None))
+            return None
+        ttl_ms = None if self._runtime.is_draining else self._ttl_ms  # A draining sticky node extends no session.
+        proof = (self._nonce, self._token)
+        request = self._request(ops.reconnect, record.state_version, self._binding, *proof, ttl_ms, self._value)
+        return None if await self._release_previous(request) else await self._commit(request)
+
+
+class TakeUp(Binder):
+    """Binds a session that has arrived, or has come back, to its client's last address."""
+
+    def __init__(self, bindings: Bindings, session_id: str) -> None:
+        super().__init__(bindings, HandOverRequest(session_id, None))
+
+    async def _first_look(self) -> None:
+        self._check(self._record())
+
+    def _check(self, record: SessionRecord | None) -> None:
+        if record is None or not self._is_waiting(record):
+            raise NothingToTakeUp
+
+    def _is_waiting(self, record: SessionRecord) -> bool:
+        if record.owner != self._node.node_id or record.binding is None or self._bindings.is_taken(record.session_id):
+            return False
+        if record.state == ATTACHED:
+            return self._runtime.owned.owns(record.session_id, record.epoch)
+        return record.transferred if record.state == FROZEN else record.reason in _CLIENT_MAY_STAY
+
+    async def _step_here(self, record: SessionRecord | None) -> SessionRecord | None:
+        assert record is not None
+        if await self._bindings.release_or_forget(self._session_id):
+            return None
+        if record.state == ATTACHED:
+            return record
+        op = ops.resume if record.state == FROZEN else ops.reattach
+        request = self._request(op, record.state_version, to_binding(record.binding))
+        request.is_upkeep = True
+        return await self._commit(request)
+
+
+class NothingToTakeUp(Exception):  # noqa: N818 - an outcome, not a failure
+    """The session has a handle, has moved on or has ended, or its client has left."""

@@ -1,0 +1,168 @@
+"""The common part of the calls that bring a session to this node in several steps: `attach`, `login`, `reconnect`.
+
+**A refusal means that nothing has happened, and that nothing will.** So the caller hears OutcomeUnknown instead if a
+step has had its effect, or if the owner may have begun to move the session. The one exception is a session that has
+ended. Nothing is left of the steps before its end, and OutcomeUnknown would invite a second call, which revives it.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable
+from typing import TYPE_CHECKING, Generic, TypeVar
+
+from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
+from raftstore.store.core.peer_exchange import HandOverRequest
+from raftstore.store.node.fetch import Fetch, lease_left_ms, lease_patience_ms
+from raftstore.store.node.holds import advice
+from raftstore.store.ownership import TERMINATED, SessionRecord, to_session
+from raftstore.store.ownership.gateway_reports import GatewayReport
+from raftstore.store.ownership.records import FROZEN
+from raftstore.store.ownership.sweep import has_stopped
+from raftstore.store.ownership.transitions import standing, succession
+from raftstore.store.ownership.ungated import hold_of
+from raftstore.types import Binding, Reason, Session, SessionState
+
+if TYPE_CHECKING:
+    from raftstore.store.node.node import Node
+
+T = TypeVar("T")
+
+AGAIN_S = 0.05  # how long a call waits before it looks again, for example whether the owner's lease has ended
+
+
+class Claim(ABC, Generic[T]):
+    """One call that brings a session here. `request` is what it asks of an owner, without deadline and epoch."""
+
+    def __init__(self, node: Node, request: HandOverRequest) -> None:
+        self._node = node
+        self._runtime = node._runtime
+        self._session_id = request.session_id
+        self._fetch = Fetch(node, request)
+        self._until_ns = 0
+        self._has_begun = False  # whether a step has had its effect
+        self._obstacle: Rejected | Unavailable | None = None  # why the last step was not possible yet
+        self._on_record: Exception | None = None  # the last refusal that an operation has audited or counted
+
+    @abstractmethod
+    async def _claim(self) -> T:
+        """Take the steps, and raise `_obstacle` if the time is up first."""
+
+    async def run(self, timeout_ms: int) -> T:
+        """Return when the session is bound here, or raise Rejected with the time after which to try again.
+
+        If that fails halfway, this raises OutcomeUnknown, because a refusal would say that nothing has happened. Its
+        `op_id` has the number 0 then, because the fate of one operation would not tell what became of the whole.
+        """
+        self._until_ns = self._runtime.clock.now_ns() + timeout_ms * 1_000_000
+        try:
+            return await self._claim()
+        except OutcomeUnknown as unknown:
+            if not self._has_begun and not self._fetch.is_in_doubt:
+                raise
+            reason = unknown.reason
+        except (Rejected, Unavailable) as refusal:
+            if await self._may_refuse(refusal):
+                if refusal is not self._on_record:
+                    self._runtime.count_refusal(refusal.reason)
+                self._runtime.add_owner_address(refusal)
+                raise
+            reason = Reason.DEADLINE_PASSED if refusal is self._obstacle and self._is_late() else refusal.reason
+        record = self._record()
+        session = None if record is None else to_session(record)
+        raise OutcomeUnknown(self._runtime.op_id(0), reason, self._session_id, session=session)
+
+    async def _may_refuse(self, refusal: Rejected | Unavailable) -> bool:
+        """Return whether it is certain that nothing is left of this call, and that nothing will follow from it."""
+        if isinstance(refusal, Rejected) and _tells_of_the_end(refusal):
+            return await self._fetch.is_over(self._look)
+        if self._has_begun:
+            return False
+        return await self._fetch.is_over(self._look) and not await self._fetch.may_have_frozen()
+
+    def _retry_after_ms(self, record: SessionRecord | None) -> int:
+        lease_ms = 0 if record is None else lease_patience_ms(self._runtime, record.owner)
+        return max(lease_ms, int(AGAIN_S * 1_000))
+
+    # --- looking ------------------------------------------------------------------------------------------------------
+    async def _look(self, left_ms: int) -> SessionRecord | None:
+        try:
+            await self._node.get(self._session_id, timeout_ms=left_ms)
+        except Rejected as refusal:
+            if refusal.reason is not Reason.SESSION_NOT_FOUND or self._runtime.config.is_sticky:
+                raise
+        return self._record()
+
+    def _record(self) -> SessionRecord | None:
+        return self._runtime.machine.sessions.get(self._session_id)
+
+    def _now_ms(self) -> int:
+        return max(self._runtime.machine.clock_ms, self._runtime.core.cluster_clock.now_ms())
+
+    def _left_ms(self) -> int:
+        return max(1, (self._until_ns - self._runtime.clock.now_ns()) // 1_000_000)
+
+    def _is_late(self) -> bool:
+        return self._runtime.clock.now_ns() >= self._until_ns
+
+    # --- steps --------------------------------------------------------------------------------------------------------
+    async def _take(self, session: Session, binding: Binding | None) -> Session:
+        """Get the session from another node. Only a takeover binds it at once."""
+        if lease_left_ms(self._runtime, session.owner):
+            await self._fetch.ask(session, self._left_ms())
+            return session._replace(state=SessionState.FROZEN)
+        if session.policy == "terminate":
+            # Below protocol level 4 the machine accepts a failover that is faster than the sweep.
+            detail = 'its owner is lost, and its policy is "terminate"'
+            raise Rejected(Reason.SESSION_EXPIRED, session, detail=detail)
+        step = self._node.failover(
+            self._session_id,
+            expected_version=session.state_version,
+            binding=binding,
+            timeout_ms=self._left_ms(),
+        )
+        return await self._propose(step)
+
+    async def _propose(self, step: Awaitable[Session]) -> Session:
+        try:
+            return await step
+        except (Rejected, Unavailable) as refusal:
+            self._on_record = refusal
+            raise
+
+    def _check_gate_report(self) -> None:
+        """Let no client in at a gateway without a gate before the other nodes know that it has none."""
+        if self._runtime.gateway.lacks_gate and not self._has_reported_no_gate():
+            detail = f"the others do not know yet that {self._node.node_id} has no gate"
+            raise Rejected(Reason.OWNER_STILL_LIVE, detail=detail, session_id=self._session_id)
+
+    def _has_reported_no_gate(self) -> bool:
+        report = GatewayReport.read(self._runtime.machine.table, self._node.node_id)
+        return report.is_from(self._runtime.incarnation) and not report.has_gate
+
+    def _why_too_early(self, record: SessionRecord) -> Rejected | None:
+        """Return the refusal that the next operation would get now. To ask anyway would only fill the audit trail."""
+        machine = self._runtime.machine
+        me = self._node.node_id
+        session = to_session(record)
+        now_ms = self._now_ms()
+        hold = hold_of(machine, me, record, now_ms)
+        if hold is not None and (record.state == TERMINATED or hold.reason is not Reason.OWNER_STILL_LIVE):
+            return Rejected(hold.reason, session, detail=advice(hold))
+        if self._runtime.owned.is_giving_up(record.session_id):
+            # The node would not act for a new binding, and its version would make the cluster refuse what is under way.
+            return Rejected(Reason.SESSION_FROZEN, session, detail=f"{me} is just giving the session up")
+        if record.state == TERMINATED:
+            reason = None if has_stopped(record, now_ms, machine.jumped_ms) else Reason.OWNER_STILL_LIVE
+        else:
+            reason = standing(machine, record, now_ms)  # The sweep has to end it first.
+            if reason is None and record.owner == me and (own := machine.nodes.get(me)) is not None:
+                is_leaving = record.state == FROZEN and not record.transferred
+                reason = Reason.SESSION_FROZEN if is_leaving else succession(own, record, now_ms)
+        return None if reason is None else Rejected(reason, session)
+
+
+def _tells_of_the_end(refusal: Rejected) -> bool:
+    """Return whether the session has ended, and has not begun again."""
+    is_gone = refusal.session is None or refusal.session.state is SessionState.TERMINATED
+    return refusal.reason is Reason.SESSION_TERMINATED and is_gone

@@ -1,0 +1,68 @@
+"""Three nodes with a `SessionHost` each, and what their callbacks have seen."""
+
+import itertools
+from contextlib import asynccontextmanager
+
+import pytest
+
+from raftstore import Binding, Rejected, SessionHost, local_cluster
+from raftstore.testing.waiting import until
+
+PATIENCE_MS = 30_000
+CALM = {"lease_ttl_ms": 10_000, "loop_stall_max_ms": 5_000}
+SHORT_LEASE = {"lease_ttl_ms": 1_500}
+_ports = itertools.count(1_000)
+
+
+def address():
+    port = next(_ports)
+    return Binding(f"t{port}", "udp", f"198.51.100.7:{port}")
+
+
+class Server:
+    """A node and its host. Calls get a generous timeout, because the machine may be busy."""
+
+    def __init__(self, node, *, reaches_clients=False, **options):
+        self.node = node
+        self.id = node.node_id
+        self.arrived = []
+        self.host = SessionHost(node, on_arrival=self.arrived.append if reaches_clients else None, **options)
+
+    async def login(self, session_id="alice", **options):
+        return await self.host.login(session_id, **{"binding": address(), "timeout_ms": PATIENCE_MS} | options)
+
+    async def reconnect(self, session_id="alice", **options):
+        session = await self.host.get(session_id, timeout_ms=PATIENCE_MS)
+        return await self.host.reconnect(session, **{"binding": address(), "timeout_ms": PATIENCE_MS} | options)
+
+    async def arrival(self):
+        """Wait for a live handle from `on_arrival`."""
+        await until(lambda: any(self.arrived))
+        return next(filter(None, self.arrived))
+
+    @property
+    def leads(self):
+        return self.node.status()["role"] == "leader"
+
+
+@asynccontextmanager
+async def servers(size=3, *, settings=None, **options):
+    """Yield the servers, with the leader last."""
+    async with local_cluster(size, **{"timing": CALM} | (settings or {})) as nodes:
+        yield sorted((Server(node, **options) for node in nodes.values()), key=lambda server: server.leads)
+
+
+@asynccontextmanager
+async def cut_off(server, witness):
+    """The block runs while the other server knows that this one's lease has ended."""
+    server.node.isolate(set(server.node.config.node_ids))
+    await until(lambda: witness.node._runtime.takeovers.is_gone(server.id))
+    yield
+    server.node.isolate(set())
+    await server.node.wait_ready(PATIENCE_MS)
+
+
+async def refusal_of(call):
+    with pytest.raises(Rejected) as refusal:
+        await call
+    return refusal.value.reason

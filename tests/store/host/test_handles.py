@@ -1,0 +1,252 @@
+"""A handle turns false for good, says why, and does the routine work of its session."""
+
+import asyncio
+
+import pytest
+
+from raftstore import BlockingSessionHost, Reason, SessionState, Unavailable, blocking_local_cluster, local_cluster
+from raftstore.store.node import dispatch
+from raftstore.testing.waiting import until, wait_until
+from tests.store.host.rig import CALM, PATIENCE_MS, SHORT_LEASE, Server, address, cut_off, refusal_of, servers
+
+pytestmark = pytest.mark.usefixtures("without_tls")
+LONG_FREEZE = {"sessions": {"freeze_timeout_ms": 600_000}}
+
+
+def is_in_state(server, state, session_id="alice"):
+    async def look():
+        return (await server.node.get(session_id)).state is state
+
+    return until(look)
+
+
+def test_a_handle_stays_false_when_the_lease_comes_back_and_the_session_gets_a_new_one():
+    async def main():
+        async with servers(settings={"timing": SHORT_LEASE}, reaches_clients=True) as (first, second, _):
+            old = await first.login()
+            async with cut_off(first, second):
+                assert await old.wait_ended() == "LEASE_LAPSED"
+            new = await first.arrival()
+            assert (new.binding, new.epoch) == (old.binding, old.epoch) and not old.is_live
+            assert await refusal_of(old.save(b"stale")) is Reason.OWNERSHIP_CONFLICT
+            assert await refusal_of(old.logout()) is Reason.OWNERSHIP_CONFLICT
+            await old.close()
+            assert new
+
+    asyncio.run(main())
+
+
+def test_without_on_arrival_a_session_waits_for_its_client_after_an_outage():
+    async def main():
+        async with servers(settings={"timing": SHORT_LEASE}) as (first, second, _):
+            await first.login()
+            async with cut_off(first, second):
+                pass
+            await is_in_state(second, SessionState.RECOVERING)
+            assert first.node.status()["sessions_unserved"] == 0
+            assert await first.reconnect(counter=1)
+
+    asyncio.run(main())
+
+
+def test_a_stall_ends_the_handle_even_if_nobody_asks_during_it():
+    async def main():
+        async with servers(1, settings={"timing": {"loop_stall_max_ms": 200}}, reaches_clients=True) as (server,):
+            old = await server.login()
+            runtime = server.node._runtime
+            runtime._watchdog.stop()
+            server.node._call(lambda _: wait_until(lambda: not runtime.core.lease.may_act))
+            assert await old.wait_ended() == "LOOP_STALLED"
+            assert await server.arrival() and not old
+
+    asyncio.run(main())
+
+
+def test_a_session_that_is_drained_or_taken_over_arrives_with_its_binding_and_value():
+    async def main():
+        settings = {"timing": SHORT_LEASE, "takeover": "auto"}
+        async with servers(settings=settings, reaches_clients=True) as all_of_them:
+            by_id = {server.id: server for server in all_of_them}
+            owner = all_of_them[0]
+            first = await owner.login(value=b"key")
+            await owner.node.drain()
+            await owner.node.undrain()
+            owner = by_id[(await owner.host.get("alice")).owner]
+            second = await owner.arrival()
+            assert first.reason == "MOVED" and (second.binding, second.value) == (first.binding, b"key")
+            others = [server for server in all_of_them if server is not owner]
+            owner.node.isolate(set(by_id))
+            await until(lambda: any(handle for server in others for handle in server.arrived))
+            assert not second
+
+    asyncio.run(main())
+
+
+def test_a_host_that_is_made_late_gets_what_has_arrived():
+    async def main():
+        async with local_cluster(3, timing=CALM, **LONG_FREEZE) as nodes:
+            await nodes["vpn-1"].create("alice", binding=address())
+            await nodes["vpn-1"].migrate("alice", expected_version=1, to="vpn-2")
+            await nodes["vpn-2"].get("alice")
+            assert await Server(nodes["vpn-2"], reaches_clients=True).arrival()
+
+    asyncio.run(main())
+
+
+def test_during_a_drain_the_client_is_served_at_any_node():
+    async def main():
+        async with servers(settings=LONG_FREEZE) as (first, *others):
+            await first.login()
+            await first.node.drain()
+            target = (await first.host.get("alice")).owner
+            third = next(server for server in others if server.id != target)
+            assert await third.reconnect(token=b"ticket")
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("how", ["reconnect elsewhere", "reconnect here", "drain", "migrate", "close", "stop"])
+def test_on_release_runs_first_and_saves_a_last_value(how):
+    async def main():
+        seen = []
+
+        async def on_release(handle):
+            seen.append((bool(handle), (await first.node.get("alice", consistency="local")).binding))
+            return b"quota used"
+
+        async with servers(on_release=on_release, settings=LONG_FREEZE) as (first, second, _):
+            handle = await first.login(value=b"quota")
+            calls = {
+                "reconnect elsewhere": lambda: second.reconnect(counter=1),
+                "reconnect here": lambda: first.reconnect(counter=1),
+                "drain": first.node.drain,
+                "migrate": lambda: first.node.migrate("alice", expected_version=1, to=second.id),
+                "close": handle.close,
+                "stop": first.node.stop,
+            }
+            await calls[how]()
+            assert seen == [(False, handle.binding)]
+            assert (await second.host.get("alice", timeout_ms=PATIENCE_MS)).value == b"quota used"
+            first = second
+
+    asyncio.run(main())
+
+
+def test_on_release_may_save_and_close_by_itself():
+    async def main():
+        async def on_release(handle):
+            await handle.save(b"saved")
+            await handle.close()
+
+        async with servers(on_release=on_release) as (first, second, _):
+            await first.login()
+            assert (await second.reconnect(counter=1)).value == b"saved"
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("failure", ["raises", "hangs"])
+def test_a_session_stays_until_on_release_has_succeeded(failure, monkeypatch):
+    monkeypatch.setattr(dispatch, "RELEASE_MAX_S", 0.5)
+
+    async def main():
+        calls = []
+
+        async def on_release(handle):
+            calls.append(handle)
+            if len(calls) <= 2 and failure == "raises":
+                raise OSError("the peer is still there")
+            if len(calls) <= 2:
+                await asyncio.Event().wait()
+
+        async with servers(on_release=on_release) as (first, second, _):
+            old = await first.login()
+            assert await refusal_of(second.reconnect(counter=1)) is Reason.OWNERSHIP_CONFLICT
+            with pytest.raises(Unavailable, match="NOT_RELEASED"):
+                await first.reconnect(counter=1)
+            assert await second.reconnect(counter=1) and calls == [old] * 3
+
+    asyncio.run(main())
+
+
+def test_a_session_whose_move_fails_gets_a_new_handle():
+    async def main():
+        released = []
+        async with servers(reaches_clients=True, on_release=released.append) as (first, second, _):
+            old = await first.login()
+            await second.node.drain()
+            assert await refusal_of(first.node.migrate("alice", expected_version=1, to=second.id))
+            assert (await first.arrival()).binding == old.binding and not old and released == [old]
+
+    asyncio.run(main())
+
+
+def test_on_release_hears_of_a_lost_lease_too():
+    async def main():
+        released = []
+        async with servers(settings={"timing": SHORT_LEASE}, on_release=released.append) as (first, second, _):
+            handles = [await first.login(f"s{number}") for number in range(3)]
+            async with cut_off(first, second):
+                await until(lambda: len(released) == 3)
+            assert released == handles and {handle.reason for handle in handles} == {"LEASE_LAPSED"}
+
+    asyncio.run(main())
+
+
+@pytest.mark.slow
+def test_keep_alive_renews_only_while_the_handle_is_live():
+    async def main():
+        async with servers(1, ttl_ms=3_000, keep_alive=True) as (server,):
+            handle = await server.login()
+            first_end_ms = handle.session.expires_at_ms
+            await until(lambda: server.node._runtime.machine.clock_ms > first_end_ms)
+            assert handle
+            await handle.close()
+            await is_in_state(server, SessionState.TERMINATED)
+
+    asyncio.run(main())
+
+
+def test_without_keep_alive_the_handle_ends_with_the_time_to_live():
+    async def main():
+        async with servers(1, ttl_ms=1_000) as (server,):
+            assert await (await server.login()).wait_ended() == "TTL_EXPIRED"
+
+    asyncio.run(main())
+
+
+def test_a_close_that_the_cluster_cannot_record_is_made_up_for():
+    async def main():
+        async with servers(reaches_clients=True) as (first, second, leader):
+            async with await first.login() as handle:
+                first.node.isolate({second.id, leader.id})
+            assert handle.reason == "DETACHED"
+            first.node.isolate(set())
+            await is_in_state(second, SessionState.RECOVERING)
+            assert first.arrived == []
+
+    asyncio.run(main())
+
+
+def test_threads_get_the_same_handles_and_a_callback_may_call_the_host():
+    with blocking_local_cluster(3, timing=CALM) as nodes:
+        closed = []
+
+        def on_release(handle):
+            return b"last"
+
+        def on_arrival(handle):
+            handle.close()  # It needs `on_release`, while this callback is still running.
+            closed.append(handle)
+
+        first, second, _ = (
+            BlockingSessionHost(n, on_release=on_release, on_arrival=on_arrival) for n in nodes.values()
+        )
+        old = first.login("alice", binding=address(), value=b"first")
+        assert old.wait_ended(0) is None
+        with second.reconnect(second.get("alice"), binding=address(), counter=1) as new:
+            assert new and new.value == b"last" and old.wait_ended() == "MOVED"
+            new.save(b"saved")
+            nodes["vpn-2"].drain()
+        wait_until(lambda: closed)
+        assert first.get("alice").state is SessionState.RECOVERING
