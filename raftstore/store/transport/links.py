@@ -155,6 +155,7 @@ class PeerLinks:
         for dialer in self._dialers.values():
             dialer.stop()
         await asyncio.gather(*self._dialer_tasks, return_exceptions=True)
+        self.resolver.close()
         if self._listener is not None:
             await self._listener.close()
         for connection in list(self._connections):

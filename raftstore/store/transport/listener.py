@@ -110,6 +110,7 @@ class Listener:
         self._stop_listening()
         if self._following is not None:
             self._following.cancel()
+        self._resolver.close()
         if self._timer is not None:
             self._timer.cancel()
         if self._spare is not None:

@@ -13,7 +13,6 @@ import os
 import socket
 import ssl
 import stat
-import threading
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -23,6 +22,7 @@ from raftstore.store.transport.counters import LinkEvent
 from raftstore.store.transport.interfaces import Endpoint
 from raftstore.system.descriptors import keep_from_children
 from raftstore.system.socket_paths import short_path
+from raftstore.system.threads import DaemonExecutor
 
 ADDRESSES_MAX = 4  # how many addresses of one host name are tried
 LOOKUPS_MAX = 4  # how many names are looked up at the same time
@@ -61,12 +61,18 @@ def prepare_socket(sock: socket.socket) -> None:
 class Resolver:
     """Looks host names up in threads, so that a name server that hangs cannot stop the event loop.
 
-    The threads are daemons. Otherwise the process could not end before the name server has answered.
+    The threads are daemons. Otherwise the process could not end before the name server has answered. They stay
+    until `close`, because Python 3.12 starts no threads at its shutdown, when a node may still have to reconnect.
     """
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
         self._turns = asyncio.Semaphore(LOOKUPS_MAX)
+        self._threads = DaemonExecutor("raftstore-resolve", LOOKUPS_MAX)
+
+    def close(self) -> None:
+        """Let the threads end when their lookups have."""
+        self._threads.shutdown()
 
     async def resolve(self, endpoint: Endpoint) -> list[Resolved]:
         """Return the addresses of an endpoint, at most `ADDRESSES_MAX`. Nothing is cached, so a host may move.
@@ -78,9 +84,8 @@ class Resolver:
         async with asyncio.timeout(self._timeout_s):
             await self._turns.acquire()
             found: asyncio.Future[list[Resolved]] = asyncio.get_running_loop().create_future()
-            thread = threading.Thread(target=self._ask, args=(endpoint, found), name="raftstore-resolve", daemon=True)
             try:
-                thread.start()
+                self._threads.submit(self._ask, endpoint, found)
             except RuntimeError as problem:  # This process may have no more threads now. The caller tries again later.
                 self._turns.release()
                 raise OSError(f"the name cannot be looked up: {problem}") from None
