@@ -52,7 +52,7 @@ class LogQueue:
                 self.cover(logger)
 
     def cover(self, logger: logging.Logger) -> None:
-        """Queue this logger's records, too. `open` does that for all loggers of PACKAGES that have a name."""
+        """Queue this logger's records, too. `open` does that for the loggers that `getLogger` has made for PACKAGES."""
         with self._lock:
             if not any(isinstance(known, _Diversion) for known in logger.filters):
                 logger.filters.insert(0, _Diversion(logger))  # The program's filters come later, and so run only once.
@@ -68,7 +68,9 @@ class LogQueue:
             if not self._nodes:
                 self._writer = None
                 writer.close()
-        await asyncio.wait([asyncio.wrap_future(flushed)], timeout=LOG_FLUSH_MAX_S)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(LOG_FLUSH_MAX_S):
+                await asyncio.wrap_future(flushed)
 
     def flush(self) -> None:
         """Block until the handlers have the queued records, for up to LOG_FLUSH_MAX_S."""
@@ -103,6 +105,7 @@ class _Writer:
         self._jobs: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
         self._dropped = 0
         self._reported = 0
+        self._is_report_queued = False
         start_thread(threading.Thread(target=self._run, name="raftstore-logging", daemon=True))
 
     def put(self, logger: logging.Logger, record: logging.LogRecord) -> None:
@@ -110,7 +113,8 @@ class _Writer:
             self._jobs.put(partial(contextvars.copy_context().run, logger.handle, record))
             return
         self._dropped += 1
-        if self._dropped == self._reported + 1:  # The report takes the place of the first record that is missing.
+        if not self._is_report_queued:  # The report takes the place of the first record that is missing.
+            self._is_report_queued = True
             self._jobs.put(self._report_drops)
 
     def mark(self) -> Future[None]:
@@ -132,7 +136,8 @@ class _Writer:
                     traceback.print_exc()
 
     def _report_drops(self) -> None:
-        while count := self._dropped - self._reported:
+        self._is_report_queued = False
+        if count := self._dropped - self._reported:
             self._reported += count
             log.warning("%d log records were dropped, because a log handler is too slow or blocked", count)
 

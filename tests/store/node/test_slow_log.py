@@ -103,6 +103,27 @@ def test_dropped_records_are_counted_and_the_stop_gives_up(
     assert handler.messages[4].startswith("7 log records were dropped")
 
 
+def test_records_pass_while_others_are_dropped(tmp_path: Path, handler: Gated, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The reports of drops do not crowd out the queue, even if more is dropped during each of them."""
+    monkeypatch.setattr("raftstore.system.log_queue.LOG_QUEUE_MAX", 3)
+
+    async def main() -> None:
+        async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True) as node:
+
+            def flood(record: logging.LogRecord) -> bool:
+                if len(handler.messages) < 20:
+                    node._bridge.call(lambda: [log.warning("test") for _ in range(5)])
+                return True
+
+            handler.addFilter(flood)
+            handler.go_on.set()
+            await on_loop(node, lambda: log.warning("test"))
+            await until(lambda: len(handler.messages) > 20)
+
+    asyncio.run(main())
+    assert "test" in handler.messages[15:20]
+
+
 def test_the_programs_configuration_applies(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
