@@ -11,7 +11,7 @@ operation such as `reattach` gets there in this order:
 
 `runtime.py` starts and stops the parts, and carries news between them. `environment.py` makes those parts that the
 simulator replaces. `dispatch.py` calls the application's callbacks, and `releases.py` lets it release a session before
-the node gives it up.
+the node gives it up. `callback_threads.py` runs the callbacks of a `BlockingNode`.
 
 What takes several operations has a file each: `migration.py`, `drain.py`, `attach.py` for a client that has arrived
 here, `takeover.py` for a node that is gone, and `cluster_changes.py`. `attach` asks a living owner through `fetch.py`,

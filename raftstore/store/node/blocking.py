@@ -116,7 +116,10 @@ class BlockingNode:
             raise
 
     def stop(self, *, drain: bool = False) -> None:
-        """Shut the node down gracefully. See `Node.stop`."""
+        """Shut the node down gracefully. See `Node.stop`.
+
+        At the end it waits up to five seconds for callbacks that are still due or running.
+        """
         if self._calls.is_running:
             with suppress(Unavailable):  # Another thread has stopped the node meanwhile.
                 self._run(self._node.stop(drain=drain))

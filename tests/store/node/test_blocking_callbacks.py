@@ -259,6 +259,17 @@ def test_a_callback_stops_the_node(node: BlockingNode) -> None:
     assert len(released) == 1 and node._node._runtime.machine.nodes["vpn-1"].left
 
 
+def test_a_callback_drains_the_node() -> None:
+    """All releases run while it waits."""
+    released: list[Session] = []
+    with blocking_local_cluster(3) as nodes:
+        node = nodes["vpn-1"]
+        node.on_release(released.append)
+        for number in range(5):
+            node.create(f"s{number}", binding=BINDING, timeout_ms=10_000)
+        assert in_callback(node, node.drain)["moved"] == len({session.session_id for session in released}) == 5
+
+
 def test_a_stop_inside_on_fenced_says_no_goodbye(node: BlockingNode) -> None:
     """That callback has not ended, so the session's traffic may still flow."""
     stopped: Future[None] = Future()
