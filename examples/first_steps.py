@@ -1,35 +1,33 @@
-"""Three nodes on this machine agree on who owns a session, and one of them hands the session to another."""
+"""Three nodes on this machine. A client logs in at one of them, and reconnects at another."""
 
 import asyncio
 
-from raftstore import Binding, Rejected, local_cluster
+from raftstore import Binding, Rejected, SessionHost, local_cluster
 
-PHONE = Binding("tunnel-1", "udp", "198.51.100.7:51820")  # the transport over which the user's packets come
-LAPTOP = Binding("tunnel-2", "udp", "203.0.113.9:4500")
+WIFI = Binding("tunnel-1", "udp", "198.51.100.7:51820")  # the connection over which the client's packets arrive
+MOBILE = Binding("tunnel-2", "udp", "203.0.113.9:4500")
 
 
 async def main() -> None:
     async with local_cluster(3) as nodes:
-        first, second = nodes["vpn-1"], nodes["vpn-2"]
+        vpn1, vpn2, vpn3 = (SessionHost(node) for node in nodes.values())
 
-        # Every change names the version that it expects, so a late or repeated request changes nothing.
-        session = await first.create("alice", binding=PHONE)
-        print(f"{session.owner} owns alice, epoch {session.epoch}, version {session.state_version}")
+        # A login replaces any earlier session of alice, so first prove that the request is authentic and fresh.
+        first = await vpn1.login("alice", binding=WIFI, value=b"a new key, sealed")
+        print(f"vpn-1 serves alice: {first.is_live}")  # Check the handle for each packet. That only reads memory.
 
-        # vpn-1 stops acting for the session before vpn-2 may begin.
-        session = await first.migrate("alice", expected_version=session.state_version, to="vpn-2")
-        session = await second.resume("alice", expected_version=session.state_version, binding=LAPTOP)
-        print(f"{session.owner} owns alice, epoch {session.epoch}, version {session.state_version}")
+        # She roams to vpn-2, which verifies her request with `session.value`. vpn-1 stops before vpn-2 begins.
+        session = await vpn2.get("alice")
+        second = await vpn2.reconnect(session, binding=MOBILE, counter=1)
+        print(f"vpn-1 serves alice: {first.is_live} ({first.reason})")
+        print(f"vpn-2 serves alice: {second.is_live}")
 
-        # A gateway asks its own node before it forwards a packet. The answer comes from memory.
-        for name, node in nodes.items():
-            print(f"{name}: owns alice: {node.owns('alice')}")
-
-        # A client that comes back to vpn-1 is refused there.
+        # Each counter is accepted once in the whole cluster, so a replay of her request evicts nobody.
         try:
-            await first.reattach("alice", expected_version=session.state_version, binding=PHONE)
+            await vpn3.reconnect(await vpn3.get("alice"), binding=MOBILE, counter=1)
         except Rejected as refusal:
-            print(f"vpn-1 refuses alice: {refusal.reason}")
+            print(f"vpn-3 refuses a replay: {refusal.reason}")
+        print(f"vpn-2 serves alice: {second.is_live}")
 
 
 if __name__ == "__main__":

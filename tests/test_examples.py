@@ -18,22 +18,22 @@ SAID = {  # Each is a regular expression.
 \3 has released alice
 )+""",
     "first_steps.py": """\
-vpn-1 owns alice, epoch 1, version 1
-vpn-2 owns alice, epoch 2, version 4
-vpn-1: owns alice: False
-vpn-2: owns alice: True
-vpn-3: owns alice: False
-vpn-1 refuses alice: OWNERSHIP_CONFLICT
+vpn-1 serves alice: True
+vpn-1 serves alice: False \\(MOVED\\)
+vpn-2 serves alice: True
+vpn-3 refuses a replay: REPLAY_DETECTED
+vpn-2 serves alice: True
 """,
     "threads.py": """\
-a packet for alice: vpn-1 forwards it under epoch 1, vpn-2 drops it, vpn-3 drops it
-a packet for alice: vpn-1 drops it, vpn-2 forwards it under epoch 2, vpn-3 drops it
+a packet for alice: tunnel-1 forwards it under epoch 1
+a packet for alice: tunnel-1 drops it \\(MOVED\\), tunnel-2 forwards it under epoch 2
+a packet for alice: tunnel-1 drops it \\(MOVED\\), tunnel-2 drops it \\(DETACHED\\)
 """,
 }
 
 
 def test_every_example_is_run() -> None:
-    """A new program in examples/ needs an entry above. The example VPN has its tests in tests/session_vpn/."""
+    """A new program in examples/ needs an entry above. The packages there have test folders of their own."""
     assert {path.name for path in EXAMPLES.glob("*.py")} == set(SAID)
 
 
