@@ -46,6 +46,11 @@ STATUSES: dict[Valid, int] = {True: PASS, False: FAIL, "unknown": UNKNOWN}
 )
 @click.option("--reattach", is_flag=True, help="With --node: let all clients attach again after each fault.")
 @click.option(
+    "--ping-previous",
+    is_flag=True,
+    help='With --node: the probe also answers "ping-previous", which finds two live bindings of one session.',
+)
+@click.option(
     "--probe",
     metavar="MODULE:FUNCTION",
     help="A function of (node_id, client, directory) that returns whether the client's packets pass at that node. "
@@ -74,7 +79,8 @@ def check_command(time_limit: float, seed: int | None, store: str, **given: Any)
     it could not be checked.
 
     For a program that embeds a Node and no Gateway, give --node and --probe. The probe reads lines. It answers
-    "attach ADDRESS" with the id of its session or "no", and "ping ADDRESS" with "yes" or "no".
+    "attach ADDRESS" with the id of its session or "no", and "ping ADDRESS" with "yes" or "no". With
+    --ping-previous it also answers "ping-previous": whether the connection that its last attach replaced is served.
     """
     seed = int.from_bytes(os.urandom(4), "big") if seed is None else seed
     try:
@@ -115,14 +121,16 @@ def _check(given: Mapping[str, Any], time_limit_s: float, seed: int, store: Path
     return STATUSES[outcome.valid]
 
 
-def _subject(node: str | None, reattach: bool, **given: Any) -> Subject | NodeSubject:
+def _subject(node: str | None, reattach: bool, ping_previous: bool, **given: Any) -> Subject | NodeSubject:
     if node is None:
-        if reattach:
-            raise WrongName("--reattach goes only with --node")
+        if reattach or ping_previous:
+            raise WrongName(f"{'--reattach' if reattach else '--ping-previous'} goes only with --node")
         return _gateway_subject(**given)
     if any(given[name] for name in ("gateway", "hook", "no_gate", "entry", "entry_from")):
         raise WrongName("--node takes no gateway, and none of --hook, --no-gate, --entry and --entry-from")
-    return make_node_subject(node, given["probe"], reattach=reattach, timing=given["timing"])
+    return make_node_subject(
+        node, given["probe"], reattach=reattach, ping_previous=ping_previous, timing=given["timing"]
+    )
 
 
 def _gateway_subject(entry: str | None, entry_from: str | None, no_gate: bool, **given: Any) -> Subject:
@@ -138,6 +146,7 @@ def _command_line(given: Mapping[str, Any], time_limit_s: float, seed: int) -> s
             words += [f"--{name.replace('_', '-')}", given[name]]
     words += ["--no-gate"] if given["no_gate"] else []
     words += ["--reattach"] if given["reattach"] else []
+    words += ["--ping-previous"] if given["ping_previous"] else []
     for key, value in given["timing"].items():
         words += ["--timing", f"{key}={value}"]
     return shlex.join([*words, "--time-limit", f"{time_limit_s:g}", "--seed", str(seed)])

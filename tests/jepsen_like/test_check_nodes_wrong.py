@@ -17,7 +17,7 @@ DRAIN_FIRST = str(next(seed for seed in itertools.count() if plan(seed, 0)[0][0]
 def test_a_node_that_never_asks_owns_is_convicted(tmp_path):
     status, said = check(tmp_path, node=wrong("NeverAsks"))
     assert status == 1, said
-    assert "Likely mistake: Ask `owns()` for each packet." in said
+    assert "Likely mistake: Check the session's handle, or `owns()`, for each packet." in said
 
 
 def test_a_node_that_revives_ended_sessions_is_convicted(tmp_path):

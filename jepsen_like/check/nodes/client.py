@@ -9,7 +9,7 @@ from jepsen_like.check.clients import HookClients
 from jepsen_like.check.journal import now_ns
 from jepsen_like.check.nodes.cluster import Nodes
 from jepsen_like.check.nodes.probe import Probe
-from jepsen_like.check.nodes.story import Look, Sight, Story
+from jepsen_like.check.nodes.story import Broken, Look, Sight, Story
 from jepsen_like.check.user_code import CouldNotCheck
 from raftstore import InvalidArgument, RaftstoreError
 
@@ -21,7 +21,9 @@ SEND_S = 0.03  # how long a probe gets to send its ping to a paused node
 class Client:
     """`awake` returns the nodes that may be asked now."""
 
-    def __init__(self, name: str, probe: Probe, nodes: Nodes, awake: Callable[[], Sequence[str]]) -> None:
+    def __init__(
+        self, name: str, probe: Probe, nodes: Nodes, awake: Callable[[], Sequence[str]], *, pings_previous: bool
+    ) -> None:
         self.name = name
         self.probe = probe
         self.story = Story(name, nodes.lease_ms)
@@ -29,6 +31,7 @@ class Client:
         self.is_attaching = False
         self._nodes = nodes
         self._awake = awake
+        self._pings_previous = pings_previous
         self._sessions = HookClients(nodes)
         self._turn = asyncio.Lock()  # The story needs looks and sights that do not overlap.
 
@@ -74,6 +77,8 @@ class Client:
                     f"the probe of {self.name} had the session {self.session_id!r}, and now answers {session_id!r}. "
                     "It must log in only once, and answer `no` when its session has ended."
                 )
+            if self.session_id and self._pings_previous and await self.probe.ping_previous():
+                raise Broken(self.story.two_bindings(now_ns(), node))
             self.session_id = session_id
             await self._look()
             return True

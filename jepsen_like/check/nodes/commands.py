@@ -47,18 +47,22 @@ class Command:
 
 @dataclass(frozen=True)
 class NodeSubject:
-    """What is checked. With `clients_reattach`, a node need not serve a client that has not asked it."""
+    """What is checked."""
 
     name: str
     node: Command
     probe: Command
-    clients_reattach: bool
+    clients_reattach: bool  # A node need not serve a client that has not asked it.
     timing: Mapping[str, int]
+    pings_previous: bool = False  # The probe answers `ping-previous`. Released probes may fail on an unknown line.
 
 
-def make_node_subject(node: str, probe: str | None, *, reattach: bool, timing: Mapping[str, int]) -> NodeSubject:
+def make_node_subject(
+    node: str, probe: str | None, *, reattach: bool, timing: Mapping[str, int], ping_previous: bool = False
+) -> NodeSubject:
     """Return what the user's arguments describe. Raises WrongName."""
     if probe is None:
         raise WrongName("--node needs --probe, a command that plays one client and answers `attach` and `ping`")
     node_command = Command.parse("--node", node, NODE_PLACEHOLDERS)
-    return NodeSubject(node, node_command, Command.parse("--probe", probe, PROBE_PLACEHOLDERS), reattach, timing)
+    probe_command = Command.parse("--probe", probe, PROBE_PLACEHOLDERS)
+    return NodeSubject(node, node_command, probe_command, reattach, timing, ping_previous)

@@ -22,6 +22,7 @@ from jepsen_like.history import Event
 from jepsen_like.report.pages import LANES_PAGE, write_report
 
 VALID = "VALID: only owners served their clients, no ended session was served, and after each fault all were served."
+BINDINGS_UNCHECKED = "Not checked: two live bindings of one session on one node. That needs --ping-previous."
 
 
 @dataclass(frozen=True)
@@ -54,6 +55,7 @@ class NodeOutcome:
         return [
             f"Faults: {', '.join(f'{count} x {kind}' for kind, count in faults.items()) or 'none'}.",
             f"Clients: {len(check.clients)} added, {ended} ended. {check.attaches} x attached, {pings:,} x served.",
+            *([] if check.subject.pings_previous else [BINDINGS_UNCHECKED]),
         ]
 
     def _conviction(self, finding: Finding) -> list[str]:

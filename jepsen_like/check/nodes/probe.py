@@ -61,9 +61,16 @@ class Probe:
 
     async def ping(self, address: str) -> bool:
         """Return whether the node at this address serves the client."""
-        answer = await self._ask(f"ping {address}")
+        return await self._ask_yes_or_no("ping", address)
+
+    async def ping_previous(self) -> bool:
+        """Return whether the connection that the last successful `attach` replaced is still served."""
+        return await self._ask_yes_or_no("ping-previous")
+
+    async def _ask_yes_or_no(self, verb: str, *arguments: str) -> bool:
+        answer = await self._ask(" ".join([verb, *arguments]))
         if answer not in (YES, NO):
-            raise self._failed(f"must answer `ping` with {YES} or {NO}, and has answered {answer!r}")
+            raise self._failed(f"must answer `{verb}` with {YES} or {NO}, and has answered {answer!r}")
         return answer == YES
 
     async def _ask(self, question: str) -> str:

@@ -118,24 +118,35 @@ class NodeCheck:
         name = f"client-{number}"
         directory = self.nodes.directory
         command = self.subject.probe.filled(config=directory / CONFIG_NAME, client=name, number=number)
-        client = Client(name, await Probe.start(name, command, directory / f"{name}.log"), self.nodes, self.awake)
+        probe = await Probe.start(name, command, directory / f"{name}.log")
+        client = Client(name, probe, self.nodes, self.awake, pings_previous=self.subject.pings_previous)
         self.clients.append(client)
         self.living.append(client)
         self._watches[client] = self.spawn(client.watch())
         self.roam(client)
 
-    def roam(self, client: Client) -> None:
-        """Let a client attach at any node. As a real one does, it goes on trying until that has worked."""
+    def roam(self, client: Client, to: str | None = None) -> None:
+        """Let a client attach at this node, or at any. As a real one does, it goes on trying until that has worked."""
 
         async def keep_trying() -> None:
-            while not await client.attach(self._rng.choice(self.awake())):  # noqa: ASYNC110 - Each turn is an attempt.
+            while not await client.attach(to or self._rng.choice(self.awake())):  # noqa: ASYNC110 - Each turn tries.
                 await asyncio.sleep(ROUND_PAUSE_S)
+            self._check_session_is_unique(client)
             client.is_attaching = False
             self.attaches += 1
 
         if not client.is_attaching:
             client.is_attaching = True
             self.spawn(keep_trying())
+
+    def _check_session_is_unique(self, client: Client) -> None:
+        """Clients that share a session would take it from each other, and a correct node would be convicted."""
+        for other in self.living:
+            if other is not client and other.session_id == client.session_id:
+                raise CouldNotCheck(
+                    f"the probes of {other.name} and {client.name} both have the session {client.session_id!r}. "
+                    "Let each log in as another user, with {client} or {number} in the command of --probe."
+                )
 
     async def see_off(self, client: Client) -> None:
         """Let a client whose session has ended try each node, when none may serve it any more. Then end its probe."""

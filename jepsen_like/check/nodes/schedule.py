@@ -40,6 +40,8 @@ async def carry_out(check: NodeCheck, seed: int, time_limit_s: float, say: Calla
     for _ in range(FIRST_CLIENTS):
         await check.add()
     await check.settle()
+    if check.subject.pings_previous:
+        await _reattach_in_place(check)
     rng = random.Random(f"{seed}:clients")
     end_s = time.monotonic() + time_limit_s
     round_number = 0
@@ -49,6 +51,14 @@ async def carry_out(check: NodeCheck, seed: int, time_limit_s: float, say: Calla
                 return
             await _one_fault(check, kind, leases, rng, say)
         round_number += 1
+
+
+async def _reattach_in_place(check: NodeCheck) -> None:
+    """Let each client reattach at the node that serves it. Random roaming might never do that."""
+    for client in check.living:
+        assert client.story.served is not None
+        check.roam(client, to=client.story.served.node)
+    await check.settle()
 
 
 async def _one_fault(

@@ -6,8 +6,10 @@ Linearizable reads of the session (looks) and pings that a node has answered (si
   epoch, the session had that owner from before the ping was sent until its answer. No other node may have answered.
 - **An ended session.** An owner that is cut off does not hear of the end, but its lease ends. So no node may answer a
   ping that was sent more than a lease after a look has shown the end.
+- **Two bindings.** A successful `attach` has replaced the session's binding. So a ping that is sent afterwards over the
+  previous connection must get no answer, from any node.
 
-Neither rests on how fast anything runs. A busy machine can hide a mistake, but cannot convict a correct node.
+None of these rests on how fast anything runs. A busy machine can hide a mistake, but cannot convict a correct node.
 """
 
 from __future__ import annotations
@@ -19,16 +21,25 @@ from raftstore import Session, SessionState
 
 TWO = "two nodes served one client"
 STRANGER = "a node served a client that another one owned"
+TWO_BINDINGS = "one session had two live bindings"
 ENDED = "an ended session was served"
 UNSERVED = "a client was not served in the end"
 
 ASK_OWNS = (
-    "Ask `owns()` for each packet. Callbacks are not enough, because after a pause packets come before them. "
-    "Or does the probe say yes without an answer from that very node?"
+    "Check the session's handle, or `owns()`, for each packet. Callbacks are not enough, because after a pause "
+    "packets come before them. Or does the probe say yes without an answer from that very node?"
 )
-DO_NOT_REVIVE = "The session has begun again. Call `attach` with `create=False`, unless the client has logged in."
+ASK_THE_HANDLE = (
+    "Give each connection the handle that `login` or `reconnect` returned for it, and check that handle for each "
+    "packet. `owns()` cannot tell two connections on one node apart, because a reattach there keeps the epoch. "
+    "Or does the probe send `ping-previous` over its current connection?"
+)
+DO_NOT_REVIVE = (
+    "The session has begun again. Call `login` only for a fresh login, and `reconnect` for a client that comes back. "
+    "`Node.attach` needs `create=False` for that."
+)
 TAKE_UP = (
-    "Take up each session that `on_assigned` names, also when a lease comes back. "
+    "Serve each handle that `on_arrival` gets, or each session that `on_assigned` names, also after a lease gap. "
     "If your clients have to come back by themselves, say so with --reattach."
 )
 
@@ -106,6 +117,11 @@ class Story:
         sentence = f"{self.client} was served by {sight.node} {late_ms:,} ms after its session had ended"
         hint = ASK_OWNS if session.state is SessionState.TERMINATED else DO_NOT_REVIVE
         return Finding(ENDED, self.client, sight.answered_ns, sentence, hint)
+
+    def two_bindings(self, at_ns: int, node: str) -> Finding:
+        """Return the finding that the previous connection was served after a reattach at this node."""
+        sentence = f"{self.client} was still served over its previous connection after it had reattached at {node}"
+        return Finding(TWO_BINDINGS, self.client, at_ns, sentence, ASK_THE_HANDLE)
 
     def unserved(self, at_ns: int, *, is_attaching: bool) -> Finding:
         """Return the finding that nobody serves this client."""
