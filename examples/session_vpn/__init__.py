@@ -9,6 +9,7 @@
 | `server.py` | One node. **All that concerns raftstore is here.** |
 | `client.py` | Logs in, and keeps its session when its node or its own address changes. |
 | `protocol.py`, `channel.py` | The messages, and the traffic keys and counters of one binding. |
+| `cookies.py` | Proves that a request is fresh, and that its sender receives packets at its source address. |
 | `keys.py`, `tun.py` | The files with the keys, and the TUN device. |
 | `__main__.py`, `demo.py`, `probe.py` | The commands, the demo, and the probe for `python -m jepsen_like check`. |
 """

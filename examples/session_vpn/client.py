@@ -1,8 +1,9 @@
-"""The client of the VPN. It knows nothing of raftstore: it logs in once, and reattaches when its node is silent."""
+"""The client of the VPN. It knows nothing of raftstore: it logs in once, and reconnects when its node is silent."""
 
 import asyncio
 import itertools
 import logging
+import secrets
 import time
 from collections.abc import Callable, Sequence
 from typing import cast
@@ -12,19 +13,24 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from .channel import Channel
 from .keys import User
 from .protocol import (
+    HELLO_NONCE_BYTES,
     Address,
     BadPacket,
     Bound,
+    Challenge,
     Data,
+    Hello,
     Login,
     Message,
-    Reattach,
+    Reconnect,
     Refused,
+    Request,
     Welcome,
     agree,
     decode,
     encode,
     parse_address,
+    prove,
     sign,
     verify,
 )
@@ -42,7 +48,6 @@ class Client(asyncio.DatagramProtocol):
     """Keeps one session. `nodes` are public addresses, and `deliver` gets each packet that comes out of the tunnel."""
 
     def __init__(self, user: User, nodes: Sequence[str], deliver: Callable[[bytes], None]) -> None:
-        self.session_id = ""
         self.channel: Channel | None = None
         self.end = ""  # why the session has ended
         self._user = user
@@ -50,10 +55,11 @@ class Client(asyncio.DatagramProtocol):
         self._deliver = deliver
         self._udp: asyncio.DatagramTransport | None = None
         self._session_key = b""
-        self._epoch = 0
-        self._nonce = 0
+        self._login_epoch = 0
+        self._counter = 0
         self._private_key = X25519PrivateKey.generate()
-        self._request: Login | Reattach | None = None  # the one that waits for its answer
+        self._public_key = self._private_key.public_key().public_bytes_raw()
+        self._request: Request | None = None  # the one that waits for its answer
         self._asked = ""  # the node that was asked last
         self._patience_s = SILENCE_S
         self._ask_at_s = 0.0
@@ -108,16 +114,13 @@ class Client(asyncio.DatagramProtocol):
 
     def ask(self, node: str) -> None:
         """Ask this node to serve the session, or to begin one if there is none yet."""
-        if self.session_id:
-            self._nonce += 1
-            self._request = sign(Reattach(self.session_id, self._epoch, self._nonce), self._session_key)
-        else:
-            self._private_key = X25519PrivateKey.generate()
-            public_key = self._private_key.public_key().public_bytes_raw()
-            self._request = sign(Login(self._user.name, public_key), self._user.key)
         self._asked = node
+        self._send_request(Hello(self._user.name, secrets.token_bytes(HELLO_NONCE_BYTES)))
+
+    def _send_request(self, request: Request) -> None:
+        self._request = sign(request, self._user.key)
         self._ask_at_s = time.monotonic() + self._patience_s
-        self.transmit(self._request, node)
+        self.transmit(self._request, self._asked)
 
     def transmit(self, message: Message, node: str) -> None:
         if self._udp is not None and not self._udp.get_write_buffer_size():
@@ -132,9 +135,11 @@ class Client(asyncio.DatagramProtocol):
             match decode(datagram):
                 case Data() as data:
                     self.on_data(data)
+                case Challenge() as challenge:
+                    self.on_challenge(challenge)
                 case Welcome() as welcome:
                     self.on_welcome(welcome)
-                case Bound() as bound if self.session_id:
+                case Bound() as bound if self._session_key:
                     self.on_bound(bound)
                 case Refused() as refused:
                     self.on_refused(refused)
@@ -149,41 +154,50 @@ class Client(asyncio.DatagramProtocol):
             if packet:
                 self._deliver(packet)
 
+    def on_challenge(self, challenge: Challenge) -> None:
+        self._accept_answer(challenge)
+        name, cookie = self._user.name, challenge.cookie
+        if self._session_key:
+            self._counter += 1
+            self._send_request(Reconnect(name, cookie, self._counter, prove(self._session_key, cookie)))
+        else:
+            self._send_request(Login(name, cookie, self._public_key))
+
     def on_welcome(self, welcome: Welcome) -> None:
+        """A client that has tried several nodes may log in more than once. The login with the highest epoch won."""
         verify(welcome, self._user.key)
-        if isinstance(self._request, Login) and welcome.session_id == self._request.session_id:
-            self._session_key = agree(self._user.key, self._private_key, welcome.public_key, welcome.session_id)
-            self.session_id = welcome.session_id
-            self._epoch = welcome.epoch
-            self._request = None
+        if welcome.client_public_key != self._public_key or welcome.epoch <= self._login_epoch:
+            raise BadPacket("it answers another login")
+        self._session_key = agree(self._user.key, self._private_key, welcome.public_key, self._user.name)
+        self._login_epoch = welcome.epoch
+        self._request = None
 
     def on_bound(self, bound: Bound) -> None:
         verify(bound, self._session_key)
         last = None if self.channel is None else self.channel.bound
-        if last is not None and (bound.version, bound.serial) <= (last.version, last.serial):
+        if last is not None and (bound.epoch, bound.version, bound.serial) <= (last.epoch, last.version, last.serial):
             raise BadPacket("it is a replay")  # A new channel would use its counters again under the same keys.
-        self.channel = Channel(self.session_id, self._session_key, bound, is_client=True)
-        self._epoch = bound.epoch
+        self.channel = Channel(self._user.name, self._session_key, bound, is_client=True)
         self._asked = bound.node
         self._request = None
         self._note_heard()
-        log.info("%s serves %s, epoch %d", bound.node, self.session_id, bound.epoch)
+        log.info("%s serves %s, epoch %d", bound.node, self._user.name, bound.epoch)
 
     def on_refused(self, refused: Refused) -> None:
-        verify(refused, self._user.key)
-        request = self._request
-        if not isinstance(request, Reattach) or (refused.session_id, refused.nonce) != (self.session_id, request.nonce):
-            return
-        self._request = None
-        self._epoch = max(self._epoch, refused.epoch)
-        if refused.reason in ENDED:
+        self._accept_answer(refused)
+        if refused.reason in ENDED and self._session_key:
             self.end = refused.reason
         elif refused.go_to and refused.go_to != self._asked:
             self.ask(refused.go_to)
-        elif refused.reason == "EPOCH_MISMATCH" and self._epoch != request.epoch:  # It has moved, unknown to us.
-            self.ask(self._asked)
         else:
             self._ask_at_s = min(self._ask_at_s, time.monotonic() + KEEPALIVE_S)
+
+    def _accept_answer(self, answer: Challenge | Refused) -> None:
+        """Raise BadPacket unless this is the first authentic answer to the pending request."""
+        verify(answer, self._user.key)
+        if self._request is None or answer.request_mac != self._request.mac:
+            raise BadPacket("it answers another request")
+        self._request = None
 
     def _note_heard(self) -> None:
         self._patience_s = SILENCE_S

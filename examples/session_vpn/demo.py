@@ -112,5 +112,5 @@ async def show() -> None:
         vpn.kill(killed)
         await demo.watch(f"{killed} is killed by SIGKILL")
 
-        print(f"She has logged in once, and still has the session {demo.client.session_id}.")
+        print("She has logged in once, and still has her session.")
         session.cancel()

@@ -8,37 +8,50 @@ from contextlib import suppress
 from .channel import Channel
 from .client import Client
 from .keys import User
-from .protocol import BadPacket, Bound, Data, Refused
+from .protocol import Bound, Data, Refused
 
-ATTACH_WAIT_S = 2.5  # longer than a node tries
+ATTACH_WAIT_S = 2.5
 PING_WAIT_S = 0.15
 
 
 class Probe(Client):
-    """Never asks by itself. It keeps the keys of former nodes, to find out whether those still answer."""
+    """Never asks by itself. It keeps the keys of former bindings, to find out whether those are still served."""
 
     def __init__(self, user: User) -> None:
         super().__init__(user, [], lambda packet: None)
-        self._channels: dict[str, Channel] = {}
+        self._channels: dict[str, Channel] = {}  # the latest one with each node
+        self._previous: Channel | None = None  # the one that the last successful `attach` replaced
+        self._pinged: Channel | None = None
         self._ping = b""
         self._answered = asyncio.Event()
         self._settled = asyncio.Event()
 
     async def attach(self, node: str) -> str:
-        """Log in at this node, or reattach there. Returns the session's id, or "no"."""
+        """Log in at this node, or reconnect there. Returns the session's id, or "no"."""
         former = self.channel
         self._settled.clear()
         self.ask(node)
         await _wait(self._settled, ATTACH_WAIT_S)
-        return "no" if self.channel is former else self.session_id
+        if self.channel is former:
+            return "no"
+        self._previous = former
+        return self._user.name
 
     async def ping(self, node: str) -> str:
         """Return whether this node echoes a packet."""
-        if node not in self._channels:
+        return await self._ping_over(self._channels.get(node))
+
+    async def ping_previous(self) -> str:
+        """Return whether a packet with the keys of the previous binding is still echoed."""
+        return await self._ping_over(self._previous)
+
+    async def _ping_over(self, channel: Channel | None) -> str:
+        if channel is None:
             return "no"
+        self._pinged = channel
         self._ping = secrets.token_bytes(16)  # A late answer to an earlier ping must not count.
         self._answered.clear()
-        self.transmit(self._channels[node].encrypt(self._ping), node)
+        self.transmit(channel.encrypt(self._ping), channel.bound.node)
         await _wait(self._answered, PING_WAIT_S)
         return "yes" if self._answered.is_set() else "no"
 
@@ -54,10 +67,8 @@ class Probe(Client):
             self._settled.set()
 
     def on_data(self, data: Data) -> None:
-        for channel in self._channels.values():
-            with suppress(BadPacket):
-                if channel.decrypt(data) == self._ping:
-                    self._answered.set()
+        if self._pinged is not None and self._pinged.decrypt(data) == self._ping:
+            self._answered.set()
 
 
 async def _wait(event: asyncio.Event, seconds: float) -> None:
@@ -74,5 +85,7 @@ async def answer_the_check(user: User) -> None:
                 print(await probe.attach(node), flush=True)
             case ["ping", node]:
                 print(await probe.ping(node), flush=True)
+            case ["ping-previous"]:
+                print(await probe.ping_previous(), flush=True)
             case _:
-                raise ValueError(f"{line.strip()!r} is neither `attach ADDRESS` nor `ping ADDRESS`")
+                raise ValueError(f"expected `attach ADDRESS`, `ping ADDRESS` or `ping-previous`, got {line.strip()!r}")

@@ -1,14 +1,21 @@
 """The messages of the VPN. Each is one UDP datagram: a MessagePack list of its kind and its fields.
 
-    client                            node
-    Login     (the user's key)    ->
-                                  <-  Welcome  (the user's key)      Both now have the session's key, by X25519.
-                                  <-  Bound    (the session's key)   Both now have traffic keys.
-    Data      (a traffic key)    <->  Data
-    Reattach  (the session's key) ->                                 at any node, from any address
-                                  <-  Bound, or Refused (the user's key)
+    client                 node
+    Hello             ->                 at any node, from any address
+                      <-   Challenge     a cookie, valid once and only from that address
+    Login             ->
+                      <-   Welcome       Both now have a new session key.
+                      <-   Bound         Both now have new traffic keys.
+    Data             <->   Data
 
-A node that has taken a session over sends `Bound` without a request.
+A client that already has a session answers the `Challenge` with `Reconnect`, and gets `Bound` or `Refused`. A node that
+has taken a session over sends `Bound` without a request.
+
+`Data` is encrypted with a traffic key, `Bound` is signed with the session key, and all other messages are signed with
+the user's key. Each answer names its request, so a recorded answer fits no other request.
+
+There is no forward secrecy. The sealed session key stays in Raft logs and backups after the session has ended, and
+those files together with the sealing key decrypt recorded traffic.
 """
 
 from dataclasses import astuple, dataclass, field, fields, replace
@@ -22,6 +29,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 KEY_BYTES = 32
+HELLO_NONCE_BYTES = 96  # makes a Hello larger than its Challenge, so a replay with a spoofed source amplifies nothing
 
 Address = tuple[str, int]
 
@@ -38,33 +46,46 @@ class Signed:
 
 
 @dataclass(frozen=True)
-class Login(Signed):
-    user: str
-    public_key: bytes
+class Request(Signed):
+    """A message from a client. The node verifies it with the user's key before it does or answers anything."""
 
-    @property
-    def session_id(self) -> str:
-        """The id follows from the request, so the cluster refuses a replayed login as a session that exists."""
-        return f"{self.user}.{self.public_key[:16].hex()}"
+    user: str
+
+
+@dataclass(frozen=True)
+class Hello(Request):
+    nonce: bytes  # HELLO_NONCE_BYTES random bytes
+
+
+@dataclass(frozen=True)
+class Challenge(Signed):
+    request_mac: bytes
+    cookie: bytes
+
+
+@dataclass(frozen=True)
+class Login(Request):
+    cookie: bytes
+    public_key: bytes
 
 
 @dataclass(frozen=True)
 class Welcome(Signed):
-    session_id: str
-    epoch: int
+    client_public_key: bytes
     public_key: bytes
+    epoch: int
 
 
 @dataclass(frozen=True)
-class Reattach(Signed):
-    session_id: str
-    epoch: int  # the last one of which the client has heard
-    nonce: int  # greater than in each request before
+class Reconnect(Request):
+    cookie: bytes
+    counter: int  # greater than in each earlier request
+    proof: bytes  # of the session key; see `prove`
 
 
 @dataclass(frozen=True)
 class Bound(Signed):
-    """This node serves the session now, with the traffic keys that follow from this message."""
+    """This node serves the session now, with the traffic keys that are derived from this message."""
 
     node: str  # its public address
     epoch: int
@@ -75,11 +96,9 @@ class Bound(Signed):
 
 @dataclass(frozen=True)
 class Refused(Signed):
-    session_id: str
-    nonce: int  # of the request
+    request_mac: bytes
     reason: str
-    epoch: int  # the present one, or 0 if the node does not know it
-    go_to: str  # the public address of the owner, or "" if the client had better not go there
+    go_to: str  # the public address of the owner, or "" if the client should not go there
 
 
 @dataclass(frozen=True)
@@ -90,7 +109,7 @@ class Data:
 
 
 Message = Signed | Data
-KINDS = {kind.__name__: kind for kind in (Login, Welcome, Reattach, Bound, Refused, Data)}
+KINDS = {kind.__name__: kind for kind in (Hello, Challenge, Login, Welcome, Reconnect, Bound, Refused, Data)}
 S = TypeVar("S", bound=Signed)
 
 
@@ -104,9 +123,9 @@ def decode(datagram: bytes) -> Message:
         name, *values = msgpack.unpackb(datagram)
         kind = KINDS[name]
     except (ValueError, TypeError, KeyError):
-        raise BadPacket("it is no message") from None
+        raise BadPacket("it is not a message") from None
     if [type(value) for value in values] != [one.type for one in fields(kind)]:
-        raise BadPacket(f"it has not the fields of {name}")
+        raise BadPacket(f"it does not have the fields of {name}")
     message: Message = kind(**{one.name: value for one, value in zip(fields(kind), values, strict=True)})
     return message
 
@@ -134,8 +153,9 @@ def agree(user_key: bytes, mine: X25519PrivateKey, theirs: bytes, session_id: st
     return derive(shared + user_key, "session", session_id)
 
 
-def user_of(session_id: str) -> str:
-    return session_id.rpartition(".")[0]
+def prove(session_key: bytes, cookie: bytes) -> bytes:
+    """Return the proof that whoever answers this challenge has the session key."""
+    return derive(session_key, "reconnect", cookie)
 
 
 def parse_address(text: str) -> Address:
@@ -146,4 +166,4 @@ def parse_address(text: str) -> Address:
             return str(IPv4Address(host)), int(port)
     except ValueError:
         pass
-    raise ValueError(f"{text!r} is no IPv4 address with a port, such as 192.0.2.1:4500")
+    raise ValueError(f"{text!r} is not an IPv4 address with a port, such as 192.0.2.1:4500")

@@ -2,9 +2,12 @@
 
 | what | where it is kept |
 |---|---|
-| the owner, the client's address, the last nonce, the time to live | in the session |
-| the session's key and the inner address | sealed in the session's value |
-| traffic keys and packet counters | in this process only. The next binding gets new ones. |
+| the owner, the client's address, the last reconnect counter, the time to live | in the session |
+| the session key, which is new for each login | sealed in the session's value |
+| traffic keys and packet counters | in this process only. Each binding gets new ones. |
+
+**The session id must name what may not be shared,** because raftstore makes nothing else exclusive. Here that is the
+inner address. Each user has exactly one, so the id is the user's name, and a second login replaces the first.
 """
 
 import asyncio
@@ -12,41 +15,42 @@ import itertools
 import logging
 import secrets
 import time
-from collections.abc import Coroutine
-from dataclasses import dataclass
-from typing import Any, cast
+from dataclasses import dataclass, field
+from typing import cast
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-from raftstore import Binding, Node, RaftstoreError, Reason, Rejected, Seal, Session, SessionState, Unavailable
+from raftstore import Binding, Node, RaftstoreError, Reason, Rejected, Seal, SessionHandle, SessionHost, Unavailable
 
 from .channel import Channel
+from .cookies import Cookies
 from .keys import NodeKeys, User
 from .protocol import (
-    KEY_BYTES,
+    HELLO_NONCE_BYTES,
     Address,
     BadPacket,
     Bound,
+    Challenge,
     Data,
+    Hello,
     Login,
     Message,
-    Reattach,
+    Reconnect,
     Refused,
+    Request,
     Welcome,
     agree,
     decode,
     encode,
     parse_address,
+    prove,
     sign,
-    user_of,
     verify,
 )
 from .tun import DESTINATION, SOURCE, Tun, is_ipv4
 
-TTL_MS = 300_000  # A session ends when its client has been silent for so long.
-RENEWALS_PER_TTL = 3
-RENEW_LOOK_S = 0.5
-REQUESTS_MAX = 256  # logins and reattaches at once. More are dropped, and their clients ask again.
+IDLE_S = 180.0  # A client that is silent for so long is detached. Its session ends unless it reconnects in time.
+REQUESTS_MAX = 256  # logins and reconnects at once. More are dropped, and their clients ask again.
 SALT_BYTES = 16
 # These refusals say that another node was faster, or that this one takes no sessions. So the client goes to the owner.
 REDIRECTS = (Reason.OWNERSHIP_CONFLICT, Reason.NODE_DRAINING, Reason.NODE_NOT_LIVE)
@@ -56,46 +60,44 @@ log = logging.getLogger("vpn")
 
 @dataclass
 class Tunnel:
-    """What this node needs to pass the packets of one session."""
+    """What this node needs to pass the packets of one binding."""
 
-    session: Session  # as it was bound here
+    handle: SessionHandle
     remote: Address
     inner_address: bytes
     channel: Channel
-    was_heard: bool = False  # since the last renewal
-    renew_at_s: float = 0.0
+    heard_s: float = field(default_factory=time.monotonic)
 
 
 class Server(asyncio.DatagramProtocol):
-    """Make it before the node starts, so that it misses no callback. Without a TUN device it echoes each packet."""
+    """Serves the clients of one node. Without a TUN device it echoes each packet."""
 
-    def __init__(self, node: Node, keys: NodeKeys, tun: Tun | None = None, ttl_ms: int = TTL_MS) -> None:
+    def __init__(self, node: Node, keys: NodeKeys, tun: Tun | None = None, idle_s: float = IDLE_S) -> None:
         public_address = node.config.node(node.node_id).public_address
         if public_address is None:
             raise ValueError(f'{node.node_id} needs a line such as public_address = "192.0.2.1:4500" in cluster.conf')
         self.node = node
+        self.host = SessionHost(node, keep_alive=True, on_arrival=self.take_up, on_release=self.drop)
         self.address = str(public_address)
         self.tunnels: dict[str, Tunnel] = {}
         self._users = keys.users
-        self._seal = Seal(keys.sealing_key, "session_vpn 1")
+        self._routes = {user.address.packed: user.name for user in keys.users.values()}
+        self._seal = Seal(keys.sealing_key, "session_vpn 2")
+        self._cookies = Cookies()
         self._tun = tun
-        self._ttl_ms = ttl_ms
-        self._routes: dict[bytes, str] = {}  # for each inner address, the session that has sent from it last
+        self._idle_s = idle_s
         self._serials = itertools.count()
         self._requests: set[asyncio.Task[None]] = set()
-        node.on_assigned(self.take_up)
-        node.on_release(lambda session: self.drop(session.session_id))
-        node.on_fenced(lambda session_id, epoch, reason: self.drop(session_id))
 
     async def listen(self) -> None:
         loop = asyncio.get_running_loop()
         await loop.create_datagram_endpoint(lambda: self, local_addr=parse_address(self.address))
-        self._renewing = asyncio.create_task(self._renew_all())
+        self._sweeper = asyncio.create_task(self._close_idle_tunnels())
         if self._tun is not None:
             self._tun.on_packet(self._from_inside)
 
     def close(self) -> None:
-        for task in (self._renewing, *self._requests):
+        for task in (self._sweeper, *self._requests):
             task.cancel()
         self._udp.close()
 
@@ -107,10 +109,8 @@ class Server(asyncio.DatagramProtocol):
             match decode(datagram):
                 case Data() as data:
                     self._from_client(data)
-                case Login() as login if len(self._requests) < REQUESTS_MAX:
-                    self._begin(self._log_in(login, remote))
-                case Reattach() as request if len(self._requests) < REQUESTS_MAX:
-                    self._begin(self._reattach(request, remote))
+                case Request() as request:
+                    self._on_request(request, remote)
         except BadPacket as problem:
             log.debug("dropped a datagram, because %s", problem)
 
@@ -120,16 +120,15 @@ class Server(asyncio.DatagramProtocol):
 
     # --- packets ------------------------------------------------------------------------------------------------------
     def may_pass(self, tunnel: Tunnel) -> bool:
-        """Ask this for each packet. After a pause of this process, packets can come before `on_fenced` does."""
-        return self.node.owns(tunnel.session.session_id, epoch=tunnel.session.epoch)
+        """Check the handle for each packet. After a pause of this process, packets can arrive before `drop` runs."""
+        return tunnel.handle.is_live
 
     def _from_client(self, data: Data) -> None:
         tunnel = self.tunnels.get(data.session_id)
         if tunnel is None or not self.may_pass(tunnel):
             return
         packet = tunnel.channel.decrypt(data)
-        tunnel.was_heard = True
-        self._routes[tunnel.inner_address] = data.session_id
+        tunnel.heard_s = time.monotonic()
         if self._tun is None or not packet:
             self._send(tunnel.channel.encrypt(packet), tunnel.remote)
         elif is_ipv4(packet) and packet[SOURCE] == tunnel.inner_address:
@@ -141,131 +140,91 @@ class Server(asyncio.DatagramProtocol):
             self._send(tunnel.channel.encrypt(packet), tunnel.remote)
 
     # --- requests of clients ------------------------------------------------------------------------------------------
-    def _begin(self, request: Coroutine[Any, Any, None]) -> None:
-        def ended(task: asyncio.Task[None]) -> None:
-            self._requests.discard(task)
-            try:
-                task.result()
-            except (BadPacket, asyncio.CancelledError) as problem:
-                log.debug("dropped a request: %r", problem)
-            except RaftstoreError as problem:  # The client hears nothing, and so asks again.
-                log.info("a request has failed: %s", problem)
-
-        task = asyncio.create_task(request)
-        self._requests.add(task)
-        task.add_done_callback(ended)
-
-    def _user(self, name: str) -> User:
-        if name not in self._users:
+    def _on_request(self, request: Request, remote: Address) -> None:
+        """Authenticate first, so that a stranger gets no answer. Only a fresh request reaches the cluster."""
+        user = self._users.get(request.user)
+        if user is None:
             raise BadPacket("it names no user")
-        return self._users[name]
+        verify(request, user.key)
+        if isinstance(request, Hello) and len(request.nonce) == HELLO_NONCE_BYTES:
+            self._send(sign(Challenge(request.mac, self._cookies.issue(user.name, remote)), user.key), remote)
+        elif isinstance(request, Login | Reconnect) and len(self._requests) < REQUESTS_MAX:
+            self._cookies.redeem(request.cookie, user.name, remote)
+            task = asyncio.create_task(self._answer(request, user, remote))
+            self._requests.add(task)
+            task.add_done_callback(self._requests.discard)
 
-    async def _log_in(self, login: Login, remote: Address) -> None:
-        user = self._user(login.user)
-        verify(login, user.key)
-        mine = X25519PrivateKey.generate()
-        session_key = agree(user.key, mine, login.public_key, login.session_id)
-        # The value reaches the witness and backups, so it is sealed. With the id as context it fits no other session.
-        value = self._seal.seal(session_key + user.address.packed, login.session_id.encode())
-        session = await self.node.create(login.session_id, binding=binding(remote, 0), ttl_ms=self._ttl_ms, value=value)
-        welcome = Welcome(session.session_id, session.epoch, mine.public_key().public_bytes_raw())
-        self._send(sign(welcome, user.key), remote)
-        self.carry(session)
-
-    async def _reattach(self, request: Reattach, remote: Address) -> None:
-        user = self._user(user_of(request.session_id))
+    async def _answer(self, request: Login | Reconnect, user: User, remote: Address) -> None:
         try:
-            self.carry(await self.attach(request, remote))
+            if isinstance(request, Login):
+                self.serve(await self.login(request, user, remote))
+            else:
+                self.serve(await self.reconnect(request, user, remote))
         except (Rejected, Unavailable) as refusal:
             self._send(sign(refused(request, refusal), user.key), remote)
+        except (BadPacket, RaftstoreError) as problem:  # The client hears nothing, and so asks again.
+            log.info("a request of %s has failed: %s", user.name, problem)
 
-    async def attach(self, request: Reattach, remote: Address) -> Session:
-        """Bring the session here, if the request is authentic. The cluster refuses it if it is a replay."""
-        session = await self.node.get(request.session_id)
-        if session.state is SessionState.TERMINATED:
-            raise Rejected(Reason.SESSION_TERMINATED, session)  # Its key has gone with it.
-        session_key, _ = self.unseal(session)
-        verify(request, session_key)
-        return await self.node.attach(
-            request.session_id,
-            binding=binding(remote, request.nonce),
-            nonce=request.nonce,
-            expected_epoch=request.epoch,
-            create=False,  # Only a login may begin a session.
-        )
+    async def login(self, request: Login, user: User, remote: Address) -> SessionHandle:
+        """Begin a new life of the user's session, with a new key. The previous life ends, on whichever node."""
+        mine = X25519PrivateKey.generate()
+        session_key = agree(user.key, mine, request.public_key, user.name)
+        # The value reaches the witness and backups, so it is sealed. With the id as context it fits no other session.
+        value = self._seal.seal(session_key, user.name)
+        handle = await self.host.login(user.name, binding=binding(remote), value=value)
+        welcome = Welcome(request.public_key, mine.public_key().public_bytes_raw(), handle.epoch)
+        self._send(sign(welcome, user.key), remote)
+        return handle
 
-    def unseal(self, session: Session) -> tuple[bytes, bytes]:
-        """Return the session's key and its inner address."""
-        plain = self._seal.open(session.value or b"", session.session_id.encode())
-        return plain[:KEY_BYTES], plain[KEY_BYTES:]
+    async def reconnect(self, request: Reconnect, user: User, remote: Address) -> SessionHandle:
+        """Bring the session here, if the client has the key of its current life."""
+        session = await self.host.get(user.name)
+        session_key = self._seal.open(session.value or b"", user.name)
+        if not secrets.compare_digest(request.proof, prove(session_key, request.cookie)):
+            raise Rejected(Reason.SESSION_TERMINATED)  # A later login has replaced the life that this client knows.
+        return await self.host.reconnect(session, binding=binding(remote), counter=request.counter)
 
-    # --- sessions come and go. `carry` and `drop` never wait, so they need no lock. -----------------------------------
-    def carry(self, session: Session) -> None:
-        """Serve a session that is bound here, and tell its client so."""
-        if session.binding is None or not self.node.owns(session.session_id, epoch=session.epoch):
+    # --- tunnels come and go ------------------------------------------------------------------------------------------
+    def serve(self, handle: SessionHandle) -> None:
+        """Open a tunnel with new traffic keys, and tell the client. Its address was validated when it was bound."""
+        if not handle:
             return
-        tunnel = self.tunnels.get(session.session_id)
-        # `attach` accepts the last request again. Then the tunnel stays as it is, with its keys and its counters.
-        if tunnel is None or is_newer_binding(session, tunnel.session):
-            tunnel = self.tunnels[session.session_id] = self._new_tunnel(session, parse_address(session.binding.remote))
-            log.info("serving %s at %s, epoch %d", session.session_id, session.binding.remote, session.epoch)
-        self._send(tunnel.channel.bound, tunnel.remote)
+        user = self._users[handle.session_id]
+        session_key = self._seal.open(handle.value or b"", user.name)
+        version, salt = handle.session.state_version, secrets.token_bytes(SALT_BYTES)
+        bound = sign(Bound(self.address, handle.epoch, version, next(self._serials), salt), session_key)
+        channel = Channel(user.name, session_key, bound, is_client=False)
+        remote = parse_address(handle.binding.remote)
+        self.tunnels[user.name] = Tunnel(handle, remote, user.address.packed, channel)
+        self._send(bound, remote)
+        log.info("serving %s at %s, epoch %d", user.name, handle.binding.remote, handle.epoch)
 
-    def _new_tunnel(self, session: Session, remote: Address) -> Tunnel:
-        session_key, inner_address = self.unseal(session)
-        salt = secrets.token_bytes(SALT_BYTES)
-        bound = sign(Bound(self.address, session.epoch, session.state_version, next(self._serials), salt), session_key)
-        return Tunnel(session, remote, inner_address, Channel(session.session_id, session_key, bound, is_client=False))
-
-    def drop(self, session_id: str) -> None:
-        if not self.node.owns(session_id) and self.tunnels.pop(session_id, None):
-            log.info("no longer serving %s", session_id)
-
-    async def take_up(self, session: Session) -> None:
+    async def take_up(self, handle: SessionHandle) -> None:
         """Serve a session that has come here without its client, or that is still here after an outage."""
-        session_id, version, last = session.session_id, session.state_version, session.last_binding
-        try:
-            if session.state is SessionState.FROZEN:
-                session = await self.node.resume(session_id, expected_version=version, binding=last)
-            elif session.state is SessionState.RECOVERING and last is not None:
-                session = await self.node.reattach(session_id, expected_version=version, binding=last)
-            self.carry(session)
-        except RaftstoreError as problem:  # It has changed since, or the lease is lost and `on_assigned` comes again.
-            log.info("did not take up %s: %s", session_id, problem)
+        if handle.session_id in self._users:
+            self.serve(handle)
+        else:  # The user has been removed from this node's keys.
+            await handle.close()
 
-    async def _renew_all(self) -> None:
-        """Prolong the sessions whose clients are heard. All others end with their time to live."""
+    def drop(self, handle: SessionHandle) -> None:
+        """Forget the tunnel of a handle that has ended. The session's next handle appears only after this."""
+        self.tunnels.pop(handle.session_id, None)
+        log.info("no longer serving %s: %s", handle.session_id, handle.reason)
+
+    async def _close_idle_tunnels(self) -> None:
+        """`keep_alive` renews a session for as long as its handle is open, so close those of silent clients."""
         while True:
-            await asyncio.sleep(RENEW_LOOK_S)
-            due = [one for one in self.tunnels.values() if one.was_heard and one.renew_at_s <= time.monotonic()]
-            await asyncio.gather(*map(self._renew, due[:REQUESTS_MAX]))
-
-    async def _renew(self, tunnel: Tunnel) -> None:
-        try:
-            session = await self.node.get(tunnel.session.session_id)
-            await self.node.renew(session.session_id, expected_version=session.state_version, ttl_ms=self._ttl_ms)
-        except RaftstoreError as problem:  # The next look tries again.
-            log.info("did not renew %s: %s", tunnel.session.session_id, problem)
-        else:
-            tunnel.was_heard = False
-            tunnel.renew_at_s = time.monotonic() + self._ttl_ms / 1_000 / RENEWALS_PER_TTL
+            await asyncio.sleep(self._idle_s / 4)
+            idle = [tunnel for tunnel in self.tunnels.values() if time.monotonic() - tunnel.heard_s > self._idle_s]
+            await asyncio.gather(*(tunnel.handle.close() for tunnel in idle))
 
 
-def binding(remote: Address, nonce: int) -> Binding:
-    """Each request makes another binding, so a repeated request is known by its binding."""
+def binding(remote: Address) -> Binding:
     host, port = remote
-    return Binding(f"request-{nonce}", "udp", f"{host}:{port}")
+    return Binding("tunnel", "udp", f"{host}:{port}")
 
 
-def is_newer_binding(session: Session, than: Session) -> bool:
-    is_same = (session.epoch, session.binding) == (than.epoch, than.binding)
-    return session.state_version > than.state_version and not is_same
-
-
-def refused(request: Reattach, refusal: Rejected | Unavailable) -> Refused:
-    """Return the answer that tells the client what to do next: to sign another epoch, or to go to the owner."""
-    epoch, go_to = 0, ""
-    if isinstance(refusal, Rejected):
-        epoch = 0 if refusal.session is None else refusal.session.epoch
-        go_to = (refusal.owner_address or "") if refusal.reason in REDIRECTS else ""
-    return Refused(request.session_id, request.nonce, str(refusal.reason), epoch, go_to)
+def refused(request: Request, refusal: Rejected | Unavailable) -> Refused:
+    """Return the answer that tells the client why, and whether it should go to the owner."""
+    go_to = refusal.owner_address if isinstance(refusal, Rejected) and refusal.reason in REDIRECTS else None
+    return Refused(request.mac, str(refusal.reason), go_to or "")

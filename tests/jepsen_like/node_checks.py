@@ -12,7 +12,7 @@ PYTHON = shlex.quote(sys.executable)
 WRONG_NODES = shlex.quote(str(Path(__file__).with_name("wrong_nodes.py")))
 ARGUMENTS = "node {config} {node} nodes.keys"
 NODE = f"{PYTHON} -m examples.session_vpn {ARGUMENTS}"
-PROBE = f"{PYTHON} -m examples.session_vpn probe alice.user"
+PROBE = f"{PYTHON} -m examples.session_vpn probe {{client}}.user"
 
 
 def wrong(name):
@@ -21,7 +21,7 @@ def wrong(name):
 
 def check(directory, *more, node=NODE, probe=PROBE):
     """Return the exit status and the output of one round of faults."""
-    write_keys(directory, ["alice"])
+    write_keys(directory, [f"client-{number}" for number in range(1, 21)])
     words = ["check", "--node", node, "--probe", probe, "--time-limit", "1", *more]
     done = subprocess.run(
         [sys.executable, "-m", "jepsen_like", *words],

@@ -8,20 +8,27 @@ from click.testing import CliRunner
 
 from jepsen_like.check.nodes.schedule import KINDS
 from jepsen_like.cli import main
-from tests.jepsen_like.node_checks import check
+from tests.jepsen_like.node_checks import PROBE, check
 
 
 @pytest.mark.slow
 def test_the_example_is_valid_under_each_kind_of_fault(tmp_path):
-    status, said = check(tmp_path)
+    status, said = check(tmp_path, "--ping-previous")
     assert status == 0, said
-    assert "\nVALID: " in said
+    assert "\nVALID: " in said and "Not checked" not in said
     assert all(f"1 x {kind}" in said for kind in KINDS)
     assert "9 added, 5 ended" in said
     run = tmp_path / "store" / "latest"
     assert json.loads((run / "results.json").read_text())["valid"] is True
     assert "client-9" in (run / "ownership.html").read_text()
-    assert re.search(r"serving alice\.\w+", (run / "vpn-1.log").read_text())
+    assert re.search(r"serving client-\d", (run / "vpn-1.log").read_text())
+
+
+@pytest.mark.slow
+def test_probes_that_share_a_session_get_no_verdict(tmp_path):
+    status, said = check(tmp_path, probe=PROBE.replace("{client}", "client-1"))
+    assert status == 2, said
+    assert "both have the session 'client-1'. Let each log in as another user" in said
 
 
 @pytest.mark.parametrize(
@@ -36,6 +43,7 @@ def test_the_example_is_valid_under_each_kind_of_fault(tmp_path):
         (["--node", "true", "--probe", "true {node}"], "--probe has no placeholder {node}"),
         (["mine:Gateway", "--node", "true", "--probe", "true"], "--node takes no gateway"),
         (["mine:Gateway", "--reattach"], "--reattach goes only with --node"),
+        (["mine:Gateway", "--ping-previous"], "--ping-previous goes only with --node"),
     ],
 )
 def test_a_wrong_argument_is_named(words, said):

@@ -1,23 +1,34 @@
 """The command `check --node` convicts wrong copies of the example VPN."""
 
 import itertools
+import shlex
 
 import pytest
 
 from jepsen_like.check.faults import DRAIN
 from jepsen_like.check.nodes.schedule import plan
-from tests.jepsen_like.node_checks import check, wrong
+from tests.jepsen_like.node_checks import PROBE, check, wrong
 
 pytestmark = pytest.mark.slow
 
-# A drain is the shortest fault, and it leaves each resting client to `on_assigned`.
+# A drain is the shortest fault, and it leaves each resting client to `on_arrival`.
 DRAIN_FIRST = str(next(seed for seed in itertools.count() if plan(seed, 0)[0][0] == DRAIN))
 
 
-def test_a_node_that_never_asks_owns_is_convicted(tmp_path):
-    status, said = check(tmp_path, node=wrong("NeverAsks"))
+def test_a_node_that_never_checks_its_handles_is_convicted_with_a_probe_that_knows_only_attach_and_ping(tmp_path):
+    only_attach_and_ping = f"sed -u '/^ping-previous/Q' | {PROBE}"
+    status, said = check(tmp_path, node=wrong("NeverAsks"), probe=f"sh -c {shlex.quote(only_attach_and_ping)}")
     assert status == 1, said
     assert "Likely mistake: Check the session's handle, or `owns()`, for each packet." in said
+    assert "Not checked: two live bindings of one session on one node." in said
+
+
+def test_a_node_that_serves_two_bindings_of_one_session_is_convicted(tmp_path):
+    status, said = check(tmp_path, "--ping-previous", node=wrong("AsksOnlyOwns"))
+    assert status == 1, said
+    assert "CONVICTED: one session had two live bindings." in said
+    assert "Likely mistake: Give each connection the handle" in said
+    assert "--ping-previous --time-limit 1" in said
 
 
 def test_a_node_that_revives_ended_sessions_is_convicted(tmp_path):
@@ -31,5 +42,5 @@ def test_a_node_that_takes_no_session_up_is_convicted(tmp_path):
     status, said = check(tmp_path, "--seed", DRAIN_FIRST, node=wrong("NeverTakesUp"))
     assert status == 1, said
     assert "CONVICTED: a client was not served in the end." in said
-    assert "`on_assigned`" in said
+    assert "`on_arrival`" in said and "`on_assigned`" in said
     assert f"--time-limit 1 --seed {DRAIN_FIRST}" in said

@@ -3,11 +3,14 @@
 That they are wrong is model-labelled. Each differs from the example in one habit.
 """
 
+import contextlib
 import sys
+from collections import defaultdict
 
 from examples.session_vpn import __main__ as commands
 from examples.session_vpn import server
-from examples.session_vpn.protocol import verify
+from examples.session_vpn.protocol import BadPacket
+from raftstore import Rejected
 
 
 class NeverAsks(server.Server):
@@ -16,34 +19,53 @@ class NeverAsks(server.Server):
     def may_pass(self, tunnel):
         return True
 
-    def drop(self, session_id):
-        """It would ask `owns()` too."""
+    def drop(self, handle):
+        """It keeps the tunnel."""
 
 
-class Revives(server.Server):
-    """Remembers the keys that it has seen, and lets `attach` begin their sessions again."""
+class AsksOnlyOwns(server.Server):
+    """Keeps a tunnel for each connection, and serves them all while this node owns the session in their epoch."""
 
     def __init__(self, *arguments):
         super().__init__(*arguments)
-        self.known = {}
+        self.connections = defaultdict(list)
 
-    def carry(self, session):
-        self.known[session.session_id] = session
-        super().carry(session)
+    def serve(self, handle):
+        super().serve(handle)
+        if tunnel := self.tunnels.get(handle.session_id):
+            self.connections[handle.session_id].append(tunnel)
 
-    async def attach(self, request, remote):
-        session = self.known.get(request.session_id)
-        if session is None:
-            return await super().attach(request, remote)
-        verify(request, self.unseal(session)[0])
-        binding = server.binding(remote, request.nonce)
-        return await self.node.attach(request.session_id, binding=binding, nonce=request.nonce, value=session.value)
+    def _from_client(self, data):
+        for tunnel in self.connections[data.session_id]:
+            if self.node.owns(data.session_id, epoch=tunnel.handle.epoch):
+                with contextlib.suppress(BadPacket):
+                    self._send(tunnel.channel.encrypt(tunnel.channel.decrypt(data)), tunnel.remote)
+
+
+class Revives(server.Server):
+    """Remembers the keys that it has seen, and logs their clients in again when their sessions have ended."""
+
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        self.values = {}
+
+    def serve(self, handle):
+        self.values[handle.session_id] = handle.value
+        super().serve(handle)
+
+    async def reconnect(self, request, user, remote):
+        try:
+            return await super().reconnect(request, user, remote)
+        except Rejected as refusal:
+            if refusal.reason != "SESSION_TERMINATED" or user.name not in self.values:
+                raise
+        return await self.host.login(user.name, binding=server.binding(remote), value=self.values[user.name])
 
 
 class NeverTakesUp(server.Server):
     """Serves only clients that ask."""
 
-    async def take_up(self, session):
+    async def take_up(self, handle):
         """It waits for the client."""
 
 

@@ -7,8 +7,8 @@ from ipaddress import IPv4Address
 
 from examples.session_vpn.client import Client
 from examples.session_vpn.keys import NodeKeys, User
-from examples.session_vpn.protocol import decode
-from examples.session_vpn.server import TTL_MS, Server
+from examples.session_vpn.protocol import HELLO_NONCE_BYTES, Challenge, Hello, decode, sign
+from examples.session_vpn.server import IDLE_S, Server
 from raftstore import local_cluster
 from raftstore.testing.files import default_ids, free_ports
 from raftstore.testing.waiting import until
@@ -16,6 +16,16 @@ from tests.support.effort import BUSY_TIMING
 
 ALICE = User("alice", os.urandom(32), IPv4Address("10.9.0.2"))
 KEYS = NodeKeys(os.urandom(32), {"alice": ALICE})
+# No lease lapses, and a busy machine causes no election. So only the test changes a binding.
+STEADY = {"lease_ttl_ms": 60_000, "election_timeout_min_ms": 1_000, "election_timeout_max_ms": 1_500}
+
+
+def of_kind(messages, kind):
+    return [message for message in messages if isinstance(message, kind)]
+
+
+def last(messages, kind):
+    return of_kind(messages, kind)[-1]
 
 
 class WatchedClient(Client):
@@ -32,6 +42,19 @@ class WatchedClient(Client):
     def datagram_received(self, datagram, remote):
         self.heard.append(decode(datagram))
         super().datagram_received(datagram, remote)
+
+    @property
+    def address(self):
+        return f"127.0.0.1:{self._udp.get_extra_info('sockname')[1]}"
+
+    async def challenge_from(self, node):
+        """Fetch a challenge, and leave it unanswered."""
+        hello = sign(Hello(self._user.name, os.urandom(HELLO_NONCE_BYTES)), self._user.key)
+        self.transmit(hello, node)
+        [challenge] = await until(
+            lambda: [one for one in of_kind(self.heard, Challenge) if one.request_mac == hello.mac]
+        )
+        return challenge
 
     async def wait_echo(self, away_from=None):
         """Return the address of the node that echoes a new packet."""
@@ -59,18 +82,24 @@ class WatchedClient(Client):
 
 
 @contextlib.asynccontextmanager
-async def three_servers(ttl_ms=TTL_MS, timing=BUSY_TIMING, **settings):
+async def watched_client(nodes=()):
+    client = WatchedClient(ALICE, nodes)
+    await client.open_socket()
+    with contextlib.closing(client):
+        yield client
+
+
+@contextlib.asynccontextmanager
+async def three_servers(idle_s=IDLE_S, timing=BUSY_TIMING, **settings):
     """Yield the servers, and a client that has logged in at the first one."""
     ports = zip(default_ids(3), free_ports(3), strict=True)
     tables = {node_id: {"public_address": f"127.0.0.1:{port}"} for node_id, port in ports}
     async with local_cluster(tables, timing=timing, **settings) as nodes:
         with contextlib.ExitStack() as stack:
-            servers = [Server(node, KEYS, ttl_ms=ttl_ms) for node in nodes.values()]
+            servers = [Server(node, KEYS, idle_s=idle_s) for node in nodes.values()]
             for server in servers:
                 await server.listen()
                 stack.callback(server.close)
-            client = WatchedClient(ALICE, [server.address for server in servers])
-            await client.open_socket()
-            stack.callback(client.close)
-            await client.arrive_at(servers[0].address)
-            yield servers, client
+            async with watched_client([server.address for server in servers]) as client:
+                await client.arrive_at(servers[0].address)
+                yield servers, client

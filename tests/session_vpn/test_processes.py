@@ -9,7 +9,7 @@ import pytest
 
 from examples.session_vpn.demo import LocalVpn
 from examples.session_vpn.keys import write_keys
-from examples.session_vpn.protocol import Refused
+from examples.session_vpn.protocol import Challenge, Refused
 from raftstore import SessionState
 from raftstore.testing.child import python_environment
 from raftstore.testing.files import loopback_nodes, write_cluster
@@ -39,7 +39,7 @@ def test_the_demo_keeps_one_session_through_a_new_address_a_drain_a_pause_and_a_
     assert "teaching example" in first
     for step, line in zip(STEPS, steps, strict=True):
         assert re.fullmatch(rf"{step}\. +vpn-\d serves her in epoch \d+, after [\d,]+ ms\.", line)
-    assert re.fullmatch(r"She has logged in once, and still has the session alice\.\w+\.", end)
+    assert end == "She has logged in once, and still has her session."
 
 
 def test_under_the_policy_terminate_a_key_is_worthless_after_a_kill():
@@ -66,9 +66,9 @@ def test_under_the_policy_terminate_a_key_is_worthless_after_a_kill():
                 client.heard.clear()
                 client.transmit(channel.encrypt(b"with the old key"), address)
                 await until(is_refused, f"the refusal of {address}")
-                assert all(isinstance(message, Refused) for message in client.heard)
+                assert all(isinstance(message, Challenge | Refused) for message in client.heard)
             client.close()
-            session = await vpn.clients[owner].get(client.session_id)
+            session = await vpn.clients[owner].get("alice")
             assert (session.state, session.reason) == (SessionState.TERMINATED, "OWNER_LOST")
 
     asyncio.run(main())
@@ -80,7 +80,7 @@ def test_under_the_policy_terminate_a_key_is_worthless_after_a_kill():
         ("keys . bob", "File exists: 'nodes.keys'"),
         ("keys more Bob/x", "lower-case letters"),
         ("client nodes.keys 127.0.0.1:1", "nodes.keys is not a file NAME.user"),
-        ("client alice.user vpn-1", "'vpn-1' is no IPv4 address with a port"),
+        ("client alice.user vpn-1", "'vpn-1' is not an IPv4 address with a port"),
         ("node cluster.conf vpn-1 alice.user", "alice.user is not the file nodes.keys"),
         ("node cluster.conf vpn-9 nodes.keys", "vpn-9"),
         ("node cluster.conf vpn-1 nodes.keys", "vpn-1 needs a line such as public_address"),

@@ -76,11 +76,10 @@ def test_a_ping_passes_through_the_tunnel_before_and_after_a_kill(network):
             vpn.start_client()
             await wait_for_ping(network.switch)
             *_, serving = vpn.log("alice").splitlines()
-            address, _, session_id, *_ = serving.replace(",", "").split()
+            address = serving.split()[0]
             [owner] = [node for node in NODES if vpn.addresses[node] == address]
             vpn.kill(owner)
             await wait_for_ping(network.switch)
-            address_now, _, session_now, *_ = vpn.log("alice").splitlines()[-1].replace(",", "").split()
-            assert address_now != address and session_now == session_id
+            assert vpn.log("alice").splitlines()[-1].split()[0] != address
 
     asyncio.run(main())

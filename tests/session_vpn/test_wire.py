@@ -9,14 +9,14 @@ import pytest
 from examples.session_vpn.channel import WINDOW_PACKETS, Channel, ReplayWindow
 from examples.session_vpn.client import Client
 from examples.session_vpn.keys import User
-from examples.session_vpn.protocol import BadPacket, Bound, Data, Reattach, decode, encode, sign, verify
+from examples.session_vpn.protocol import BadPacket, Bound, Data, Reconnect, decode, encode, sign, verify
 
 KEY = bytes(32)
 BOUND = sign(Bound("127.0.0.1:1", 1, 1, 0, b"salt"), KEY)
 
 
 def both_ends(bound=BOUND):
-    return Channel("alice.1", KEY, bound, is_client=True), Channel("alice.1", KEY, bound, is_client=False)
+    return Channel("alice", KEY, bound, is_client=True), Channel("alice", KEY, bound, is_client=False)
 
 
 @pytest.mark.parametrize(
@@ -36,9 +36,9 @@ def test_what_is_no_message_is_a_bad_packet(datagram):
         decode(datagram)
 
 
-@pytest.mark.parametrize("change", [{"session_id": "alice.2"}, {"epoch": 2}, {"nonce": 8}, {"mac": b""}])
-def test_the_signature_of_a_reattach_covers_all_of_it(change):
-    request = decode(encode(sign(Reattach("alice.1", 1, 7), KEY)))
+@pytest.mark.parametrize("change", [{"user": "bob"}, {"cookie": b""}, {"counter": 8}, {"proof": b""}, {"mac": b""}])
+def test_the_signature_of_a_reconnect_covers_all_of_it(change):
+    request = decode(encode(sign(Reconnect("alice", b"cookie", 7, b"proof"), KEY)))
     verify(request, KEY)
     with pytest.raises(BadPacket):
         verify(replace(request, **change), KEY)
@@ -69,13 +69,13 @@ def test_a_packet_opens_only_at_the_other_end_of_its_own_channel():
 def test_a_forged_counter_does_not_move_the_window(counter):
     client, node = both_ends()
     with pytest.raises(BadPacket):
-        node.decrypt(Data("alice.1", counter, bytes(16)))
+        node.decrypt(Data("alice", counter, bytes(16)))
     assert node.decrypt(client.encrypt(b"hello")) == b"hello"
 
 
 def test_a_client_makes_no_second_channel_from_one_bound():
     client = Client(User("alice", KEY, IPv4Address("10.9.0.2")), [], print)
-    client.session_id, client._session_key = "alice.1", KEY
+    client._session_key = KEY
     later = sign(replace(BOUND, serial=1), KEY)
     forged = replace(later, version=9)
     channels = []
