@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 from collections.abc import Callable, Coroutine
+from contextvars import Context, copy_context
 from typing import Any, cast
 
 MS = 1_000_000
@@ -189,19 +190,23 @@ class SimLoop:
             asyncio._set_running_loop(outer)
 
     def call_soon(self, callback: Callable[..., Any], *args: Any, context: Any = None) -> Any:
-        return self._scheduler.at(self._scheduler.now, self.run, callback, *args, life=self.life, on_loop=True)
+        return self._plan(self._scheduler.now, callback, args, context)
 
     def call_soon_threadsafe(self, callback: Callable[..., Any], *args: Any, context: Any = None) -> Any:
         when = self.thread_now() if self.is_in_thread else self._scheduler.now
-        return self._scheduler.at(when, self.run, callback, *args, life=self.life, on_loop=True)
+        return self._plan(when, callback, args, context)
 
     def call_later(self, delay: float, callback: Callable[..., Any], *args: Any, context: Any = None) -> Any:
         world_ns = int(delay * 1e9) * 1_000_000 // self.rate + 1
-        when = self._scheduler.now + world_ns
-        return self._scheduler.at(when, self.run, callback, *args, life=self.life, on_loop=True)
+        return self._plan(self._scheduler.now + world_ns, callback, args, context)
 
     def call_at(self, when: float, callback: Callable[..., Any], *args: Any, context: Any = None) -> Any:
-        return self.call_later(when - self.time(), callback, *args)
+        return self.call_later(when - self.time(), callback, *args, context=context)
+
+    def _plan(self, when: int, callback: Callable[..., Any], args: tuple[Any, ...], context: Context | None) -> Any:
+        """Run the callback in its own context, as asyncio does. Otherwise all tasks would share context variables."""
+        context = copy_context() if context is None else context
+        return self._scheduler.at(when, self.run, context.run, callback, *args, life=self.life, on_loop=True)
 
     def time(self) -> float:
         return self.clock() / 1e9
@@ -238,7 +243,7 @@ class SimLoop:
         return asyncio.Future(loop=cast("asyncio.AbstractEventLoop", self))
 
     def create_task(self, coro: Any, *, name: str | None = None, context: Any = None) -> asyncio.Task[Any]:
-        task = asyncio.Task(coro, loop=cast("asyncio.AbstractEventLoop", self), name=name or "task")
+        task = asyncio.Task(coro, loop=cast("asyncio.AbstractEventLoop", self), name=name or "task", context=context)
         task._log_destroy_pending = False  # type: ignore[attr-defined]  # a process that dies leaves them pending
         self._tasks.append(task)
         if len(self._tasks) > TASKS_KEPT:

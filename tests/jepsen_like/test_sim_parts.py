@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 from contextlib import nullcontext
+from contextvars import ContextVar
 from random import Random
 from typing import Any
 
@@ -41,6 +42,23 @@ def test_a_loop_runs_coroutines_on_virtual_time() -> None:
     scheduler.run_until(4_000 * 1_000 * MS)
     assert seen == [("early", 1), ("late", 3600)]
     assert errors == []
+
+
+def test_each_task_has_its_own_context_variables() -> None:
+    """The node tells by a context variable whether a call comes from inside `on_release`."""
+    scheduler, loop, errors = make_loop()
+    name = ContextVar[str]("name")
+    seen: list[str] = []
+
+    async def remember(value: str) -> None:
+        name.set(value)
+        await asyncio.sleep(1)
+        seen.append(name.get())
+
+    for value in ("first", "second"):
+        loop.run(loop.create_task, remember(value))
+    scheduler.run_until(2_000 * MS)
+    assert (seen, errors) == (["first", "second"], [])
 
 
 def test_who_never_waits_is_stopped() -> None:
