@@ -4,7 +4,7 @@ The production code of the nodes runs unchanged. Only its event loop, threads, d
 replaced. The files build on each other in this order:
 
 - `virtual_time`, `disk`, `audit`, `network` and `links` take the place of what a real machine offers.
-- `watch` checks at every instant that no session has two owners.
+- `watch` checks at every instant that no session has two owners, and `news` that programs hear of each change.
 - `process` runs nodes on machines. `plan` draws a run from its seed, and `plan_extras` adds to some runs.
 - `world` holds the machines, the network and the history of one run.
 - `losses` records when a session with the policy "terminate" loses its owner.

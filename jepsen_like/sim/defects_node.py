@@ -288,7 +288,32 @@ async def _all_come_back(self: Any) -> None:
         owned.grant(session_id, epoch, 1 << 62)
 
 
+def _renews_after_the_end(self: Any, session_id: str, epoch: int, expires_ns: int) -> bool:
+    if self.epoch_held(session_id) == epoch:
+        self._held[session_id] = expires_ns << lease.EPOCH_BITS | epoch
+    return True
+
+
+def _comes_back_silently(original: Any) -> Any:
+    return lambda self, session, *, taken_over=False: None if taken_over else original(self, session)
+
+
 NODE_MUTANTS: dict[str, Defect] = {
+    "short-stall-unreported": Defect(
+        "After a stall that the watchdog has missed, `owns()` is true again and no callback has told of the gap.",
+        "fenced",
+        attribute(lease.LeaseKeeper, "_report_gap", lambda _: lambda self, until_ns, reason: False),
+    ),
+    "late-renewal-unreported": Defect(
+        "A `renew` that commits after the time to live has run out makes `owns()` true again without a callback.",
+        "fenced or recipe",
+        attribute(lease.Owned, "renew", lambda _: _renews_after_the_end),
+    ),
+    "regained-without-a-callback": Defect(
+        "A node acts for a session again after a gap, and does not call `on_assigned`.",
+        "fenced",
+        attribute(dispatch.Dispatcher, "assigned", _comes_back_silently),
+    ),
     "released-after-the-freeze": Defect(
         "A gateway stops a session's traffic only after the cluster has frozen the session.",
         "fenced",

@@ -33,7 +33,7 @@ from raftstore.gateway.api import engine_of
 from raftstore.members import LEVEL_MIN, ClusterMap
 from raftstore.store.node.environment import LOOKS_PER_STALL, Environment, Watchdog, local_identity
 from raftstore.store.node.node import Node
-from raftstore.store.ownership.events import Event
+from raftstore.store.ownership.events import EVENT_CODES, FIELDS, Event
 from raftstore.store.raft.seams import LEADER
 from raftstore.store.transport.interfaces import LinkLimits
 from raftstore.types import OpId, Session
@@ -43,6 +43,8 @@ RELEASE_FAILS = 0.02  # how often an embedder fails to release a session, and ho
 LATE_LOOK_S = 0.005
 FENCE_MAX_NS = 1_000 * MS  # how soon an embedder must be told that it lost a session
 LONE_ANSWER_MAX_NS = 30 * MS  # virtual disks are slow: with less, a leader would hardly ever serve a follower later
+KIND_AT, SESSION_AT = FIELDS.index("event"), FIELDS.index("session_id")
+BINDING_EVENTS = (EVENT_CODES["Reattached"], EVENT_CODES["Resumed"])  # the bindings that keep the epoch
 
 
 class MachineWorld(Protocol):
@@ -238,7 +240,7 @@ class Process:
             engine_of(self.served).lifecycle.keeps_vote = world.plan.keeps_votes
         if world.plan.releases and not world.plan.follows_recipe:
             self.node.on_release(self._release)
-        self.node.on_assigned(lambda session: world.on_assigned(self, session))
+        self.node.on_assigned(self._assigned)
         self.node.on_fenced(self._fenced)
         if not world.plan.has_hooks and not world.plan.follows_recipe:
             self.node.on_late_commit(self._committed_late)
@@ -273,6 +275,7 @@ class Process:
             disk.audited = last
 
         def applied(events: list[Event]) -> None:
+            self._note_bindings(events)
             self.world.entry_applied(self, events)
 
         scheduler = self.world.scheduler
@@ -493,17 +496,25 @@ class Process:
         )
         self.gateway.end(session_id, epoch)
         if self.tracker is not None:
-            self.tracker.fenced(session_id, epoch)
+            self.tracker.news.fenced(session_id, epoch)
+
+    def _assigned(self, session: Session) -> None:
+        if self.tracker is not None:
+            self.tracker.news.assigned(session.session_id, session.epoch)
+        self.world.on_assigned(self, session)
+
+    def _note_bindings(self, events: list[Event]) -> None:
+        for event in events:
+            if self.tracker is not None and event[KIND_AT] in BINDING_EVENTS:
+                self.tracker.news.bound(event[SESSION_AT])
 
     def check_fences(self) -> None:
-        """An embedder that lost a session must be told soon, unless its process stands still."""
+        """An embedder that has lost or regained a session must be told soon, unless its process stands still."""
         now = self.world.scheduler.now
         if self.tracker is None or max(self.life.paused_until, self.life.stalled_until) > now - FENCE_MAX_NS:
             return
-        for (session_id, epoch), since in self.tracker.unfenced.items():
-            if now - since > FENCE_MAX_NS:
-                detail = f"{self.node_id} lost {session_id} (epoch {epoch}) at {since} and its embedder was not told"
-                self.world.violation("fenced", detail)
+        for what in self.tracker.news.overdue(now - FENCE_MAX_NS, has_on_assigned=True):
+            self.world.violation("fenced", f"{self.node_id} {what}")
         if not self.world.plan.releases:
             outlived = self.gateway.carried.items() - set(self.runtime.owned.carried())
             self._outlived = {pair: self._outlived.get(pair, now) for pair in outlived}

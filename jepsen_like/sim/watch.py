@@ -11,6 +11,7 @@ from collections.abc import Callable
 from itertools import chain, repeat
 from typing import Any
 
+from jepsen_like.sim.news import News
 from jepsen_like.sim.virtual_time import Scheduler, SimClock
 from raftstore import IS_COMPILED
 from raftstore.store.core.lease import EPOCH_BITS, EPOCH_MASK
@@ -206,7 +207,7 @@ class Tracker:
         self.is_former = False  # whether the next process of this node may run already
         self._until = -1
         self._mine: dict[str, Interval] = {}
-        self.unfenced: dict[tuple[str, int], int] = {}  # lost sessions that the embedder must hear of, and when
+        self.news = News()
         self._owner_of = owner_of  # as far as this node's own replica knows
         self._held = owned._held = Held(owned._held)
         if has_other_threads and not IS_COMPILED:
@@ -229,7 +230,7 @@ class Tracker:
         if held.is_changed or owned._own_until_ns != self._until:
             held.is_changed = False
             self._until = owned._own_until_ns
-            if held or self._mine:
+            if held or self._mine or self.news.expired:
                 self._compare()
 
     def _compare(self) -> None:
@@ -237,30 +238,34 @@ class Tracker:
         for session_id in list(self._mine):
             held, interval = self._held.get(session_id), self._mine[session_id]
             if interval.end <= now or held is None or held & EPOCH_MASK != interval.epoch:
-                self._end(session_id, min(now, interval.end))
-                if interval.end > now and session_id not in self._owned._giving_up:
-                    self.unfenced[session_id, interval.epoch] = now
+                self._lose(session_id, min(now, interval.end))
+        self.news.check_list(self._held, self._owned._giving_up, now)
         for session_id, held_until in self._held.items():
             epoch, expires_ns = held_until & EPOCH_MASK, held_until >> EPOCH_BITS
             end = world_ns(min(until, expires_ns))
             mine = self._mine.get(session_id)
             if end <= now:
                 if mine is not None:
-                    self._end(session_id, now)
+                    self._lose(session_id, now)
             elif mine is None:
+                self.news.turned_true(session_id, epoch, now)
                 mine = self._mine[session_id] = Interval(self._node_id, epoch, now, end)
                 self._promise.claim(self._name, session_id, mine)
             elif mine.end != end:
                 mine.end = end
                 self._promise.claim(self._name, session_id, mine)
 
+    def _lose(self, session_id: str, end: int) -> None:
+        """`owns()` has turned false for the session."""
+        interval, held = self._mine[session_id], self._held.get(session_id)
+        self._end(session_id, end)
+        if session_id not in self._owned._giving_up:
+            has_expired = held is not None and held >> EPOCH_BITS <= self._clock.now_ns()
+            self.news.turned_false(session_id, interval.epoch, self._promise.scheduler.now, has_expired=has_expired)
+
     def _end(self, session_id: str, end: int) -> None:
         del self._mine[session_id]
         self._promise.release(self._name, session_id, end, is_former=self.is_former)
-
-    def fenced(self, session_id: str, epoch: int) -> None:
-        """The embedder was told that it may not act under this epoch any more."""
-        self.unfenced.pop((session_id, epoch), None)
 
     def rate_changed(self) -> None:
         """The clock has another rate, so all intervals end at other times."""

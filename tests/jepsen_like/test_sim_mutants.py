@@ -23,6 +23,7 @@ from jepsen_like.sim import (
     mutants,
 )
 from jepsen_like.sim.plan import Moment, draw
+from jepsen_like.sim.plan_extras import with_extras
 from jepsen_like.sim.run import Options, run_plan, run_seed
 from jepsen_like.sim.schedules import SCHEDULES, run_schedule
 
@@ -75,6 +76,15 @@ def test_a_program_that_hears_of_no_loss_is_noticed() -> None:
     plan = replace(draw(0, time_limit_s=60), releases=False, follows_recipe=False)
     assert run_plan(plan, Options()).valid is True
     assert "fenced" in dict(run_plan(plan, Options(mutant="loss-told-only-to-releasers")).found)
+
+
+@pytest.mark.plain
+@pytest.mark.parametrize("mutant", ["short-stall-unreported", "regained-without-a-callback"])
+def test_a_silent_gap_in_owns_is_noticed(mutant: str) -> None:
+    """The only faults are stalls of about `loop_stall_max_ms`."""
+    plan = with_extras(replace(draw(0, time_limit_s=15), faults=()), ["short-stalls"])
+    assert "fenced" in dict(run_plan(plan, Options(mutant=mutant)).found)
+    assert run_plan(plan).valid is True
 
 
 def test_a_client_with_two_names_is_noticed() -> None:

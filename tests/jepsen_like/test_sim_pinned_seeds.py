@@ -17,7 +17,7 @@ OPTIONS = {
 SEEDS = {
     "mix": (
         153, 643, 925, 1134, 436356, 52063166, 104742197, 120574758, 120574797, 131150579, 131150580, 151890350,
-        161472133, 164102403, 246704959, 510700159,
+        161472133, 164102403, 246704959, 510700159, 510700364,
     ),
     "gateway": (
         1375, 1471, 1500, 1548, 1677, 8100369, 8100832, 8100940, 8300021, 8300331, 8500751, 8500782,
@@ -35,3 +35,8 @@ def test_a_seed_that_has_failed_once_passes(kind, seed):
     """Extras would change the course of a seed that has failed without them."""
     result = run_seed(seed, OPTIONS[kind]._replace(extras=OPTIONS[kind].extras or ()))
     assert result.valid is True, result.line()
+
+
+@pytest.mark.plain
+def test_seed_510700364_still_has_its_late_renewal():
+    assert "fenced" in dict(run_seed(510700364, Options(mutant="late-renewal-unreported")).found)
