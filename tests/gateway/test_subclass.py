@@ -39,7 +39,8 @@ class Crowded(DataPath):
 
 def test_a_gateway_has_one_private_name():
     """`test_public_names.py` pins the others."""
-    names = {name for name in dir(Bare(MagicMock())) if name.startswith("_") and not name.startswith(("__", "_abc_"))}
+    node = MagicMock(**{"_runtime.bindings.is_used": False})
+    names = {name for name in dir(Bare(node)) if name.startswith("_") and not name.startswith(("__", "_abc_"))}
     assert names == {"_Gateway__engine"}
 
 

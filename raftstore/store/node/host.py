@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import inspect
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -142,7 +143,18 @@ class _Host:
         except RaftstoreError as problem:  # It is offered again when the lease is back, or its freeze has timed out.
             log.info("%s has not taken up session %s: %s", self._node.node_id, session_id, problem)
             return
-        self._runtime.dispatcher.notify(on_arrival, handle)
+        self._runtime.dispatcher.notify(self._announce, handle, on_arrival)
+
+    async def _announce(self, handle: BaseHandle, on_arrival: Callable[[Any], object]) -> None:
+        """Call `on_arrival`. If it fails, nobody holds the handle, and the host would keep its session alive."""
+        try:
+            result = on_arrival(handle)
+            if inspect.isawaitable(result):
+                await result
+        except Exception:
+            if handle:
+                self._runtime.post(partial(self._bindings.drop, handle))
+            raise
 
 
 def _checked_proof(counter: int | None, token: bytes | None) -> bytes | None:
@@ -174,7 +186,8 @@ class SessionHost:
 
     `on_arrival(handle)` is for a server that can reach its clients. It gets a new handle, with the client's last
     binding, for each session that is moved here, is taken over, or is still here after an outage or a failed move.
-    Leave it out if only the client can open a connection. Such sessions then wait for `reconnect`.
+    If it raises, the handle is closed. Leave it out if only the client can open a connection. Such sessions then wait
+    for `reconnect`.
 
     `on_release(handle)` is called for each handle that has ended. Stop the traffic there that does not ask the handle.
     The node waits for it before the session moves, ends, or is bound again here, and saves any bytes that it returns as

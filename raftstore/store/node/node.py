@@ -239,7 +239,7 @@ class Node(SessionOps):
             fields = (self._runtime.id_of_new_session(chosen_id, self._runtime.environment.entropy), *others)
         request = self._requests.make(op, fields, timeout_ms)
         runtime = self._opened()
-        if releases.is_inside_release(runtime, request.session_id):
+        if op is not ops.attach and releases.is_inside_release(runtime, request.session_id):
             if op not in releases.WRITES:  # It would wait for the callback that asks, or void the release.
                 detail = "on_release is running for it, and may only call set_value and renew"
                 raise Rejected(Reason.SESSION_FROZEN, detail=detail, session_id=request.session_id)

@@ -4,7 +4,15 @@ import asyncio
 
 import pytest
 
-from raftstore import BlockingSessionHost, Reason, SessionState, Unavailable, blocking_local_cluster, local_cluster
+from raftstore import (
+    BlockingSessionHost,
+    Reason,
+    SessionHost,
+    SessionState,
+    Unavailable,
+    blocking_local_cluster,
+    local_cluster,
+)
 from raftstore.store.node import dispatch
 from raftstore.testing.waiting import until, wait_until
 from tests.store.host.rig import CALM, PATIENCE_MS, SHORT_LEASE, Server, address, cut_off, refusal_of, servers
@@ -89,6 +97,18 @@ def test_a_host_that_is_made_late_gets_what_has_arrived():
             await nodes["vpn-1"].migrate("alice", expected_version=1, to="vpn-2")
             await nodes["vpn-2"].get("alice")
             assert await Server(nodes["vpn-2"], reaches_clients=True).arrival()
+
+    asyncio.run(main())
+
+
+def test_a_handle_is_closed_if_on_arrival_raises():
+    async def main():
+        async with local_cluster(3, timing=CALM) as nodes:
+            first = Server(nodes["vpn-1"])
+            SessionHost(nodes["vpn-2"], on_arrival=lambda handle: 1 / 0, keep_alive=True)
+            await first.login()
+            await first.node.migrate("alice", expected_version=1, to="vpn-2")
+            await is_in_state(first, SessionState.RECOVERING)
 
     asyncio.run(main())
 

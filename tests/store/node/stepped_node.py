@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 from raftstore.store.core.proposals import Answer, Request, error_of
 from raftstore.store.node.attached_gateway import AttachedGateway
+from raftstore.store.node.session_turns import SessionTurns
 from raftstore.store.ownership import StateMachine
 from raftstore.types import OpId
 from tests.support.node_parts import INCARNATION, ME, REQUESTS, ReplicaRig
@@ -21,6 +22,8 @@ class SteppedNode:
         self.requests = REQUESTS
         self.core = SimpleNamespace(why_not_taken=lambda: None)
         self.gateway = AttachedGateway()
+        self.turns = SessionTurns()
+        self.dispatcher = SimpleNamespace(on_assigned=[print])  # The program resumes what arrives.
         self.kinds: list[str] = []
         self.begun: list[str] = []
         self.dead: set[str] = set()

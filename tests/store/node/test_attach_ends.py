@@ -102,8 +102,9 @@ def test_a_session_that_ends_while_the_call_waits_for_a_lease_stays_ended():
 
 
 @pytest.mark.plain
-def test_a_call_that_is_faster_than_the_sweep_does_not_save_a_session_whose_policy_ends_it(monkeypatch):
-    """The machine would accept the failover. Here no sweep comes at all."""
+@pytest.mark.parametrize("level", [3, 4], indirect=True)
+def test_a_call_that_is_faster_than_the_sweep_does_not_save_a_session_whose_policy_ends_it(monkeypatch, level):
+    """Below level 4 the machine would accept the failover. Here no sweep comes at all."""
     monkeypatch.setattr(DueIndex, "due", lambda *arguments: [])
 
     async def main():
@@ -115,7 +116,8 @@ def test_a_call_that_is_faster_than_the_sweep_does_not_save_a_session_whose_poli
             await until(lambda: other._runtime.takeovers.is_gone(gone.node_id))
             refused = await refusal(other.attach("s", binding=AWAY, timeout_ms=500))
             assert refused.reason is Reason.SESSION_EXPIRED
-            assert await other.get("s") == session
+            now = await other.get("s")
+            assert now == session if level == 3 else (now.reason, now.owner) == ("OWNER_LOST", gone.node_id)
 
     asyncio.run(main())
 

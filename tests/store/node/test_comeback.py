@@ -207,3 +207,18 @@ def test_only_unwanted_losses_count_as_fenced():
                 await until(lambda: node.status()["counters"].get("fenced_sessions") == 1)
 
     asyncio.run(main())
+
+
+def test_a_session_whose_renewal_is_applied_after_its_time_to_live_comes_back():
+    async def main():
+        async with local_cluster(1) as nodes:
+            node, heard = nodes["vpn-1"], []
+            node.on_fenced(lambda session_id, epoch, reason: heard.append(reason))
+            node.on_assigned(lambda session: heard.append(node.owns("s")))
+            await node.create("s", binding=HOME)
+            node._call(lambda runtime: runtime.owned.grant("s", 1, runtime.clock.now_ns()))  # It has just run out here.
+            await node.renew("s", expected_version=1)
+            await until(lambda: len(heard) == 2)
+            assert heard == ["TTL_EXPIRED", True]
+
+    asyncio.run(main())

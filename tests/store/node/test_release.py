@@ -248,3 +248,74 @@ def test_a_node_that_stops_also_releases_what_it_gets_meanwhile(monkeypatch: pyt
             assert [heard for heard in gateway.heard if heard[0] != "release"] == [("released", "a"), ("released", "b")]
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("name", [*GIVING_UP, "attach", "stop"])
+def test_a_write_inside_on_release_does_not_pin_the_session(name):
+    async def main():
+        async with local_cluster(3) as nodes:
+            node, other = nodes["vpn-1"], nodes["vpn-2"]
+            released = []
+
+            async def release(session):
+                saved = await node.set_value("s", expected_version=session.state_version, value=b"quota")
+                released.append(await node.renew("s", expected_version=saved.state_version))
+
+            node.on_release(release)
+            await node.create("s", binding=BINDING)
+            calls = GIVING_UP | {"attach": lambda _: other.attach("s", binding=BINDING, nonce=1), "stop": Node.stop}
+            await calls[name](node)
+            session = await until(lambda: other.get("s"), forgiven=(Unavailable,))
+            assert len(released) == 1 and not node.owns("s")
+            assert session.value == (None if name == "terminate" else b"quota")
+
+    asyncio.run(main())
+
+
+def test_a_callers_version_still_guards_against_a_write_from_outside_on_release():
+    async def main():
+        async with serving(3) as (_, node, gateway):
+            node._runtime.dispatcher.on_release[:] = [lambda _: gateway.may_end.wait()]
+            gateway.may_end.clear()
+            move = asyncio.create_task(GIVING_UP["migrate"](node))
+            await until(lambda: not node.owns("s"))
+            await node.set_value("s", expected_version=1, value=b"other")
+            gateway.may_end.set()
+            with pytest.raises(Rejected, match="VERSION_MISMATCH"):
+                await move
+
+    asyncio.run(main())
+
+
+def test_on_release_cannot_wait_for_its_own_end():
+    async def main():
+        async with local_cluster(1) as nodes:
+            node = nodes["vpn-1"]
+
+            async def release(session):
+                with pytest.raises(Rejected, match="SESSION_FROZEN: on_release is running"):
+                    await node.terminate("s", expected_version=session.state_version)
+
+            node.on_release(release)
+            await node.create("s", binding=BINDING)
+            assert (await GIVING_UP["detach"](node)).state is SessionState.RECOVERING
+            node._runtime.dispatcher.on_release.clear()
+
+    asyncio.run(main())
+
+
+def test_a_program_without_on_release_hears_that_a_move_has_failed():
+    """`owns` was false in between, so the program may have skipped the client."""
+
+    async def main():
+        async with local_cluster(3) as nodes:
+            node, named = nodes["vpn-1"], []
+            node.on_assigned(named.append)
+            session = await node.create("s", binding=BINDING)
+            await nodes["vpn-2"].drain()
+            with pytest.raises(Rejected, match="NODE_DRAINING"):
+                await GIVING_UP["migrate"](node)
+            await until(lambda: named)
+            assert named == [session] and node.owns("s")
+
+    asyncio.run(main())
