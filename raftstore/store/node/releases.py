@@ -22,9 +22,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, nullcontext
 from contextvars import ContextVar
+from functools import partial
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
@@ -118,27 +119,41 @@ class Releases:
 
         Raises Unavailable (NOT_RELEASED) if the application could not do that. Nothing has happened then.
         """
-        node = self._node
         session_id = request.session_id
         assert session_id is not None
-        async with self._turn(request), self._lock(session_id):  # A second proposal must wait for the release, too.
-            if refusal := why_not_taken(node.core, request):
-                node.count_refusal(refusal.reason)
-                raise refusal
-            node.drain.check_still_wanted(request)
-            if node.core.replica.will_refuse(request):
-                return await node.execute(request)  # The session stays, so the application need not notice.
-            node.core.owned.begin_release(session_id)
+        async with self._turn(request):
+            lock = self._lock(session_id)  # A second proposal must wait for the release, too.
+            # For a caller, the wait for earlier ones counts as part of its own release. Otherwise the waits add up.
+            patience = asyncio.timeout(dispatch.RELEASE_MAX_S if lock.locked() and not request.is_upkeep else None)
             try:
-                with self._writes_noted(session_id, request.is_own_version) as release:
-                    node.bindings.end(session_id, "MOVED" if request.op is ops.freeze else request.field("reason"))
-                    await self._release(session_id)
-                    await node.promises.wait_for(request)
-                    version = await release.version_after_writes(request.field("expected_version"))
-                request.fields = (session_id, version, *request.fields[2:])
-                return await node.execute(request)
-            finally:
-                node.core.replica.end_giving_up(session_id)
+                async with patience, lock:
+                    return await self._give_up(session_id, request, partial(_stop, patience))
+            except TimeoutError:
+                self._node.count_refusal(Reason.NOT_RELEASED)
+                detail = f"{self._node.node_id} keeps the session, because it is still being released for another call"
+                raise Unavailable(Reason.NOT_RELEASED, detail) from None
+
+    async def _give_up(self, session_id: str, request: Request, stop_timer: Callable[[], None]) -> Answer:
+        node = self._node
+        if refusal := why_not_taken(node.core, request):
+            node.count_refusal(refusal.reason)
+            raise refusal
+        node.drain.check_still_wanted(request)
+        if node.core.replica.will_refuse(request):
+            stop_timer()
+            return await node.execute(request)  # The session stays, so the application need not notice.
+        node.core.owned.begin_release(session_id)
+        try:
+            with self._writes_noted(session_id, request.is_own_version) as release:
+                node.bindings.end(session_id, "MOVED" if request.op is ops.freeze else request.field("reason"))
+                await self._release(session_id)
+                stop_timer()
+                await node.promises.wait_for(request)
+                version = await release.version_after_writes(request.field("expected_version"))
+            request.fields = (session_id, version, *request.fields[2:])
+            return await node.execute(request)
+        finally:
+            node.core.replica.end_giving_up(session_id)
 
     @contextmanager
     def _writes_noted(self, session_id: str, follows_any_write: bool) -> Iterator[Release]:
@@ -224,3 +239,10 @@ class Releases:
         except Unavailable:
             return False
         return True
+
+
+def _stop(timeout: asyncio.Timeout) -> None:
+    """Keep a timeout from firing, because an operation is about to be proposed. Raises TimeoutError if it has fired."""
+    if timeout.expired():
+        raise TimeoutError
+    timeout.reschedule(None)

@@ -319,3 +319,19 @@ def test_a_program_without_on_release_hears_that_a_move_has_failed():
             assert named == [session] and node.owns("s")
 
     asyncio.run(main())
+
+
+def test_calls_that_queue_behind_a_hung_release_share_its_wait(monkeypatch):
+    """Otherwise each would wait for all before it, and end long after its timeout."""
+    monkeypatch.setattr(dispatch, "RELEASE_MAX_S", 0.5)
+
+    async def main():
+        async with serving(1) as (_, node, gateway):
+            gateway.may_end.clear()
+            results = await asyncio.gather(*(GIVING_UP["detach"](node) for _ in range(8)), return_exceptions=True)
+            assert {result.reason for result in results} == {Reason.NOT_RELEASED}
+            assert gateway.heard.count(("release", "s")) < len(results)
+            await until(lambda: node.owns("s"))
+            gateway.may_end.set()
+
+    asyncio.run(main())
