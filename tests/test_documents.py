@@ -30,7 +30,7 @@ def code() -> str:
 def test_the_readme_shows_an_example() -> None:
     """`test_examples` runs the same program."""
     [program] = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
-    assert program == (ROOT / "examples" / "gateway.py").read_text()
+    assert program == (ROOT / "examples" / "first_steps.py").read_text()
 
 
 # The units of docs/limits.md and the endings of names in the code, each in seconds, bytes or pieces.

@@ -1,4 +1,4 @@
-"""The recipe of docs/embed.md, "Release a session before it leaves", as the simulator runs it.
+"""The recipe of docs/low-level.md, "Release a session before it leaves", as the simulator runs it.
 
 A test checks that the page shows the body of `follow_recipe`, line by line. So change both together.
 """

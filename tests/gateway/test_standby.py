@@ -10,6 +10,7 @@ import pytest
 from raftstore import local_cluster
 from raftstore.gateway import standby
 from raftstore.gateway.standby import Stage
+from raftstore.members import LEVEL_MAX
 from raftstore.system.clock import SystemClock
 from raftstore.testing.waiting import until
 from tests.gateway.test_floating import NAMES, Cloud, holder, move_address
@@ -162,5 +163,5 @@ def test_there_is_no_warm_standby_without(lacks, monkeypatch):
             assert third.engine.standby.stage is Stage.SERVING and third.engine.deadline.why_shut() is None
             assert not third.warm_clients and "warm_clients" not in third.node.status()
 
-    monkeypatch.setattr(standby, "WARM_LEVEL", standby.WARM_LEVEL + (lacks == "the level"))
+    monkeypatch.setattr(standby, "WARM_LEVEL", LEVEL_MAX + (lacks == "the level"))
     asyncio.run(main())
