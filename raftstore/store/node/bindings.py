@@ -26,7 +26,7 @@ from raftstore.store.node.fetch import PASSING
 from raftstore.store.node.handles import BaseHandle
 from raftstore.store.node.session_lists import living, living_sessions
 from raftstore.store.ownership import ATTACHED, TERMINATED, SessionRecord, to_session
-from raftstore.store.ownership.records import lease_length_ms
+from raftstore.store.ownership.records import RECOVERING, lease_length_ms
 from raftstore.types import Reason
 
 if TYPE_CHECKING:
@@ -332,7 +332,8 @@ class Bindings:
         record = self._record_of(handle)
         if record is not None:
             self.end(handle.session_id, "DETACHED")
-            self.runtime.owned.strike(handle.session_id)
+            if self.runtime.owned.strike(handle.session_id):
+                self.runtime.fenced([(handle.session_id, handle.epoch)], "DETACHED")
             self.runtime.comeback.note_late(record)
             self.runtime.core.replica.detach_later(record, "DETACHED")
 
@@ -342,12 +343,23 @@ class Bindings:
         is_newest = self._live.get(handle.session_id, handle) is handle
         return record if is_newest and record is not None and is_same_binding(record, handle._record) else None
 
+    def _detached_record_of(self, handle: BaseHandle) -> SessionRecord | None:
+        """Return the session if it was detached before this handle's last value could be saved.
+
+        The host releases a handle before it binds the session again, so no other binding of its own lies in between.
+        """
+        entry = self._unreleased.get(handle.session_id)
+        record = living(self.runtime, handle.session_id, self.runtime.node_id)
+        if entry is None or entry.handle is not handle or record is None:
+            return None
+        return record if record.state == RECOVERING and record.epoch == handle.epoch else None
+
     async def _write(self, handle: BaseHandle, op: ops.Operation, fields: tuple[Any, ...], timeout_ms: int) -> None:
         """Commit an operation at the session's current version, as long as it has this handle's binding."""
         clock = self.runtime.clock
         until_ns = clock.now_ns() + timeout_ms * 1_000_000
         while True:
-            record = self._record_of(handle)
+            record = self._record_of(handle) or (self._detached_record_of(handle) if op is ops.set_value else None)
             if record is None:
                 raise self._has_ended(handle)
             left_ms = max(1, (until_ns - clock.now_ns()) // 1_000_000)

@@ -248,6 +248,24 @@ def test_a_close_that_the_cluster_cannot_record_is_made_up_for():
     asyncio.run(main())
 
 
+def test_a_close_that_the_cluster_cannot_record_is_reported_and_keeps_the_last_value():
+    async def main():
+        async with servers(on_release=lambda handle: b"quota used") as (first, second, leader):
+            fenced = []
+            first.node.on_fenced(lambda session_id, epoch, reason: fenced.append(reason))
+            handle = await first.login(value=b"quota")
+            first.node.isolate({second.id, leader.id})
+            await until(lambda: not first.node._runtime.core.raft.sees_majority())
+            await handle.close()
+            await until(lambda: fenced)
+            first.node.isolate(set())
+            await is_in_state(second, SessionState.RECOVERING)
+            assert (await second.reconnect(counter=1)).value == b"quota used"
+            assert fenced[0] == "DETACHED"
+
+    asyncio.run(main())
+
+
 def test_threads_get_the_same_handles_and_a_callback_may_call_the_host():
     with blocking_local_cluster(3, timing=CALM) as nodes:
         closed = []
