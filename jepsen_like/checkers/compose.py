@@ -23,6 +23,8 @@ from jepsen_like.checkers import (
     cluster_time,
     dual_owner,
     eras,
+    handles,
+    host_rules,
     leaders,
     linearizable,
     lost_owners,
@@ -51,6 +53,8 @@ CHECKERS: dict[str, Checker] = {
     eras.NAME: eras.check,
     attach_rules.NAME: attach_rules.check,
     lost_owners.NAME: lost_owners.check,
+    handles.NAME: handles.check,
+    host_rules.NAME: host_rules.check,
 }
 ONE_BY_ONE = (linearizable.NAME, versions.NAME, leaders.NAME, shared_table.NAME)
 WITH_A_TRAIL = (acknowledged.NAME, cluster_time.NAME)  # These judge only the last cluster of a run.

@@ -39,6 +39,7 @@ WORDS = {
     "versions": "Highest version of the shared table: {}",
     "losses": "Log entries that found the owner of a terminate session lost: {}",
     "final_losses": "Sessions that ended with their owner: {}",
+    "handles": "Handles: {}",
     "eras": "Clusters, counting each restored one: {}",
 }
 WORDS_OF_THE_RUN = {

@@ -11,6 +11,7 @@ replaced. The files build on each other in this order:
 - `load` and `rivals` are the callers. `faults` are what goes wrong. `ending` repairs it all and looks again.
 - `arrivals` are clients that race with `attach`, and `attach_calls` records their calls.
 - `programs` runs the manual's `recipe` at every node.
+- `host_program` is a server on `SessionHost`, `host_clients` are its callers, and `host_steps` records its operations.
 - `operators` change the shared table, and `promises` are data paths in other processes. `certificates` checks what the
   cluster map revokes.
 - With gateways, `kernel` and `hooks` are the data path, `plan_gateways` draws the kind of run, and `clients`, `crowd`

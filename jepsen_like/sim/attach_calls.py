@@ -29,7 +29,7 @@ class AttachCalls:
         self.world = load.world
         self.waiting: dict[tuple[str, str], list[int]] = {}  # by process and session, the calls after their first look
         self._noted: set[tuple[str, int]] = set()  # the freezes, by cluster and number of their audit events
-        if not load.plan.has_gateways:  # Their calls are judged while they run.
+        if not load.plan.has_gateways and load.plan.host is None:  # Those have checks of their own.
             self.world.on_events.append(self._note_freezes)
 
     def _note_freezes(self, process: Process, events: Sequence[Event]) -> None:

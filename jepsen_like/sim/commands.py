@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import click
 
 from jepsen_like.report import write_report
+from jepsen_like.sim.defects_host import HOST_MUTANTS
 from jepsen_like.sim.mutants import MUTANTS, mode_of
 from jepsen_like.sim.plan import describe, shrink
 from jepsen_like.sim.plan_extras import EXTRAS
@@ -88,8 +89,8 @@ time_limit_option = click.option(
     "extras",
     type=click.Choice([*EXTRAS, NO_EXTRAS]),
     multiple=True,
-    help="Add this extra instead of those that the seed chooses: short stalls of event loops, or a cluster that begins "
-    "at the previous protocol level. May be repeated.",
+    help="Add this extra instead of those that the seed chooses: short stalls of event loops, a cluster that begins "
+    "at the previous protocol level, or servers on SessionHost. May be repeated.",
 )
 @click.option("--beyond-drift", is_flag=True, help="Let clocks drift beyond the configured bound, to see what breaks.")
 @click.option("--shrink", "shrinks", is_flag=True, help="After a failure, look for a smaller plan that fails, too.")
@@ -280,6 +281,8 @@ def _hunt(name: str, commit: str, seeds: range, jobs: int, time_limit: int) -> H
         return Hunt(name, commit, 0, None, broken.found[0][0] if is_found else "", round(time.monotonic() - began, 1))
     mode = mode_of(name)
     options = Options(time_limit, workload="mix" if mode is None else "gateway", mutant=name, mode=mode)
+    if name in HOST_MUTANTS:
+        options = options._replace(extras=("host",))
     with click.progressbar(length=len(seeds), label=name, show_pos=True, file=sys.stderr) as bar:
         for tried, result in enumerate(run_seeds(seeds, options, jobs), start=1):
             bar.update(1)

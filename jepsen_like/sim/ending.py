@@ -298,8 +298,9 @@ class Ending:
         told[process.node_id] = outcome
 
     def _node_of(self, process: Process) -> Node:
-        """The recipe's operations are in the history, so the beginning of each session must be there too."""
-        return self.load.noted(process, process.rng) if self.world.plan.follows_recipe else process.node
+        """The operations of a recipe or a host are in the history, so each session's beginning must be there too."""
+        plan = self.world.plan
+        return self.load.noted(process, process.rng) if plan.follows_recipe or plan.host is not None else process.node
 
     def _probe(self, process: Process, answers: dict[str, None]) -> None:
         """Let the node take a new session and send a packet for it. `answers` then names the node."""

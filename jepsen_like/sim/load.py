@@ -197,7 +197,7 @@ class SimLoad:
     ) -> None:
         """Ask a node for one operation, and note in the history what was asked and what was answered."""
         call, value = self._build(process, known, kind, rng, to)
-        taken, noted = self._note_call(process, known, kind, value, rng)
+        taken, noted = self.note_call(process, known, kind, value, rng)
 
         def done(outcome: str, reason: str | None, session: Session | None) -> None:
             noted(outcome, reason, session)
@@ -208,7 +208,7 @@ class SimLoad:
         leaves = rng.random() < self.plan.clients_leave and kind not in ("get", "get-local")
         process.loop.run(self._start, process, kind, call, taken, done, rng.expovariate(1 / 15) if leaves else None)
 
-    def _note_call(
+    def note_call(
         self, process: Process, known: Known, kind: str, value: dict[str, Any], rng: Random
     ) -> tuple[Taken, Done]:
         """Write into the history what is asked. Returns what to call when the node has taken it, and at the end."""
@@ -260,7 +260,7 @@ class SimLoad:
             binding = asked["binding"]
             asked |= {"binding": None if binding is None else binding.transport_id, "timeout_ms": None}
             asked |= _value_told(asked.pop("value", None))
-            taken, done = self._note_call(process, self._known_as(asked["session_id"]), kind_of(op), asked, rng)
+            taken, done = self.note_call(process, self.known_as(asked["session_id"]), kind_of(op), asked, rng)
             return await observe(process, op.name, lambda: process.node._do(op, fields, timeout_ms), taken, done)
 
         node._do = ask  # type: ignore[method-assign]
@@ -392,12 +392,12 @@ class SimLoad:
         if session.state is SessionState.ATTACHED:  # The node has taken it over by itself, or keeps it after all.
             value = {"epoch": session.epoch, "state_version": session.state_version}
             self.world.record("observer", "ok", "confirmed", key=session.session_id, value=value, node=process.node_id)
-        self._known_as(session.session_id).learn(session)
+        self.known_as(session.session_id).learn(session)
         self.take_up(process, session)
 
     def take_up(self, process: Process, session: Session) -> None:
         """The program serves a session that is attached. Any other one it binds in most cases."""
-        known, rng, scheduler = self._known_as(session.session_id), process.rng, self.world.scheduler
+        known, rng, scheduler = self.known_as(session.session_id), process.rng, self.world.scheduler
         if session.state is SessionState.ATTACHED:
             self.bound(process, session)
         elif known.slot != NO_SLOT and rng.random() < 0.8 and not self.world.is_ending:
@@ -405,7 +405,8 @@ class SimLoad:
             delay = int(rng.expovariate(1 / 60) * MS)
             scheduler.at(scheduler.now + delay, self.do, process, known, kind, rng, life=process.life)
 
-    def _known_as(self, session_id: str) -> Known:
+    def known_as(self, session_id: str) -> Known:
+        """What callers know of the session, which is nothing if it is none of theirs."""
         return next((known for known in self.known if known.key == session_id), Known(NO_SLOT))
 
     # --- the data path ---------------------------------------------------------------------------------------

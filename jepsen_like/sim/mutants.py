@@ -10,6 +10,7 @@ from jepsen_like.sim.defects import Defect
 from jepsen_like.sim.defects_attach import ATTACH_MUTANTS
 from jepsen_like.sim.defects_gateway import GATEWAY_MUTANTS
 from jepsen_like.sim.defects_health import HEALTH_MUTANTS, MODE_OF_HEALTH
+from jepsen_like.sim.defects_host import HOST_MUTANTS
 from jepsen_like.sim.defects_members import MEMBER_MUTANTS
 from jepsen_like.sim.defects_modes import MODE_MUTANTS, MODE_OF
 from jepsen_like.sim.defects_node import NODE_MUTANTS
@@ -26,6 +27,7 @@ SUBJECTS: dict[str, dict[str, Defect]] = {
     "The short lease": SHORT_LEASE_MUTANTS,
     "The ownership machine": OWNERSHIP_MUTANTS,
     "The rules of `attach`": ATTACH_MUTANTS,
+    "`SessionHost`": HOST_MUTANTS,
     "Gateways": GATEWAY_MUTANTS,
     "Service and hooks": SERVICE_MUTANTS,
     "The modes `floating` and `balanced`": MODE_MUTANTS,

@@ -106,6 +106,14 @@ class Moment(NamedTuple):
     salt: int
 
 
+class HostTerms(NamedTuple):
+    """How the servers of a run set up their `SessionHost`."""
+
+    ttl_ms: int | None = None
+    keep_alive: bool = False
+    has_on_arrival: bool = False
+
+
 @dataclass(frozen=True)
 class Plan:
     """Everything that the seed decided. Times are milliseconds of the world."""
@@ -144,6 +152,7 @@ class Plan:
     releases: bool = True  # whether the programs have a data path outside of their process, and release sessions
     has_values: bool = False  # whether callers give their sessions values
     follows_recipe: bool = False  # whether the programs are the recipe of the manual
+    host: HostTerms | None = None  # unless the programs use the calls of `Node`
     has_promises: bool = False  # whether data paths in other processes ask for promises
     has_hooks: bool = False  # whether the gateways run `Hook` in place of `Gateway`
     mode: str = SHARED  # how the packets of clients reach the gateways
@@ -221,6 +230,8 @@ class Plan:
 
     def test(self) -> dict[str, Any]:
         """The parameters of the run, for the checkers and the reports."""
+        # Nobody records what gateways ask of their nodes, and a host serves by its handles and not by `owns()`.
+        acts_untold = self.has_gateways or self.host is not None
         return {
             "name": "sim",
             "seed": self.seed,
@@ -234,8 +245,8 @@ class Plan:
             "callers_in_process": True,
             "records_losses": True,
             "give_up_delay_ms": 5,
-            # Nobody records what gateways ask of their nodes.
-            **({"checkers": [name for name in CHECKERS if name != unconfirmed.NAME]} if self.has_gateways else {}),
+            "has_on_release": self.releases,
+            **({"checkers": [name for name in CHECKERS if name != unconfirmed.NAME]} if acts_untold else {}),
             **self.timing,
             **self.sessions,
         }

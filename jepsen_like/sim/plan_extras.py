@@ -10,8 +10,9 @@ from dataclasses import replace
 from random import Random
 from typing import NamedTuple
 
-from jepsen_like.sim.plan import RESTORE, UPGRADE, Moment, Plan
+from jepsen_like.sim.plan import RESTORE, UPGRADE, HostTerms, Moment, Plan
 from raftstore.members import LEVEL_MAX
+from raftstore.ops import HANDLES_LEVEL
 
 SHORT_STALL = "short_stall"
 SHORT_STALLS = 8
@@ -44,6 +45,18 @@ def _with_old_level(plan: Plan, rng: Random) -> Plan:
     return replace(plan, is_upgraded=True, old_release=LEVEL_MAX - 1, policy="terminate", takeover="manual")
 
 
+def _with_host(plan: Plan, rng: Random) -> Plan:
+    """The programs are servers on `SessionHost`."""
+    terms = HostTerms(rng.choice((None, 3_000, 10_000)), rng.random() < 0.5, rng.random() < 0.5)
+    # Beyond this bound a late binding stays, and nobody acts for it.
+    bounds = {name: bound for name, bound in plan.bounds.items() if not name.endswith("LATE_BINDINGS_MAX")}
+    return replace(plan, host=terms, releases=rng.random() < 0.8, follows_recipe=False, has_values=True, bounds=bounds)
+
+
+def _can_host(plan: Plan) -> bool:
+    return plan.workload == "mix" and plan.old_release >= HANDLES_LEVEL
+
+
 def _can_be_upgraded(plan: Plan) -> bool:
     return plan.workload == "mix" and RESTORE not in plan.fault_kinds
 
@@ -51,6 +64,7 @@ def _can_be_upgraded(plan: Plan) -> bool:
 EXTRAS = {
     "short-stalls": Extra(0.15, lambda plan: not plan.has_gateways, _with_short_stalls),
     "old-level": Extra(0.1, _can_be_upgraded, _with_old_level),
+    "host": Extra(0.3, _can_host, _with_host),
 }
 
 

@@ -213,6 +213,7 @@ class Process:
         # By task: what is called with the next operation that the task submits.
         self.op_taken: dict[asyncio.Task[Any] | None, Callable[[OpId, int, str], None]] = {}
         self.is_stopping = False
+        self.on_event: Callable[[], None] = lambda: None  # called after each event, once the node runs
         self._outlived: dict[tuple[str, int], int] = {}  # what it carries without a right, and since when
         self._role = (-1, -1)
         self._vote: tuple[int, str | None] = (-1, None)
@@ -238,10 +239,12 @@ class Process:
         elif world.plan.has_gateways:
             self.served = world.make_gateway(self)
             engine_of(self.served).lifecycle.keeps_vote = world.plan.keeps_votes
+        self.node.on_fenced(self._fenced)
+        if world.plan.host is not None:
+            return  # A host has callbacks of its own.
         if world.plan.releases and not world.plan.follows_recipe:
             self.node.on_release(self._release)
         self.node.on_assigned(self._assigned)
-        self.node.on_fenced(self._fenced)
         if not world.plan.has_hooks and not world.plan.follows_recipe:
             self.node.on_late_commit(self._committed_late)
 
@@ -362,6 +365,7 @@ class Process:
         assert self.tracker is not None
         self.tracker.look()
         self.gateway.renew()
+        self.on_event()
         if self.life.is_cut_off:
             return  # nobody hears of its role and its votes
         raft, disk = self.core.raft, self.machine.disk
@@ -513,7 +517,7 @@ class Process:
         now = self.world.scheduler.now
         if self.tracker is None or max(self.life.paused_until, self.life.stalled_until) > now - FENCE_MAX_NS:
             return
-        for what in self.tracker.news.overdue(now - FENCE_MAX_NS, has_on_assigned=True):
+        for what in self.tracker.news.overdue(now - FENCE_MAX_NS, has_on_assigned=self.world.plan.host is None):
             self.world.violation("fenced", f"{self.node_id} {what}")
         if not self.world.plan.releases:
             outlived = self.gateway.carried.items() - set(self.runtime.owned.carried())

@@ -33,6 +33,7 @@ from jepsen_like.sim.evidence import Evidence
 from jepsen_like.sim.faults import Faults
 from jepsen_like.sim.gates import Gates
 from jepsen_like.sim.hooks import virtual_programs
+from jepsen_like.sim.host_clients import HostLoad
 from jepsen_like.sim.kernel import virtual_clock
 from jepsen_like.sim.load import SimLoad
 from jepsen_like.sim.mode_balanced import BalancedWatch
@@ -79,6 +80,8 @@ def _watched_clients(world: World) -> SimLoad:
 
 def _callers(world: World) -> SimLoad:
     """Make the callers of a run without gateways."""
+    if world.plan.host is not None:
+        return HostLoad(world)
     return RecipeLoad(world) if world.plan.follows_recipe else SimLoad(world)
 
 

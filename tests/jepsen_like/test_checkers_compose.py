@@ -47,7 +47,7 @@ def test_all_checkers_pass_the_tiny_world() -> None:
     run = reference.run(11, ops=400)
     verdicts = check_all(run.history, TEST, run.finals)
     expected = dict.fromkeys(CHECKERS, True) | dict.fromkeys(
-        ("availability", "shared_table", "eras", "attach_rules", "lost_owners"), "not checked"
+        ("availability", "shared_table", "eras", "attach_rules", "lost_owners", "handles", "host_rules"), "not checked"
     )
     assert {name: verdict.valid for name, verdict in verdicts.items()} == expected
     assert all("seconds" in verdict.stats for verdict in verdicts.values())

@@ -1,0 +1,109 @@
+"""Did the handles of `SessionHost` keep their promises?
+
+A server in the simulator records these events. Each value names its `handle`, and the order of the history is exact.
+
+    handle_opened    the server has got it: whether it is `live`, its `state_version` and `binding`, and the `cluster`
+                     and `incarnation` of the process
+    handle_turned    its truth has changed to `live`, or its process has died. `is_drained` tells of its node.
+    handle_ended     `wait_ended` has returned this `reason`
+    handle_lingers   it is false and has not ended, although its process has run for `false_ms` since
+    handle_release   `on_release` was called: its `outcome` (ok, fail or null), `until` when it ran, its last `value`
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from jepsen_like.checkers.verdict import Errors, Verdict
+from jepsen_like.history import Event, Finals
+
+NAME = "handles"
+TWO_LIVE = "two handles of one session were live at once"
+TRUE_AGAIN = "a handle that was false turned true again"
+NEVER_ENDED = "a handle was false and did not end"
+WRONG_RELEASE = "on_release did not run once, between the end of a handle and the next one"
+# A handle whose time to live has run out ends with the sweep, or else when its node's lease lapses.
+END_SLACK_MS = 5_000
+
+
+@dataclass
+class Handle:
+    """All events of one handle."""
+
+    opened: Event
+    turned_false: Event | None = None
+    reason: str | None = None
+    releases: list[Event] = field(default_factory=list)
+
+    @property
+    def was_live(self) -> bool:
+        return bool(self.opened["value"]["live"])
+
+    def __str__(self) -> str:
+        return f"handle {self.opened['value']['handle']} of {self.opened['key']} (event {self.opened['index']})"
+
+
+def handles_of(history: Sequence[Event]) -> dict[str, Handle]:
+    """Return the handles by name, in the order in which they were opened."""
+    handles: dict[str, Handle] = {}
+    for event in history:
+        if not event["f"].startswith("handle_"):
+            continue
+        value = event["value"]
+        handle = handles.setdefault(value["handle"], Handle(event))
+        if value.get("live") is False:
+            handle.turned_false = handle.turned_false or event
+        elif event["f"] == "handle_ended":
+            handle.reason = value["reason"]
+        elif event["f"] == "handle_release":
+            handle.releases.append(event)
+    return handles
+
+
+def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
+    """Check all handles. test["has_on_release"] says whether the servers have that callback."""
+    errors = Errors(TWO_LIVE, TRUE_AGAIN, NEVER_ENDED, WRONG_RELEASE)
+    handles = handles_of(history)
+    patience_ms = int(test.get("lease_ttl_ms", 0)) + END_SLACK_MS
+    live: dict[str, dict[str, Handle]] = {}  # by session and name
+    for event in history:
+        if not event["f"].startswith("handle_"):
+            continue
+        value, others = event["value"], live.setdefault(event["key"], {})
+        handle = handles[value["handle"]]
+        if value.get("live"):
+            for other in others.values():
+                errors.add(TWO_LIVE, f"{other} and {handle} are both live at event {event['index']}")
+            if event["f"] == "handle_turned":
+                errors.add(TRUE_AGAIN, f"{handle} is true again at event {event['index']}")
+            others[value["handle"]] = handle
+        elif value.get("live") is False:
+            others.pop(value["handle"], None)
+        elif value["handle"] in others:
+            errors.add(TRUE_AGAIN, f"{handle} is still true at event {event['index']} ({event['f']})")
+        elif value.get("false_ms", 0) > patience_ms:
+            errors.add(NEVER_ENDED, f"{handle} has been false for {value['false_ms']} ms at event {event['index']}")
+    for what in _wrong_releases(list(handles.values())) if test.get("has_on_release") else ():
+        errors.add(WRONG_RELEASE, what)
+    return errors.verdict(NAME, {"handles": len(handles)}, not_checked="" if handles else "no handle was recorded")
+
+
+def _wrong_releases(handles: Sequence[Handle]) -> Iterator[str]:
+    """A release is repeated only after a failure, and has run before the process gets the session's next handle."""
+    previous: dict[tuple[str, str], Handle] = {}  # by process and session
+    for handle in handles:
+        if any(release["value"]["outcome"] == "ok" for release in handle.releases[:-1]):
+            yield f"{handle} was released again after on_release had succeeded"
+        if not handle.was_live:
+            continue
+        place = (handle.opened["value"]["incarnation"], handle.opened["key"])
+        before, previous[place] = previous.get(place), handle
+        if before is not None and not _was_released_by(before, handle.opened["time"]):
+            yield f"{handle} was opened before on_release had ended for {before}"
+
+
+def _was_released_by(handle: Handle, time: int) -> bool:
+    ends = [release["value"]["until"] for release in handle.releases]
+    return bool(ends) and all(until is not None and until <= time for until in ends)

@@ -1,0 +1,185 @@
+"""Did each `login` and each `reconnect` of a `SessionHost` keep its rules?
+
+Beside the events that `handles.py` explains, the simulator records these two. Both name their `cluster`, because a
+restored cluster has forgotten what the lost one did last.
+
+    host_call    the `call` (login, reconnect, or an operator's migrate), its `outcome` and `until` when it ran. A login
+                 has a `binding` of its own and a `value`. A reconnect has a `binding`, a `counter` or a `token`, and
+                 the `cluster` and `state_version` of the session that was `verified`. `got_value` is that of a handle.
+    transition   an audit event, as soon as it is committed. It has the session's `value` too, unless the same log entry
+                 has changed the session again. The `detail` of a binding transition is the binding.
+
+A life is named by the version at which it began, so nothing here relies on how the product tells lives apart.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from jepsen_like.checkers.handles import Handle, handles_of
+from jepsen_like.checkers.verdict import Errors, Verdict
+from jepsen_like.history import Event, Finals
+
+NAME = "host_rules"
+PROOF_TWICE = "a proof of freshness counted twice in one life"
+OTHER_LIFE = "a reconnect continued another life than the verified one"
+WRONG_LOGIN = "a login did not begin exactly one life"
+EVICTED = "a replayed or stale request evicted a live handle"
+VALUE_LOST = "the last value that on_release returned was lost"
+
+BIRTHS = ("SessionCreated", "Revived")
+BETWEEN_BINDINGS = ("Renewed", "ValueChanged", "Detached")
+HANDS_ON = ("freeze", "reconnect")
+EVICTIONS = ("MOVED", "REPLACED", "NEW_LOGIN")  # why a handle ends for somebody else's call
+BY_CHOICE = ("MOVED", "REPLACED", "DETACHED")  # why a handle ends whose last value the node must save
+AFTERMATH_NS = 5_000_000_000  # A call that has not succeeded may still make an owner release the session for so long.
+
+Finding = tuple[str, str]
+
+
+class Story:
+    """All that one cluster has seen of one session."""
+
+    def __init__(self) -> None:
+        self.calls: list[Event] = []
+        self.transitions: list[Event] = []
+        self.handles: list[Handle] = []
+
+    def life_at(self, version: int) -> int:
+        """Return the life that has this version. One that a restored cluster has begun with is 0."""
+        births = (one["value"]["state_version"] for one in self.transitions if one["value"]["event"] in BIRTHS)
+        return max((birth for birth in births if birth <= version), default=0)
+
+    def verified_life(self, call: Event) -> int | None:
+        """Return the life that a reconnect names, or None if it was read from another cluster."""
+        verified = call["value"]["verified"]
+        return self.life_at(verified["state_version"]) if verified["cluster"] == call["value"]["cluster"] else None
+
+    def reconnects(self) -> Iterator[tuple[Event, int, list[Event]]]:
+        """Yield each transition of a reconnect with its life, and the calls with its binding. They share a proof."""
+        for transition in self.transitions:
+            told = transition["value"]
+            calls = [call for call in self.calls if call["value"].get("binding") == told["detail"]]
+            if told["op"] == "reconnect" and calls:
+                yield transition, self.life_at(told["state_version"]), calls
+
+
+def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
+    """Check all recorded calls of hosts. "not checked" if there are none."""
+    errors = Errors(PROOF_TWICE, OTHER_LIFE, WRONG_LOGIN, EVICTED, VALUE_LOST)
+    stories: dict[tuple[str, str], Story] = {}  # by cluster and session
+    for event in history:
+        if event["f"] in ("host_call", "transition"):
+            story = stories.setdefault((event["value"]["cluster"], event["key"]), Story())
+            (story.calls if event["f"] == "host_call" else story.transitions).append(event)
+    for handle in handles_of(history).values():
+        stories.setdefault((handle.opened["value"]["cluster"], handle.opened["key"]), Story()).handles.append(handle)
+    for story in stories.values():
+        for kind, what in (*_proofs(story), *_logins(story), *_evictions(story), *_last_values(story)):
+            errors.add(kind, what)
+    calls = sum(len(story.calls) for story in stories.values())
+    return errors.verdict(NAME, {"calls": calls}, not_checked="" if calls else "no call of a host was recorded")
+
+
+def _words(call: Event) -> str:
+    return f"{call['value']['call']} of {call['key']} at {call['node']} (event {call['index']})"
+
+
+def _spends(earlier: Event, later: Event) -> bool:
+    """Whether the proof of the later call is spent once that of the earlier one has counted."""
+    first, second = earlier["value"], later["value"]
+    if second["token"] is not None:
+        return bool(first["token"] == second["token"])
+    return first["counter"] is not None and bool(second["counter"] <= first["counter"])
+
+
+def _proofs(story: Story) -> Iterator[Finding]:
+    """A reconnect binds only the verified life, with an unspent proof, and succeeds only by a transition of its own."""
+    counted: list[tuple[int, Event]] = []
+    for transition, life, calls in story.reconnects():
+        what = f"{_words(calls[-1])} made version {transition['value']['state_version']}"
+        for earlier_life, earlier in counted:
+            if earlier_life == life and _spends(earlier, calls[0]):
+                yield PROOF_TWICE, f"{what}, although {_words(earlier)} had spent its proof"
+        if all(story.verified_life(call) not in (None, life) for call in calls):
+            yield OTHER_LIFE, f"{what} in the life that began at version {life}"
+        counted.append((life, calls[0]))
+    unclaimed = Counter(call["value"]["binding"] for _, call in counted)
+    for call in story.calls:
+        told = call["value"]
+        if told["call"] == "reconnect" and told["outcome"] == "ok":
+            unclaimed[told["binding"]] -= 1
+            if unclaimed[told["binding"]] < 0:
+                yield PROOF_TWICE, f"{_words(call)} got a handle without a transition that spent its proof"
+
+
+def _logins(story: Story) -> Iterator[Finding]:
+    """A login begins one life if it succeeds, none if it is refused, and at most one otherwise."""
+    births = Counter(one["value"]["detail"] for one in story.transitions if one["value"]["event"] in BIRTHS)
+    for call in story.calls:
+        told = call["value"]
+        if told["call"] != "login":
+            continue
+        if births[told["binding"]] not in {"ok": (1,), "fail": (0,), "info": (0, 1)}[told["outcome"]]:
+            yield WRONG_LOGIN, f"{_words(call)} began {births[told['binding']]} lives, and ended {told['outcome']}"
+        elif told["outcome"] == "ok" and told["got_value"] != told["value"]:
+            yield WRONG_LOGIN, f"{_words(call)} got a handle with the value {told['got_value']}"
+
+
+def _evictions(story: Story) -> Iterator[Finding]:
+    """A handle that ends for a call needs a drain or a call that was fresh when it began."""
+    stale = [call for call in story.calls if _is_stale(story, call)]
+    fresh = [call for call in story.calls if call not in stale]
+    for handle in story.handles:
+        end = handle.turned_false
+        if end is None or not handle.was_live or handle.reason not in EVICTIONS or end["value"]["is_drained"]:
+            continue
+        suspects = [call for call in stale if _may_act(call, end)]
+        if suspects and not any(_may_act(call, end) for call in fresh):
+            yield EVICTED, f"{handle} ended with {handle.reason} for {_words(suspects[-1])}, which came too late"
+
+
+def _is_stale(story: Story, call: Event) -> bool:
+    """Whether the call is a reconnect whose life had ended, or whose proof was spent, before it began."""
+    life = story.verified_life(call) if call["value"]["call"] == "reconnect" else None
+    if life is None:
+        return False
+    before = [one["value"] for one in story.transitions if one["index"] < call["index"]]
+    version = call["value"]["verified"]["state_version"]
+    if any(told["to_state"] == "TERMINATED" and told["state_version"] > version for told in before):
+        return True
+    return any(
+        transition["index"] < call["index"] and its_life == life and _spends(calls[0], call)
+        for transition, its_life, calls in story.reconnects()
+    )
+
+
+def _may_act(call: Event, event: Event) -> bool:
+    """Whether the call was under way at that event, or may still have had effects."""
+    told = call["value"]
+    aftermath_ns = 0 if told["outcome"] == "ok" else AFTERMATH_NS
+    return call["index"] < event["index"] and (told["until"] is None or event["time"] <= told["until"] + aftermath_ns)
+
+
+def _last_values(story: Story) -> Iterator[Finding]:
+    """A process that has ended a handle by choice saves its last value before it moves or reconnects the session."""
+    by_version = {one["value"]["state_version"]: one for one in story.transitions}
+    for handle in story.handles:
+        last_value = handle.releases[-1]["value"]["value"] if handle.releases else None
+        if last_value is None or handle.reason not in BY_CHOICE:
+            continue
+        version = handle.opened["value"]["state_version"] + 1
+        while version in by_version and by_version[version]["value"]["event"] in BETWEEN_BINDINGS:
+            version += 1
+        leaving, before = by_version.get(version), by_version.get(version - 1)
+        if leaving is None or before is None or leaving["value"]["op"] not in HANDS_ON:
+            continue
+        if leaving["value"]["incarnation"] != handle.opened["value"]["incarnation"]:
+            continue
+        has_successor = any(handle.opened["index"] < one.opened["index"] < leaving["index"] for one in story.handles)
+        found = before["value"].get("value", last_value)
+        if found != last_value and not has_successor:
+            what = f"{leaving['value']['op']} (event {leaving['index']}) found {found}"
+            yield VALUE_LOST, f"on_release returned {last_value} for {handle}, but the {what}"

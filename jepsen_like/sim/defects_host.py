@@ -1,0 +1,130 @@
+"""Defects in `SessionHost`: its handles, its logins and reconnects, and its callbacks."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from jepsen_like.sim.defects import Defect, attribute, replaced, several
+from raftstore import ops
+from raftstore.store.core.lease import LEASE_LAPSED, LOOP_STALLED
+from raftstore.store.node import binders, hand_over
+from raftstore.store.node.binders import REPLACED, Binder, Login, Reconnect
+from raftstore.store.node.bindings import Bindings
+from raftstore.store.node.handles import BaseHandle
+from raftstore.store.ownership import transitions
+
+
+def _spares_the_replaced(original: Any) -> Any:
+    def end(self: Any, session_id: str, reason: str) -> bool:
+        if reason == REPLACED:
+            return self._live.pop(session_id, None) is not None
+        return bool(original(self, session_id, reason))
+
+    return end
+
+
+def _true_after_a_gap(self: Any) -> bool:
+    return bool(self._owns(self.session_id, self.epoch) and self.reason in (None, LEASE_LAPSED, LOOP_STALLED))
+
+
+def _reconnect_forgets(field: str) -> Any:
+    """Return a mutant whose `reconnect` commits as if the caller had left out this field."""
+    row = transitions.TABLE[ops.reconnect.number]
+    position = ops.SESSION_ID_AT + [one.name for one in ops.reconnect.fields].index(field)
+
+    def effect(step: Any, actor: Any, op: Any, record: Any) -> Any:
+        return row.effect(step, actor, [*op[:position], None, *op[position + 1 :]], record)
+
+    return lambda: replaced(transitions.TABLE, ops.reconnect.number, row._replace(effect=effect))
+
+
+def _always_fresh(record: Any, nonce: int | None, token: bytes | None) -> None:
+    """No proof is stale."""
+
+
+def _any_life(original: Any) -> Any:
+    def check(self: Any, record: Any) -> None:
+        if record is not None:
+            self._created_at_ms = record.created_at_ms
+        original(self, record)
+
+    return check
+
+
+def _goes_on_after_create(original: Any) -> Any:
+    async def step_here(self: Any, record: Any) -> Any:
+        bound = await original(self, record)
+        return None if record is None else bound
+
+    return step_here
+
+
+def _without_last_value(original: Any) -> Any:
+    async def call(self: Any, entry: Any) -> None:
+        await original(self, entry)
+        entry.last_value = None
+
+    return call
+
+
+async def _releases_nothing(self: Any, request: Any) -> bool:
+    return False
+
+
+HOST_MUTANTS: dict[str, Defect] = {
+    "replaced-handle-stays-live": Defect(
+        "A reconnect at the same node leaves the previous handle live.",
+        "handles",
+        attribute(Bindings, "end", _spares_the_replaced),
+    ),
+    "handle-ignores-the-lease": Defect(
+        "A handle is live until the node ends it, so also while its process is paused.",
+        "handles",
+        attribute(BaseHandle, "__bool__", lambda _: lambda self: self._is_live),
+    ),
+    "handle-comes-back": Defect(
+        "A handle that has ended with the lease is live again when the session comes back.",
+        "handles",
+        attribute(BaseHandle, "__bool__", lambda _: _true_after_a_gap),
+    ),
+    "lost-handle-never-ends": Defect(
+        "The handle of a lost session is false, but `wait_ended` does not return.",
+        "handles",
+        attribute(Bindings, "lost", lambda _: lambda self, lost, reason: None),
+    ),
+    "bound-before-the-release": Defect(
+        "A reconnect at the same node does not wait for `on_release` of the previous handle.",
+        "handles",
+        attribute(Binder, "_release_previous", lambda _: _releases_nothing),
+    ),
+    "token-not-spent": Defect("A reconnect does not spend its token.", "host_rules", _reconnect_forgets("token")),
+    "counter-not-spent": Defect("A reconnect does not store its counter.", "host_rules", _reconnect_forgets("nonce")),
+    "replay-evicts": Defect(
+        "Only the machine checks a proof, after the owner has released the session.",
+        "host_rules",
+        several(
+            attribute(binders, "why_stale", lambda _: _always_fresh),
+            attribute(hand_over, "why_stale", lambda _: _always_fresh),
+        ),
+    ),
+    "reconnect-into-any-life": Defect(
+        "A reconnect continues the present life, and not the one that the program has verified.",
+        "host_rules",
+        attribute(Reconnect, "_check", _any_life),
+    ),
+    "login-begins-two-lives": Defect(
+        "A login takes the session that it has just created for a previous life, and replaces it.",
+        "host_rules",
+        attribute(Login, "_step_here", _goes_on_after_create),
+    ),
+    "last-value-dropped": Defect(
+        "The value that `on_release` returns is not saved.",
+        "host_rules",
+        attribute(Bindings, "_call", _without_last_value),
+    ),
+    "arrival-not-offered": Defect(
+        "`on_arrival` gets no handle for a session that has come or has come back.",
+        "liveness",
+        attribute(Bindings, "offer", lambda _: lambda self, session_id: None),
+    ),
+}

@@ -1,0 +1,345 @@
+"""The clients and operators of servers that run on `SessionHost`. `checkers/host_rules.py` judges their calls.
+
+Clients log in and reconnect at any node. They roam while a request is on its way, the network delivers one request to
+two nodes, and a stranger replays old ones. A server may verify a client long before it reconnects it. When all faults
+have ended, each client must be served again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import traceback
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from functools import partial
+from random import Random
+from typing import Any, NamedTuple
+
+from jepsen_like.sim.host_program import HostProgram
+from jepsen_like.sim.host_steps import Transitions, record_operations
+from jepsen_like.sim.load import Known, SimLoad
+from jepsen_like.sim.process import Process
+from jepsen_like.sim.virtual_time import MS
+from jepsen_like.sim.world import World
+from raftstore import Binding, OutcomeUnknown, RaftstoreError, Reason, Session, SessionHandle, SessionState, Table
+
+WAYS = {  # with their weights
+    "login": 1.5,
+    "two logins": 0.5,
+    "reconnect": 4,
+    "roam": 1,
+    "doubled": 1.5,
+    "replay": 3,
+    "stale": 1,
+    "save": 1.5,
+    "close": 0.7,
+    "logout": 0.3,
+    "migrate": 0.7,
+    "terminate": 0.2,
+    "get": 1,
+}
+WAY_OF = {  # what a client or an operator does in place of an operation that `rivals` ask for
+    **dict.fromkeys(("create", "revive"), "login"),
+    **dict.fromkeys(("reattach", "resume", "failover"), "reconnect"),
+    "renew": "save",
+    "detach": "close",
+    "migrate": "migrate",
+    "terminate": "terminate",
+}
+APART_MS = (0, 0, 3, 30, 200)  # between two requests that race
+VERIFY_S = (0, 0, 0, 0.005, 0.1)  # how long a server takes to verify a client
+TIMEOUTS_MS = (None, None, None, None, 30, 400)
+TTLS_MS = (None, None, None, 2_000, 15_000)
+LONG_TTL_MS = 600_000
+REMEMBERED = 4  # how many of a client's last requests a stranger has recorded
+RETRY_MS = 500  # how often a client that nobody serves asks again, after the faults
+MUST_LOG_IN = (Reason.SESSION_NOT_FOUND, Reason.SESSION_TERMINATED, Reason.TOKENS_EXHAUSTED)
+
+Then = Callable[[str, str | None], None]  # is told the outcome and the reason
+
+
+class Verified(NamedTuple):
+    """A session as a server has read it, and the cluster that has told it."""
+
+    session: Session
+    cluster: str
+
+
+class Request(NamedTuple):
+    """What a returning client sends. It has a counter or a token."""
+
+    binding: Binding
+    counter: int | None
+    token: str | None
+
+
+@dataclass
+class Client:
+    """One client, which keeps the id of its session through all its lives."""
+
+    key: str
+    counter: int = 0  # It begins again with each login.
+    calls: int = 0  # how many of its requests are under way
+    served: list[tuple[Request, Verified]] = field(default_factory=list)  # its last requests that have succeeded
+
+
+def _nothing(outcome: str, reason: str | None) -> None:
+    """Nobody waits for this outcome."""
+
+
+class HostLoad(SimLoad):
+    """All callers of a run whose programs use `SessionHost`. Sessions that only fill the log have no client."""
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self.known = [_Lasting(known.slot) for known in self.known]
+        self.clients = [Client(known.key) for known in self.known]
+        self.programs: dict[Process, HostProgram] = {}
+        self._rng = Random(f"host clients:{self.plan.seed}")
+        Transitions(world)
+
+    def started(self, process: Process) -> None:
+        super().started(process)
+        self.world.record("observer", "info", "drain", node=process.node_id)  # It may hand sessions over by itself.
+        record_operations(self, process)
+        self.programs[process] = HostProgram(self.world, process, self._look)
+
+    def _look(self) -> None:
+        for program in self.programs.values():
+            program.look()
+        self.programs = {process: one for process, one in self.programs.items() if not process.life.is_dead}
+
+    def bound(self, process: Process, session: Session) -> None:
+        """A server serves nothing without a handle."""
+
+    def expiry(self, process: Process, known: Known, session: Session, rng: Random) -> None:
+        if known in self.known:
+            super().expiry(process, known, session, rng)
+
+    # --- who does what ---------------------------------------------------------------------------------------
+    def act(self, salt: int) -> None:
+        rng = Random(salt)
+        process, known = self.any_node(rng), rng.choice(self.known)
+        way = rng.choices(list(WAYS), list(WAYS.values()))[0]
+        if process is None:
+            return
+        if way == "get":
+            super().do(process, known, way, rng)
+        else:
+            self.begin(way, process, self.clients[known.slot], rng)
+
+    def do(
+        self, process: Process, known: Known, kind: str, rng: Random, *, then: Then = _nothing, to: str | None = None
+    ) -> None:
+        if known in self.known and kind in WAY_OF:
+            self.begin(WAY_OF[kind], process, self.clients[known.slot], rng, then, to)
+        else:
+            super().do(process, known, kind, rng, then=then, to=to)
+
+    def begin(
+        self, way: str, process: Process, client: Client, rng: Random, then: Then = _nothing, to: str | None = None
+    ) -> None:
+        """Let the client or an operator do one of the `WAYS`, mostly at that process."""
+        rng = Random(rng.getrandbits(40))
+        if way in ("login", "two logins"):
+            self._send(process, client, lambda at: self._login(at, client, rng), rng, then)
+            if way == "two logins":
+                self._send_soon(client, lambda at: self._login(at, client, rng), rng)
+        elif way in ("replay", "stale") and client.served:
+            request, verified = rng.choice(client.served)
+            if way == "stale":
+                request = self._request(client, rng)
+            elif rng.random() < 0.5:
+                request = request._replace(binding=self.new_binding(rng))
+            self._send(process, client, lambda at: self._reconnect(at, client, request, verified, rng), rng, then)
+        elif way in ("save", "close", "logout"):
+            self._use_handle(way, client, rng, then)
+        elif way in ("migrate", "terminate"):
+            self._operate(way, process, client, to or rng.choice(self.world.node_ids), then)
+        else:
+            first = self._request(client, rng)
+            self._send(process, client, lambda at: self._come_back(at, client, first, rng), rng, then)
+            if way in ("roam", "doubled"):
+                second = first if way == "doubled" else self._request(client, rng)
+                self._send_soon(client, lambda at: self._come_back(at, client, second, rng), rng)
+
+    def _request(self, client: Client, rng: Random) -> Request:
+        if rng.random() < 0.5:
+            return Request(self.new_binding(rng), None, f"{rng.getrandbits(64):016x}")
+        client.counter += 1
+        return Request(self.new_binding(rng), client.counter, None)
+
+    def _send_soon(self, client: Client, call: Callable[[Process], Awaitable[object]], rng: Random) -> None:
+        if (process := self.any_node(rng)) is not None:
+            self.world.later(rng.choice(APART_MS) * MS, self._send, process, client, call, rng, _nothing)
+
+    def _send(
+        self, process: Process, client: Client, call: Callable[[Process], Awaitable[object]], rng: Random, then: Then
+    ) -> None:
+        """A request reaches that process, if it runs. Its connection may close before the answer."""
+        if process not in self.world.serving():
+            then("fail", None)
+            return
+        leaves = rng.random() < self.plan.clients_leave and not self.world.is_ending
+
+        async def serve() -> None:
+            client.calls += 1
+            try:
+                async with asyncio.timeout(rng.expovariate(1 / 0.03) if leaves else None):
+                    await call(process)
+            finally:
+                client.calls -= 1
+
+        self._run(process, serve, then)
+
+    def _run(self, process: Process, work: Callable[[], Awaitable[None]], then: Then) -> None:
+        async def run() -> None:
+            try:
+                await work()
+            except (RaftstoreError, TimeoutError) as problem:
+                then(_outcome(problem), _reason(problem))
+            except Exception:
+                if not process.life.is_dead:  # Otherwise the coroutine was closed while it waited.
+                    self.world.violation("exception", f"{process.name}: {traceback.format_exc(limit=-3)}")
+            else:
+                then("ok", None)
+
+        process.loop.run(process.loop.create_task, run())
+
+    # --- the calls of a server -------------------------------------------------------------------------------
+    async def _login(self, process: Process, client: Client, rng: Random) -> None:
+        binding, value, terms = self.new_binding(rng), f"key-{rng.getrandbits(48):x}", self._terms(rng)
+        host, policy = self.programs[process].host, rng.choice((None, None, "deny", "terminate"))
+        call = host.login(client.key, binding=binding, value=value.encode(), policy=policy, **terms)
+        await self._bind("login", process, client, call, {"binding": binding.transport_id, "value": value})
+        client.counter = 0
+
+    async def _come_back(self, process: Process, client: Client, request: Request, rng: Random) -> None:
+        """Verify the client and reconnect it. One whose session has ended logs in."""
+        try:
+            session = await self.programs[process].host.get(client.key)
+            await asyncio.sleep(rng.choice(VERIFY_S))
+            await self._reconnect(process, client, request, Verified(session, process.core.raft.cluster_id), rng)
+        except RaftstoreError as problem:
+            if _reason(problem) not in MUST_LOG_IN:
+                raise
+            await self._login(process, client, rng)
+
+    async def _reconnect(
+        self, process: Process, client: Client, request: Request, verified: Verified, rng: Random
+    ) -> None:
+        call = self.programs[process].host.reconnect(
+            verified.session,
+            binding=request.binding,
+            counter=request.counter,
+            token=None if request.token is None else request.token.encode(),
+            value=self.new_value() if rng.random() < 0.3 else None,
+            **self._terms(rng),
+        )
+        asked = {
+            **request._asdict(),
+            "binding": request.binding.transport_id,
+            "verified": {"cluster": verified.cluster, "state_version": verified.session.state_version},
+        }
+        await self._bind("reconnect", process, client, call, asked)
+        client.served = [*client.served, (request, verified)][-REMEMBERED:]
+
+    def _terms(self, rng: Random) -> dict[str, Any]:
+        if self.world.is_ending:
+            return {"ttl_ms": LONG_TTL_MS}
+        return {"ttl_ms": rng.choice(TTLS_MS), "timeout_ms": rng.choice(TIMEOUTS_MS)}
+
+    async def _bind(
+        self, kind: str, process: Process, client: Client, call: Awaitable[SessionHandle], asked: dict[str, Any]
+    ) -> None:
+        handle = await self._recorded(kind, process, client, call, asked)
+        self.programs[process].serve(handle)
+
+    async def _recorded(
+        self, kind: str, process: Process, client: Client, call: Awaitable[Any], asked: dict[str, Any]
+    ) -> Any:
+        told = {"call": kind, "cluster": process.core.raft.cluster_id, **asked, "outcome": "info", "until": None}
+        self.world.record("observer", "info", "host_call", key=client.key, value=told, node=process.node_id)
+        try:
+            result = await call
+        except RaftstoreError as problem:
+            told |= {"outcome": _outcome(problem), "reason": _reason(problem)}
+            raise
+        else:
+            told["outcome"] = "ok"
+            if isinstance(result, SessionHandle):
+                told["got_value"] = None if result.value is None else result.value.decode()
+            return result
+        finally:
+            told["until"] = self.world.scheduler.now
+            self.world.reached[f"{kind} {told.get('reason', told['outcome'])}"] += 1
+
+    def _use_handle(self, way: str, client: Client, rng: Random, then: Then) -> None:
+        """The server that has the client saves a value, closes the connection, or logs the client out."""
+        for process in self.world.serving():
+            if (handle := self.programs[process].live_handle(client.key)) is not None:
+                value = f"saved-{rng.getrandbits(48):x}".encode()
+                self._run(process, partial(handle.save, value) if way == "save" else getattr(handle, way), then)
+                return
+        then("fail", None)
+
+    def _operate(self, way: str, process: Process, client: Client, to: str, then: Then) -> None:
+        """An operator ends the session at that node, or asks its owner to move it."""
+        session = self.known_as(client.key).session
+        asked = None if session is None else process if way == "terminate" else self.world.running(session.owner)
+        if session is None or asked is None:
+            then("fail", None)
+            return
+        node, version = asked.node.asked_by("operator"), session.state_version
+
+        async def work() -> None:
+            if way == "terminate":
+                await node.terminate(client.key, expected_version=version, operator=True)
+            else:
+                call = node.migrate(client.key, expected_version=version, to=to)
+                self.known_as(client.key).learn(await self._recorded(way, asked, client, call, {}))
+
+        self._run(asked, work, then)
+
+    # --- after the faults ------------------------------------------------------------------------------------
+    def keep_one_client(self, process: Process) -> None:
+        """From now on each client that nobody serves asks again, unless its server has to reach it."""
+        owning = [one for one in self.world.serving() if self.world.is_member(one.machine) and not one.core.is_witness]
+        for client in self.clients:
+            if owning and not (client.calls or self._is_served(client) or self._will_be_reached(client, owning)):
+                self.begin("reconnect", self._rng.choice(owning), client, self._rng)
+        if not self.world.is_over:
+            self.world.later(RETRY_MS * MS, self.keep_one_client, process)
+
+    def _will_be_reached(self, client: Client, owning: list[Process]) -> bool:
+        """Whether the session is bound at a node whose `on_arrival` must get a handle for it."""
+        if self.plan.host is not None and self.plan.host.has_on_arrival:
+            for process in owning:
+                record = process.core.replica.machine.sessions.get(client.key)
+                if record is not None and (record.owner, record.state) == (process.node_id, SessionState.ATTACHED):
+                    return True
+        return False
+
+    def _is_served(self, client: Client) -> bool:
+        return any(self.programs[process].live_handle(client.key) for process in self.world.serving())
+
+    def unserved(self, table: Table) -> list[str]:
+        waiting = [f"a call for {client.key} has not returned" for client in self.clients if client.calls]
+        return waiting + [f"nobody serves {client.key}" for client in self.clients if not self._is_served(client)]
+
+
+class _Lasting(Known):
+    """What callers know of a session whose id outlasts each of its lives."""
+
+    __slots__ = ()
+
+    def ended(self, again_at: int = 0) -> None:
+        self.session, self.ended_at = None, again_at
+
+
+def _outcome(problem: Exception) -> str:
+    return "info" if isinstance(problem, OutcomeUnknown | TimeoutError) else "fail"
+
+
+def _reason(problem: Exception) -> str:
+    return str(getattr(problem, "reason", type(problem).__name__))

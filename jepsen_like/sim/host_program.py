@@ -1,0 +1,134 @@
+"""A server on `SessionHost` in one process. It records what becomes of its handles for `checkers/handles.py`.
+
+It asks its handles after every event of its process. Whenever any server gets a handle, all servers ask theirs at that
+same instant, so that the history shows two live handles however briefly they overlap.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+from random import Random
+from typing import Any
+
+from jepsen_like.sim.process import RELEASE_FAILS, Process
+from jepsen_like.sim.world import World
+from raftstore import SessionHandle, SessionHost
+
+ENDED_KEPT = 12  # how many ended handles a server goes on asking, because they must stay false
+LOOK_MS = 1_000  # how often it looks for false handles that have not ended
+RELEASE_S = (0, 0.001, 0.03)
+LAST_VALUES = 0.7  # the share of releases that return a last value
+
+
+@dataclass
+class Watched:
+    """A handle, and what its server has last seen of it."""
+
+    handle: SessionHandle
+    name: str
+    is_live: bool = False
+    has_ended: bool = False
+    false_ms: int = 0  # for how long the server has run while the handle was false and had not ended
+
+
+class HostProgram:
+    """The server. `look_everywhere` lets the servers of all processes ask their handles."""
+
+    def __init__(self, world: World, process: Process, look_everywhere: Callable[[], None]) -> None:
+        terms = world.plan.host
+        assert terms is not None
+        self.process = process
+        self._world = world
+        self._look_everywhere = look_everywhere
+        self._rng = Random(f"host:{world.plan.seed}:{process.name}")
+        self._all: dict[SessionHandle, Watched] = {}
+        self._asked: list[Watched] = []
+        self.host = SessionHost(
+            process.node,
+            ttl_ms=terms.ttl_ms,
+            keep_alive=terms.keep_alive,
+            on_arrival=self._arrived if terms.has_on_arrival else None,
+            on_release=self._release if world.plan.releases else None,
+        )
+        process.on_event = self.look
+        process.loop.call_later(LOOK_MS / 1_000, self._count_false_time)
+
+    def live_handle(self, session_id: str) -> SessionHandle | None:
+        return next((one.handle for one in self._asked if one.is_live and one.handle.session_id == session_id), None)
+
+    def serve(self, handle: SessionHandle) -> None:
+        """Begin to serve a handle that a call has returned, or that has arrived."""
+        if self._watch(handle).is_live and self._world.plan.releases:
+            self.process.gateway.begin(handle.session_id, handle.epoch)
+
+    def _arrived(self, handle: SessionHandle) -> None:
+        self._world.reached["host arrival"] += 1
+        self.serve(handle)
+
+    def _watch(self, handle: SessionHandle) -> Watched:
+        """`on_release` may bring a handle before the call that has opened it returns, or in place of that."""
+        if handle not in self._all:
+            self._look_everywhere()
+            watched = self._all[handle] = Watched(handle, f"{self.process.name}#{len(self._all)}", bool(handle))
+            self._asked.append(watched)
+            self._record(
+                "handle_opened",
+                watched,
+                live=watched.is_live,
+                incarnation=f"{self.process.core.incarnation:016x}",
+                cluster=self.process.core.raft.cluster_id,
+                state_version=handle.session.state_version,
+                binding=handle.binding.transport_id,
+            )
+            self.process.loop.create_task(self._await_end(watched))
+        return self._all[handle]
+
+    def look(self) -> None:
+        """Ask the handles, and record each answer that has changed. Those of a dead process count as false."""
+        process = self.process
+        for watched in self._asked:
+            is_live = not process.life.is_dead and bool(watched.handle)
+            if is_live != watched.is_live:
+                watched.is_live = is_live
+                self._record("handle_turned", watched, live=is_live, is_drained=process.is_drained)
+
+    async def _await_end(self, watched: Watched) -> None:
+        reason = await watched.handle.wait_ended()
+        self.look()
+        watched.has_ended = True
+        self._world.reached[f"handle {reason}"] += 1
+        self._record("handle_ended", watched, reason=reason)
+        for old in [one for one in self._asked if one.has_ended and not one.is_live][:-ENDED_KEPT]:
+            self._asked.remove(old)
+
+    def _count_false_time(self) -> None:
+        for watched in self._asked:
+            if not watched.is_live and not watched.has_ended:
+                watched.false_ms += LOOK_MS
+                self._record("handle_lingers", watched, false_ms=watched.false_ms)
+        self.process.loop.call_later(LOOK_MS / 1_000, self._count_false_time)
+
+    async def _release(self, handle: SessionHandle) -> bytes | None:
+        """Take the session out of the data path. Now and then that fails, or takes too long."""
+        watched, rng = self._watch(handle), self._rng
+        self.look()
+        told = self._record("handle_release", watched, outcome=None, until=None, value=None)
+        chance = 1.0 if self._world.is_ending else rng.random()
+        try:
+            await asyncio.sleep(10 if chance < RELEASE_FAILS else rng.choice(RELEASE_S))
+            if chance < 2 * RELEASE_FAILS:
+                raise OSError("the device is busy")
+        except (OSError, asyncio.CancelledError):
+            told |= {"outcome": "fail", "until": self._world.scheduler.now}
+            raise
+        self.process.gateway.end(handle.session_id, handle.epoch)
+        last_value = f"last-{watched.name}" if rng.random() < LAST_VALUES else None
+        told |= {"outcome": "ok", "until": self._world.scheduler.now, "value": last_value}
+        return None if last_value is None else last_value.encode()
+
+    def _record(self, f: str, watched: Watched, **fields: Any) -> dict[str, Any]:
+        value = {"handle": watched.name, **fields}
+        self._world.record("observer", "info", f, key=watched.handle.session_id, value=value, node=self.process.node_id)
+        return value

@@ -1,0 +1,80 @@
+"""Records the operations of which the calls of a `SessionHost` consist, and the transitions that they make.
+
+So the general checkers judge a host's operations like those of any caller, and `checkers/host_rules.py` knows what each
+login and each reconnect has done, whatever its caller was told.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Any
+
+from jepsen_like.checkers.models import EFFECTS
+from jepsen_like.checkers.trail import is_transition
+from jepsen_like.sim.load import SimLoad, kind_of, observe
+from jepsen_like.sim.process import Process
+from jepsen_like.sim.world import World
+from raftstore import Node
+from raftstore.store.core.proposals import Answer, Request
+from raftstore.store.ownership import to_session
+from raftstore.store.ownership.events import Event, event_as_dict
+from raftstore.types import Session
+
+RECORDED = {"create", *EFFECTS} - {"freeze", "transfer", "thaw", "failover"}  # The model lets nodes move sessions.
+TOLD = ("event", "op", "incarnation", "state_version", "to_state", "detail", "reason")
+
+
+def record_operations(load: SimLoad, process: Process) -> None:
+    """Write the operations of this process's host into the history, with the versions at which they are proposed."""
+    node: Any = process.node
+    node.failover = partial(Node.failover, load.noted(process, process.rng))
+    runtime = node._runtime
+    runtime.execute = partial(_recorded, load, process, runtime.execute)
+    runtime.bindings._propose = partial(_recorded, load, process, runtime.bindings._propose)
+
+
+async def _recorded(
+    load: SimLoad, process: Process, propose: Callable[..., Awaitable[Answer]], request: Request, **options: Any
+) -> Answer:
+    kind = kind_of(request.op)
+    if kind not in RECORDED:
+        return await propose(request, **options)
+    asked = {field.name: value for field, value in zip(request.op.fields, request.fields, strict=True)}
+    binding, value = asked.get("binding"), asked.get("value")
+    asked |= {"binding": binding and binding[0], "value": value and value.decode()}
+    asked.pop("token", None)
+    answers: list[Answer] = []
+
+    async def call() -> Session:
+        answers.append(await propose(request, **options))
+        return to_session(answers[0].record)
+
+    taken, done = load.note_call(process, load.known_as(asked["session_id"]), kind, asked, process.rng)
+    await observe(process, kind, call, taken, done)
+    return answers[0]
+
+
+class Transitions:
+    """Records each transition of a session once, when the first replica applies it."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._last: dict[str, int] = {}  # by cluster, the number of the last audit event
+        world.on_events.append(self._applied)
+
+    def _applied(self, process: Process, events: Sequence[Event]) -> None:
+        machine = None if process.core is None else process.core.replica.machine
+        if machine is None or machine.cluster_map is None:
+            return
+        cluster = machine.cluster_map.cluster_id
+        if machine.event_seq <= self._last.get(cluster, 0):
+            return
+        self._last[cluster] = machine.event_seq
+        for line in filter(is_transition, map(event_as_dict, events)):
+            told = {name: line[name] for name in TOLD}
+            record = machine.sessions.get(line["session_id"])
+            if record is not None and record.state_version == line["state_version"]:  # The entry may change it again.
+                told["value"] = None if record.value is None else record.value.decode()
+            value = {"cluster": cluster, **told}
+            self._world.record("observer", "info", "transition", key=line["session_id"], value=value, node=line["node"])
