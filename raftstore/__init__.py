@@ -76,21 +76,21 @@ if TYPE_CHECKING:
     from raftstore.local import blocking_local_cluster, local_cluster
     from raftstore.sealing import Seal, SealError
     from raftstore.store.node.blocking import BlockingNode
-    from raftstore.store.node.handles import BlockingSessionHandle, SessionHandle
-    from raftstore.store.node.host import BlockingSessionHost, SessionHost
+    from raftstore.store.node.host.api import BlockingSessionHost, SessionHost
+    from raftstore.store.node.host.handles import BlockingSessionHandle, SessionHandle
     from raftstore.store.node.node import Node
 else:
     _HOMES = {
         "BlockingNode": "raftstore.store.node.blocking",
-        "BlockingSessionHandle": "raftstore.store.node.handles",
-        "BlockingSessionHost": "raftstore.store.node.host",
+        "BlockingSessionHandle": "raftstore.store.node.host.handles",
+        "BlockingSessionHost": "raftstore.store.node.host.api",
         "ClusterConfig": "raftstore.config",
         "Gateway": "raftstore.gateway",
         "Node": "raftstore.store.node.node",
         "Seal": "raftstore.sealing",
         "SealError": "raftstore.sealing",
-        "SessionHandle": "raftstore.store.node.handles",
-        "SessionHost": "raftstore.store.node.host",
+        "SessionHandle": "raftstore.store.node.host.handles",
+        "SessionHost": "raftstore.store.node.host.api",
         "blocking_local_cluster": "raftstore.local",
         "local_cluster": "raftstore.local",
     }

@@ -7,10 +7,12 @@ from typing import Any
 from jepsen_like.sim.defects import Defect, attribute, replaced, several
 from raftstore import ops
 from raftstore.store.core.lease import LEASE_LAPSED, LOOP_STALLED
-from raftstore.store.node import binders, hand_over
-from raftstore.store.node.binders import REPLACED, Binder, Login, Reconnect
-from raftstore.store.node.bindings import Bindings
-from raftstore.store.node.handles import BaseHandle
+from raftstore.store.node import hand_over
+from raftstore.store.node.host import binders
+from raftstore.store.node.host.binders import Binder, Login, Reconnect
+from raftstore.store.node.host.bindings import Bindings
+from raftstore.store.node.host.handles import REPLACED, BaseHandle
+from raftstore.store.node.host.unreleased import Unreleased
 from raftstore.store.ownership import transitions
 
 
@@ -120,7 +122,7 @@ HOST_MUTANTS: dict[str, Defect] = {
     "last-value-dropped": Defect(
         "The value that `on_release` returns is not saved.",
         "host_rules",
-        attribute(Bindings, "_call", _without_last_value),
+        attribute(Unreleased, "_call", _without_last_value),
     ),
     "arrival-not-offered": Defect(
         "`on_arrival` gets no handle for a session that has come or has come back.",

@@ -31,7 +31,7 @@ def record_operations(load: SimLoad, process: Process) -> None:
     node.failover = partial(Node.failover, load.noted(process, process.rng))
     runtime = node._runtime
     runtime.execute = partial(_recorded, load, process, runtime.execute)
-    runtime.bindings._propose = partial(_recorded, load, process, runtime.bindings._propose)
+    runtime.bindings.writes._propose = partial(_recorded, load, process, runtime.bindings.writes._propose)
 
 
 async def _recorded(

@@ -17,4 +17,6 @@ What takes several operations has a file each: `migration.py`, `drain.py`, `atta
 here, `takeover.py` for a node that is gone, and `cluster_changes.py`. `attach` asks a living owner through `fetch.py`,
 which answers in `hand_over.py`. `successors.py` chooses who gets sessions, by what gateways say about themselves
 (`gateway_reports.py`). `comeback.py` gives the application its sessions back after a gap in the lease.
+
+`host/` has `SessionHost`, the small interface for servers that is built on all this.
 """

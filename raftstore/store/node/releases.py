@@ -184,7 +184,7 @@ class Releases:
         """
         node = self._node
         try:
-            await node.bindings.release(session_id)
+            await node.bindings.unreleased.release(session_id)
             if not node.dispatcher.on_release:
                 return  # It hears with `on_fenced` that the session is lost, unless the cluster refuses the operation.
             record = node.machine.sessions.get(session_id)
@@ -213,7 +213,7 @@ class Releases:
 
         If it has not, the node says no goodbye, and `on_fenced` tells of the sessions that are left.
         """
-        if not self._node.dispatcher.on_release and self._node.bindings.on_release is None:
+        if not self._node.dispatcher.on_release and self._node.bindings.unreleased.on_release is None:
             return True
         # The node may have lost its lease for a moment and not act for all of them, while the data path goes on.
         mine = living_sessions(self._node, self._node.node_id)

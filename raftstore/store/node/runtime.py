@@ -35,7 +35,6 @@ from raftstore.store.core.replica import GIVEN_UP, LATE_COMMIT
 from raftstore.store.node import cluster_changes, waiting
 from raftstore.store.node.admission import Admission
 from raftstore.store.node.attached_gateway import AttachedGateway
-from raftstore.store.node.bindings import Bindings
 from raftstore.store.node.comeback import Comeback
 from raftstore.store.node.dispatch import Dispatcher
 from raftstore.store.node.drain import Drain, StickyDrain
@@ -44,6 +43,7 @@ from raftstore.store.node.fetch import Freezes
 from raftstore.store.node.first_start import begin_if_marked
 from raftstore.store.node.hand_over import hand_over
 from raftstore.store.node.holds import TAKES, why_held
+from raftstore.store.node.host.bindings import Bindings
 from raftstore.store.node.listing import EventStream, Listings
 from raftstore.store.node.persistence import LOOKS_PER_S, Persistence
 from raftstore.store.node.promises import PROMISED, Promises
@@ -208,7 +208,7 @@ class Runtime(Admission):
                 self.persistence.tick()
                 self.takeovers.tick()
                 self.comeback.tick()
-                self.bindings.tick()
+                self.bindings.unreleased.tick()
             except Exception as problem:  # This is a bug. Without snapshots, the node would run out of memory one day.
                 log.exception("%s cannot look after its files", self.node_id)
                 self.core.fail("INTERNAL_ERROR", repr(problem))

@@ -8,7 +8,7 @@ import pytest
 from raftstore import Reason, Rejected, SessionHandle, ops
 from raftstore.store.core.peer_exchange import HandOverRequest
 from raftstore.store.node.hand_over import hand_over
-from raftstore.store.node.host import _checked_proof
+from raftstore.store.node.host.api import _checked_proof
 from tests.store.host.rig import PATIENCE_MS, SHORT_LEASE, address, cut_off, refusal_of, servers
 
 pytestmark = pytest.mark.usefixtures("without_tls")

@@ -24,9 +24,10 @@ from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
 from raftstore.members import why_level_too_low
 from raftstore.store.core.peer_exchange import HandOverRequest
 from raftstore.store.core.proposals import TOKENS_EXHAUSTED, Request
-from raftstore.store.node.bindings import Bindings, is_passing, is_same_binding
 from raftstore.store.node.claim import AGAIN_S, Claim
-from raftstore.store.node.handles import BaseHandle
+from raftstore.store.node.host.bindings import Bindings
+from raftstore.store.node.host.handles import REPLACED, BaseHandle
+from raftstore.store.node.host.writes import is_passing, is_same_binding
 from raftstore.store.node.upkeep import why_not_taken
 from raftstore.store.ownership import ATTACHED, TERMINATED, SessionRecord, to_session
 from raftstore.store.ownership.records import FROZEN, to_binding, why_stale
@@ -34,7 +35,6 @@ from raftstore.store.ownership.sweep import LEFT_OVER, as_swept
 from raftstore.types import Binding, Reason
 
 NEW_LOGIN = "NEW_LOGIN"  # why a life has ended that a login has replaced
-REPLACED = "REPLACED"  # why a handle has ended whose session was bound again at the same node
 # With these reasons a session has lost its binding, although its client may still be there.
 _CLIENT_MAY_STAY = LEFT_OVER | {None, "FAILOVER", "AUTOMATIC_FAILOVER"}
 
@@ -61,7 +61,7 @@ class Binder(Claim[BaseHandle]):
         """Close the handle, now or as soon as it exists, because the caller was cancelled and will never get it."""
         self._is_abandoned = True
         if self._handle is not None:
-            self._bindings.drop(self._handle)
+            self._bindings.writes.drop(self._handle)
 
     async def _claim(self) -> BaseHandle:
         while True:
@@ -147,7 +147,7 @@ class Binder(Claim[BaseHandle]):
 
     async def _commit(self, request: Request) -> SessionRecord:
         try:
-            record = await self._bindings.commit(request)
+            record = await self._bindings.writes.commit(request)
         except (Rejected, Unavailable) as refusal:
             self._on_record = refusal
             raise
@@ -156,13 +156,13 @@ class Binder(Claim[BaseHandle]):
 
     async def _release_previous(self, request: Request) -> bool:
         """Let the program release the session's previous handle before this request. Returns whether there was one."""
-        if not self._bindings.must_release(self._session_id):
+        if not self._bindings.unreleased.must_release(self._session_id):
             return False
         if refusal := why_not_taken(self._runtime.core, request):
             raise refusal
         self._has_begun |= self._bindings.end(self._session_id, REPLACED)
         try:
-            await self._bindings.release(self._session_id)
+            await self._bindings.unreleased.release(self._session_id)
         except Exception as problem:
             raise self._runtime.releases.failure(self._session_id, problem) from None
         finally:
@@ -306,7 +306,7 @@ class TakeUp(Binder):
 
     async def _step_here(self, record: SessionRecord | None) -> SessionRecord | None:
         assert record is not None
-        if await self._bindings.release_or_forget(self._session_id):
+        if await self._bindings.unreleased.release_or_forget(self._session_id):
             return None
         if record.state == ATTACHED:
             return record

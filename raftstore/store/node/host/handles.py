@@ -21,7 +21,9 @@ from raftstore.store.ownership import SessionRecord, to_session
 from raftstore.types import Binding, Session
 
 if TYPE_CHECKING:
-    from raftstore.store.node.bindings import Bindings
+    from raftstore.store.node.host.bindings import Bindings
+
+REPLACED = "REPLACED"  # why a handle has ended whose session was bound again at the same node
 
 Run = Callable[[Coroutine[object, None, None]], None]  # runs a coroutine, and blocks until it has ended
 
@@ -44,7 +46,7 @@ class BaseHandle:
         self.binding = session.binding
         self.session = session
         self.reason = None
-        self._bindings = bindings
+        self._writes = bindings.writes
         self._record = record
         self._owns = bindings.runtime.owned.owns
         self._is_live = True
@@ -116,7 +118,7 @@ class SessionHandle(BaseHandle):
 
     async def save(self, value: bytes, *, timeout_ms: int | None = None) -> None:
         """Replace the session's value. Raises Rejected if the handle has ended, except inside its `on_release`."""
-        await self._bindings.save(self, value, timeout_ms)
+        await self._writes.save(self, value, timeout_ms)
 
     async def close(self) -> None:
         """End the handle, because its connection is gone. The client may reconnect within `reattach_window_ms`.
@@ -124,14 +126,14 @@ class SessionHandle(BaseHandle):
         This does nothing if the handle has ended, and never fails. If the cluster cannot record it now, the node tries
         again in the background.
         """
-        await self._bindings.close(self)
+        await self._writes.close(self)
 
     async def logout(self, *, timeout_ms: int | None = None) -> None:
         """End the session, so that its client must log in again. Raises Rejected if the handle has already ended.
 
         The handle is false afterwards, even if the call fails.
         """
-        await self._bindings.logout(self, timeout_ms)
+        await self._writes.logout(self, timeout_ms)
 
 
 class BlockingSessionHandle(BaseHandle):
@@ -157,14 +159,14 @@ class BlockingSessionHandle(BaseHandle):
 
     def save(self, value: bytes, *, timeout_ms: int | None = None) -> None:
         """Replace the session's value. See `SessionHandle.save`."""
-        self._run(self._bindings.save(self, value, timeout_ms))
+        self._run(self._writes.save(self, value, timeout_ms))
 
     def close(self) -> None:
         """End the handle, because its connection is gone. See `SessionHandle.close`."""
         if self.reason is None:
             with suppress(Unavailable):  # The node has stopped, which has ended the handle.
-                self._run(self._bindings.close(self))
+                self._run(self._writes.close(self))
 
     def logout(self, *, timeout_ms: int | None = None) -> None:
         """End the session. See `SessionHandle.logout`."""
-        self._run(self._bindings.logout(self, timeout_ms))
+        self._run(self._writes.logout(self, timeout_ms))

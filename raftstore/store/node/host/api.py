@@ -1,7 +1,4 @@
-"""`SessionHost`, the two calls with which a server gets a handle for a client, in an async and a blocking form.
-
-This file checks what callers give. `binders.py` has the calls, and `bindings.py` keeps the handles.
-"""
+"""`SessionHost`, the two calls that give a server a handle for a client, in an async and a blocking form."""
 
 from __future__ import annotations
 
@@ -16,12 +13,13 @@ from typing import Any
 from raftstore import ops
 from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
 from raftstore.store.core.peer_exchange import HandOverRequest
-from raftstore.store.node.binders import Binder, Login, NothingToTakeUp, Reconnect, TakeUp
-from raftstore.store.node.bindings import Bindings, is_passing
 from raftstore.store.node.blocking import BlockingNode
 from raftstore.store.node.callbacks import checked
 from raftstore.store.node.claim import AGAIN_S
-from raftstore.store.node.handles import BaseHandle, BlockingSessionHandle, SessionHandle
+from raftstore.store.node.host.binders import Binder, Login, NothingToTakeUp, Reconnect, TakeUp
+from raftstore.store.node.host.bindings import Bindings
+from raftstore.store.node.host.handles import BaseHandle, BlockingSessionHandle, SessionHandle
+from raftstore.store.node.host.writes import is_passing
 from raftstore.store.node.node import Node
 from raftstore.store.ownership import SessionRecord
 from raftstore.types import Binding, Reason, Session, SessionState
@@ -75,12 +73,12 @@ class _Host:
         self._bindings.requests.make(ops.create, (session_id, binding, ttl_ms, policy))
         ops.Transport("binding").validate(binding)
         ops.Value(optional=True).validate(value)
-        timeout_ms = self._bindings.checked_timeout(timeout_ms)
+        timeout_ms = self._bindings.writes.checked_timeout(timeout_ms)
         return await self._bind(Login(self._bindings, session_id, binding, ttl_ms, policy, value), timeout_ms)
 
     async def get(self, session_id: str, timeout_ms: int | None) -> Session:
         clock = self._runtime.clock
-        until_ns = clock.now_ns() + self._bindings.checked_timeout(timeout_ms) * 1_000_000
+        until_ns = clock.now_ns() + self._bindings.writes.checked_timeout(timeout_ms) * 1_000_000
         while True:
             try:
                 session = await self._node.get(session_id, timeout_ms=max(1, (until_ns - clock.now_ns()) // 1_000_000))
@@ -109,8 +107,8 @@ class _Host:
         if not isinstance(session, Session):
             raise InvalidArgument("session", "must be the Session whose value you have verified; `get` returns it")
         digest = _checked_proof(counter, token)
-        timeout_ms = self._bindings.checked_timeout(timeout_ms)
-        ttl_ms = self._bindings.keep_alive_ms() if ttl_ms is None else ttl_ms
+        timeout_ms = self._bindings.writes.checked_timeout(timeout_ms)
+        ttl_ms = self._bindings.keep_alive.ttl_ms() if ttl_ms is None else ttl_ms
         self._bindings.requests.make(ops.reconnect, (session.session_id, 0, binding, counter, digest, ttl_ms, value))
         request = HandOverRequest(session.session_id, counter, token=digest)
         binder = Reconnect(self._bindings, request, session.created_at_ms, binding, ttl_ms, value)
@@ -137,7 +135,7 @@ class _Host:
 
     async def _take_up(self, on_arrival: Callable[[Any], object], session_id: str) -> None:
         try:
-            handle = await TakeUp(self._bindings, session_id).run(self._bindings.default_timeout_ms())
+            handle = await TakeUp(self._bindings, session_id).run(self._bindings.writes.default_timeout_ms())
         except NothingToTakeUp:
             return
         except RaftstoreError as problem:  # It is offered again when the lease is back, or its freeze has timed out.
@@ -153,7 +151,7 @@ class _Host:
                 await result
         except Exception:
             if handle:
-                self._runtime.post(partial(self._bindings.drop, handle))
+                self._runtime.post(partial(self._bindings.writes.drop, handle))
             raise
 
 

@@ -1,0 +1,69 @@
+"""Renews the time to live of each session whose handle is live, when half of it is left."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING
+
+from raftstore import ops
+from raftstore.errors import RaftstoreError
+from raftstore.store.node.host.backlog import Backlog
+from raftstore.store.node.host.handles import BaseHandle
+
+if TYPE_CHECKING:
+    from raftstore.store.node.host.bindings import Bindings
+
+log = logging.getLogger("raftstore.node")
+
+RENEW_AGAIN_S = 0.5  # how long a host waits after a renewal of a time to live has failed
+
+
+class KeepAlive:
+    """The renewals of one host. Only the node's event loop uses it, unless a method says otherwise."""
+
+    def __init__(self, bindings: Bindings) -> None:
+        self._bindings = bindings
+        self._runtime = bindings.runtime
+        self.wanted_ms: int | None = None  # the host's time to live, or None if it renews nothing
+        self._timers: dict[str, asyncio.TimerHandle] = {}
+        self._backlog = Backlog(self._renew)
+
+    def ttl_ms(self) -> int | None:
+        """Return the time to live that a renewal gives, or None. Any thread may call this."""
+        if self.wanted_ms is None:
+            return None
+        return min(self.wanted_ms, int(self._runtime.machine.params["ttl_max_ms"]))
+
+    def plan(self, handle: BaseHandle, pause_s: float = 0.0) -> None:
+        """Schedule the next renewal of the handle's session, no sooner than after the pause."""
+        ttl_ms = self.ttl_ms()
+        if ttl_ms is None or self._bindings.current(handle.session_id) is not handle:
+            return
+        self.cancel(handle.session_id)
+        left_ms = handle.session.expires_at_ms - self._runtime.core.cluster_clock.now_ms()
+        delay_s = max(pause_s, (left_ms - ttl_ms / 2) / 1_000)
+        loop = asyncio.get_running_loop()
+        self._timers[handle.session_id] = loop.call_later(delay_s, self._backlog.add, handle.session_id)
+
+    def cancel(self, session_id: str) -> None:
+        """Drop the session's scheduled renewal."""
+        if timer := self._timers.pop(session_id, None):
+            timer.cancel()
+
+    def stop(self) -> None:
+        """Cancel the renewals that are under way."""
+        self._backlog.cancel()
+
+    async def _renew(self, session_id: str) -> None:
+        handle = self._bindings.current(session_id)
+        if not handle:
+            return
+        writes = self._bindings.writes
+        try:
+            await writes.write(handle, ops.renew, (self.ttl_ms(),), writes.default_timeout_ms())
+        except RaftstoreError as problem:
+            log.debug("session %s was not renewed: %s", session_id, problem)
+            self.plan(handle, RENEW_AGAIN_S)
+        else:
+            self.plan(handle)

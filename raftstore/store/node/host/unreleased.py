@@ -1,0 +1,145 @@
+"""Has the program release each handle that has ended, and saves the last value that it returns.
+
+A handle ends at once, and its `on_release` runs afterwards. The node waits for that callback before the session leaves
+by choice, and before it gets another handle here. So a program never sets a binding up while it tears the previous one
+down. A callback that has failed is called again at the next such occasion.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from raftstore import ops
+from raftstore.errors import Rejected
+from raftstore.store.node import waiting
+from raftstore.store.node.host.backlog import Backlog
+from raftstore.store.node.host.handles import REPLACED, BaseHandle
+from raftstore.store.node.session_lists import living
+
+if TYPE_CHECKING:
+    from raftstore.store.node.host.bindings import Bindings
+
+log = logging.getLogger("raftstore.callbacks")
+
+_VALUE = ops.Value()
+
+
+@dataclass
+class _Entry:
+    """A handle that has ended, until its `on_release` has succeeded and its last value is saved."""
+
+    handle: BaseHandle
+    call: asyncio.Task[None] | None = None  # the callback, unless it is still to run or has failed
+    last_value: bytes | None = None
+
+
+class Unreleased:
+    """The ended handles of one node, at most one for each session. Only the node's event loop uses it."""
+
+    def __init__(self, bindings: Bindings) -> None:
+        self._bindings = bindings
+        self._runtime = bindings.runtime
+        self.on_release: Callable[[Any], object] | None = None
+        self._entries: dict[str, _Entry] = {}
+        self._backlog = Backlog(self._release_in_background)
+
+    def add(self, handle: BaseHandle) -> None:
+        """Call `on_release` for a handle that has just ended."""
+        if self.on_release is not None:
+            self._entries[handle.session_id] = _Entry(handle)
+            self._backlog.add(handle.session_id)
+
+    def is_releasing(self, handle: BaseHandle) -> bool:
+        """Return whether the handle's `on_release` is running, or has left a last value that is not saved yet."""
+        entry = self._entries.get(handle.session_id)
+        return entry is not None and entry.handle is handle and entry.call is not None
+
+    def tick(self) -> None:
+        """Forget failed releases and last values of sessions that have left. Call this now and then."""
+        for session_id, entry in list(self._entries.items()):
+            is_settled = entry.call.done() if entry.call is not None else self._backlog.is_idle
+            if is_settled and living(self._runtime, session_id, self._runtime.node_id) is None:
+                del self._entries[session_id]
+
+    async def stop(self, within_ms: int) -> bool:
+        """Wait for the callbacks that are due, because the node stops. Returns whether all have ended in time."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(within_ms / 1_000):
+                while not self._backlog.is_idle:  # noqa: ASYNC110 - `waiting` gives up when the node has failed
+                    await asyncio.sleep(waiting.LOOK_AGAIN_S)
+        has_ended = self._backlog.is_idle
+        self._backlog.cancel()
+        return has_ended
+
+    def must_release(self, session_id: str) -> bool:
+        """Return whether the program has a handle of this session that it has not released yet."""
+        return self.on_release is not None and (
+            self._bindings.current(session_id) is not None or session_id in self._entries
+        )
+
+    async def release(self, session_id: str) -> None:
+        """Return when the program has released the session's ended handle, and its last value is saved.
+
+        Raises what the callback or the write raises, or TimeoutError.
+        """
+        entry = self._entries.get(session_id)
+        if entry is None:
+            return
+        await self._run_callback(entry)
+        if entry.last_value is not None:
+            with suppress(Rejected):  # The session has ended or left, so nobody needs the value.
+                timeout_ms = self._runtime.config.timing.op_timeout_ms
+                await self._bindings.writes.write(entry.handle, ops.set_value, (entry.last_value,), timeout_ms)
+        self._forget(entry)
+
+    async def release_or_forget(self, session_id: str) -> bool:
+        """Release an ended handle if there is one, and return whether there was. The next handle covers a failure."""
+        if not self.must_release(session_id):
+            return False
+        self._bindings.end(session_id, REPLACED)
+        try:
+            await self.release(session_id)
+        except Exception as problem:
+            log.warning("session %s gets a new handle, although on_release has failed: %r", session_id, problem)
+            self._entries.pop(session_id, None)
+        return True
+
+    async def _release_in_background(self, session_id: str) -> None:
+        entry = self._entries.get(session_id)
+        if entry is None:
+            return
+        if entry.call is not None:  # Somebody waits for it, and reports a failure.
+            await asyncio.wait((entry.call,))
+            return
+        try:
+            await self._run_callback(entry)
+        except Exception:
+            log.exception("on_release has failed or timed out for session %s. The node goes on.", session_id)
+
+    async def _run_callback(self, entry: _Entry) -> None:
+        if entry.call is None:
+            entry.call = asyncio.get_running_loop().create_task(self._call(entry))
+        await asyncio.shield(entry.call)
+
+    async def _call(self, entry: _Entry) -> None:
+        assert self.on_release is not None
+        try:
+            result = await self._runtime.dispatcher.run_release([self.on_release], entry.handle)
+        except BaseException:
+            entry.call = None
+            raise
+        if type(result) is bytes and _VALUE.allows(result):
+            entry.last_value = result
+            return
+        if type(result) is bytes:  # To fail would keep the session here for ever.
+            log.error("the last value of session %s is not saved: it %s", entry.handle.session_id, _VALUE.problem)
+        self._forget(entry)
+
+    def _forget(self, entry: _Entry) -> None:
+        if self._entries.get(entry.handle.session_id) is entry:
+            del self._entries[entry.handle.session_id]
