@@ -14,14 +14,16 @@ from raftstore.testing.devices import make_device
 from raftstore.testing.network import CLIENTS, INNER_NETWORKS, SHARED, GatewayNetwork
 from tests.released import audit_files
 from tests.released.api import PATIENCE_S, until
-from tests.released.cluster import SETTINGS, Cluster
+from tests.released.cluster import SETTINGS, SHORT_LEASE_MS, Cluster
 from tests.released.download import Download
 from tests.released.releases import ROLLING
 from tests.released.trees import PRESENT
 
 CLIENT = "alice"
 WITH_MODES = ROLLING[1:]  # The first of them knows only the mode `shared`.
-REPLACED_LINES = re.compile(r"(?m)^(api = |\[timing\]|lease_ttl_ms = |election_timeout_|heartbeat_interval_ms = ).*\n")
+REPLACED_LINES = re.compile(
+    r"(?m)^(api = |\[timing\]|\w*lease_\w*ms = |election_timeout_|heartbeat_interval_ms = ).*\n"
+)
 
 
 @pytest.fixture
@@ -43,7 +45,10 @@ def gateways(released, network, *init_arguments):
         outer, inner = network.cards[0], network.cards[-1]
         text = cluster.config.read_text().replace('"eth0"', f'"{outer}"').replace('"eth1"', f'"{inner}"')
         # Unix sockets can be reached from outside of the hosts, and a busy machine needs a longer lease.
-        cluster.config.write_text(REPLACED_LINES.sub("", text) + SETTINGS)
+        settings = SETTINGS
+        if "\nshort_lease_ms = " in text:
+            settings = SETTINGS.replace("[timing]\n", f"[timing]\nshort_lease_ms = {SHORT_LEASE_MS}\n")
+        cluster.config.write_text(REPLACED_LINES.sub("", text) + settings)
         for node_id, host in zip(cluster.ids, network.gateways, strict=True):
             make_device(host)
             cluster.enter[node_id] = host.enter

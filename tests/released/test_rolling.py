@@ -44,6 +44,7 @@ def roll(released, tree):
             replace("vpn-1", cluster.stop)
             assert cluster.level() == level, "the level has risen by itself"
 
+            assert f"`raftstore config set level {LEVEL_MAX}`" in tree.raftstore("status", cwd=cluster.directory).stdout
             cluster.run(tree, *raise_level)
             until(lambda: cluster.level() == LEVEL_MAX, "vpn-1 uses the new level")
             serve_and_check()
