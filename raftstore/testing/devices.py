@@ -75,11 +75,11 @@ class WireguardDevice(ABC):
         """
         lines = configuration.splitlines()
         values = dict(line.split(" = ") for line in lines if " = " in line)
-        plain = "\n".join(line for line in lines if not line.startswith("Address"))
+        plain = "\n".join(line for line in lines if not line.startswith(("Address", "MTU")))
         self.host.run("wg", "setconf", self.name, "/dev/stdin", text=plain)
         addresses = values["Address"].split(", ")
         commands = [f"address add {a} dev {self.name} {'nodad' if ':' in a else ''}" for a in addresses]
-        commands.append(f"link set {self.name} mtu 1420 up")
+        commands.append(f"link set {self.name} mtu {values.get('MTU', 1420)} up")
         commands += [f"route add {network} dev {self.name}" for network in values["AllowedIPs"].split(", ")]
         self.host.run("ip", "-batch", "-", text="\n".join(commands))
 

@@ -83,7 +83,7 @@ def test_a_download_survives_the_upgrade(release, tree_of, network):
     released = tree_of(release)
     with gateways(released, network) as cluster:
         cluster.begin(released)
-        cluster.run(PRESENT, "wireguard", "client-settings", "--mtu", "1400")  # No release knows this entry.
+        cluster.run(PRESENT, "wireguard", "client-settings", "--mtu", "1400")  # Releases before 0.3.0 ignore it.
         make_device(network.near).connect(cluster.run(released, "wireguard", "add", CLIENT))
         assert "MTU = 1400" in cluster.run(PRESENT, "wireguard", "show", CLIENT)
         with Download(network.inside, network.near) as download:
