@@ -298,11 +298,13 @@ def _comes_back_silently(original: Any) -> Any:
     return lambda self, session, *, taken_over=False: None if taken_over else original(self, session)
 
 
+_ignores_gaps = attribute(lease.LeaseKeeper, "_report_gap", lambda _: lambda self, until_ns, reason: False)
+
 NODE_MUTANTS: dict[str, Defect] = {
     "short-stall-unreported": Defect(
         "After a stall that the watchdog has missed, `owns()` is true again and no callback has told of the gap.",
         "fenced",
-        attribute(lease.LeaseKeeper, "_report_gap", lambda _: lambda self, until_ns, reason: False),
+        _ignores_gaps,
     ),
     "late-renewal-unreported": Defect(
         "A `renew` that commits after the time to live has run out makes `owns()` true again without a callback.",
@@ -429,9 +431,10 @@ NODE_MUTANTS: dict[str, Defect] = {
         attribute(replica.Replica, "apply", answers_of_former_processes),
     ),
     "struck-off-after-answers": Defect(
-        "A node stops acting for a lost session only after it has given all answers of the same entry.",
+        "A node stops acting for a lost session only after all answers of the same entry, and ignores the gap in its "
+        "lease.",
         "dual_owner",
-        attribute(replica.Replica, "apply", _strikes_off_last),
+        several(attribute(replica.Replica, "apply", _strikes_off_last), _ignores_gaps),
     ),
     "lease-read-after-list": Defect(
         "`owns()` reads the lease after the list, so a renewal in between counts.",

@@ -24,10 +24,12 @@ class News:
         self._bindings.pop(session_id, None)
 
     def turned_true(self, session_id: str, epoch: int, now: int) -> None:
-        if session_id in self.expired:
-            self._unfenced.setdefault((session_id, self.expired.pop(session_id)), now)
+        """A new binding supersedes an expired one. `on_fenced` with the same epoch would make the program drop it."""
+        has_expired = self.expired.pop(session_id, None) is not None
         if self._bindings.get(session_id) == epoch:
             self._unassigned.setdefault((session_id, epoch), now)
+            if has_expired:
+                self._unfenced.setdefault((session_id, epoch), now)
         self._bindings[session_id] = epoch
 
     def turned_false(self, session_id: str, epoch: int, now: int, *, has_expired: bool) -> None:

@@ -51,13 +51,14 @@ class Held(dict[str, Any]):
 class Interval:
     """The time from `start` to `end` in which a node owns a session under an epoch. `end` may still change."""
 
-    __slots__ = ("end", "epoch", "node_id", "start")
+    __slots__ = ("end", "ends_with_ttl", "epoch", "node_id", "start")
 
     def __init__(self, node_id: str, epoch: int, start: int, end: int) -> None:
         self.node_id = node_id
         self.epoch = epoch
         self.start = start
         self.end = end
+        self.ends_with_ttl = False  # whether the session's time to live runs out first
 
 
 class Promise:
@@ -239,7 +240,6 @@ class Tracker:
             held, interval = self._held.get(session_id), self._mine[session_id]
             if interval.end <= now or held is None or held & EPOCH_MASK != interval.epoch:
                 self._lose(session_id, min(now, interval.end))
-        self.news.check_list(self._held, self._owned._giving_up, now)
         for session_id, held_until in self._held.items():
             epoch, expires_ns = held_until & EPOCH_MASK, held_until >> EPOCH_BITS
             end = world_ns(min(until, expires_ns))
@@ -254,14 +254,17 @@ class Tracker:
             elif mine.end != end:
                 mine.end = end
                 self._promise.claim(self._name, session_id, mine)
+            if mine is not None:
+                mine.ends_with_ttl = expires_ns < until
+        self.news.check_list(self._held, self._owned._giving_up, now)
 
     def _lose(self, session_id: str, end: int) -> None:
         """`owns()` has turned false for the session."""
-        interval, held = self._mine[session_id], self._held.get(session_id)
+        interval, now = self._mine[session_id], self._promise.scheduler.now
         self._end(session_id, end)
         if session_id not in self._owned._giving_up:
-            has_expired = held is not None and held >> EPOCH_BITS <= self._clock.now_ns()
-            self.news.turned_false(session_id, interval.epoch, self._promise.scheduler.now, has_expired=has_expired)
+            has_expired = interval.end <= now and interval.ends_with_ttl
+            self.news.turned_false(session_id, interval.epoch, now, has_expired=has_expired)
 
     def _end(self, session_id: str, end: int) -> None:
         del self._mine[session_id]
