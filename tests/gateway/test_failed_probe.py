@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftstore.gateway import evidence, health
+from raftstore.gateway import NOWHERE, evidence, health
 from raftstore.gateway.installed import Doubt
 from raftstore.manage.causes import Condition
 from raftstore.manage.verdict import verdict
@@ -32,7 +32,7 @@ async def fail_probe_while_heard(paths):
     first, *others = paths
     [name] = names_for(paths, "vpn-1")
     await serve(paths, name)
-    await until_session(first, name, lambda session: first.next_step(name, session) is None)  # Its endpoint is stored.
+    await until_session(first, name, lambda session: session.binding != NOWHERE)  # Its endpoint is stored.
     first.engine.health.note_heard()
     first.engine.health.failed_probe = FAILED
     await until(lambda: report_of(first).fitness is Fitness.DOUBTFUL)

@@ -49,6 +49,8 @@ class Server:
 async def servers(size=3, *, settings=None, **options):
     """Yield the servers, with the leader last."""
     async with local_cluster(size, **{"timing": CALM} | (settings or {})) as nodes:
+        for node in nodes.values():
+            await node.read_table()  # Now each node knows that the others have joined.
         yield sorted((Server(node, **options) for node in nodes.values()), key=lambda server: server.leads)
 
 
