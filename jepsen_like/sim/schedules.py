@@ -306,6 +306,21 @@ def damaged_snapshot(run: ScriptedRun) -> None:
     run.wait(5_000)
 
 
+def end_that_a_snapshot_hides(run: ScriptedRun) -> None:
+    """An operator ends a session while its owner is briefly cut off. The owner keeps its lease, and gets a snapshot."""
+    run.until_ready()
+    leader = run.leader
+    owner = run.others(leader)[0]
+    run.do(owner, "create")
+    heal = run.cut(owner)
+    ended = run.ask(leader, "terminate", rng=Operators())
+    run.until("the session has ended", lambda: ended.outcome == "ok")
+    run.wait(500)
+    heal()
+    run.until("the owner installs a snapshot", lambda: owner.core.raft.snapshots_installed > 0)
+    run.wait(1_000)
+
+
 def vote_that_comes_a_term_late(run: ScriptedRun) -> None:
     """A vote reaches its candidate only in the next term, which the voter itself has won by then."""
 
@@ -350,6 +365,9 @@ SCHEDULES: dict[str, Schedule] = {
     "former-gateway-forgotten": Schedule(GATEWAYS, address_of_a_former_process),
     "goodbye-with-an-open-gate": Schedule(GATEWAYS, stop_of_a_gateway_that_hangs),
     "living-gateway-trusted": Schedule(GATEWAYS, gateway_without_a_gate_that_hangs),
+    "owned-across-snapshot": Schedule(
+        replace(quiet_plan(lease_ttl_ms=10_000), snapshot_every_entries=1, keep_entries=0), end_that_a_snapshot_hides
+    ),
     "resume-ends-the-wait": Schedule(replace(quiet_plan(5), begins_again=1.0), voter_with_an_older_clock),
     "start-overlaps-release": Schedule(GATEWAYS, client_that_leaves_while_it_arrives),
     "states-not-compared": Schedule(quiet_plan(), wrong_leader),
