@@ -290,6 +290,7 @@ class StateMachine:
 
     def _apply_map(self, index: int, entry: MapEntry) -> Step:
         """Go by a new cluster map: its members, and its settings. Leases that run already keep their length."""
+        lost = nodes.lost_nodes(self)
         # Raft goes by this map already. So the map counts even if its time is impossible, and only the time does not.
         if entry.stamp_ms - self.clock_ms <= STAMP_LEAP_MAX_MS:
             self.clock_ms = max(self.clock_ms, entry.stamp_ms)
@@ -305,6 +306,7 @@ class StateMachine:
         event: Kind = "Restored" if is_restored else "MapChanged"
         step.note(event, detail=difference(before, entry.cluster_map))
         nodes.keep_leases_firm(step, before, entry.cluster_map)
+        nodes.keep_losses(step, lost)
         nodes.forget_removed(step)
         return self._finish(step)
 

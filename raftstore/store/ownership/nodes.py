@@ -115,6 +115,21 @@ def counts_as_lost(machine: StateMachine, node: NodeRecord, now_ms: int) -> bool
     return len(cluster_map.members) > 1 or cluster_map.member(node.node_id) is None
 
 
+def lost_nodes(machine: StateMachine) -> list[NodeRecord]:
+    """Return the nodes that count as lost at the time of the last entry."""
+    return [node for node in machine.nodes.values() if counts_as_lost(machine, node, machine.clock_ms)]
+
+
+def keep_losses(step: Step, lost: list[NodeRecord]) -> None:
+    """Record the loss of a node that a new map makes the only member. `lost` is from before that map.
+
+    The node no longer counts as lost, but readers may already have seen that its "terminate" sessions have ended.
+    """
+    for node in lost:
+        if not counts_as_lost(step.machine, node, step.now_ms):
+            step.nodes[node.node_id] = step.nodes[node.node_id]._replace(lost_index=step.index)
+
+
 def _lease_index(step: Step) -> int:
     """Return the name of a lease that this entry grants, or 0 if the cluster has no short lease."""
     index: int = step.index

@@ -174,7 +174,7 @@ class NodeRecord(NamedTuple):
     # These two are 0 in a cluster without a short lease, and then a packed record ends before them.
     lease_index: int = 0  # the entry that has granted the lease, while that lease can be ended early
     firm_until_ms: int = 0  # No lease is ended early before this, because the node may go by a former cluster map.
-    lost_index: int = 0  # the last entry in which the node came back after a loss (`nodes.py`), or 0
+    lost_index: int = 0  # the last entry that has recorded a loss of the node (`nodes.py`), or 0
 
 
 Op = list[Any]  # a well-formed operation: [number, seq, deadline_ms, ...fields], see `raftstore/ops.py`

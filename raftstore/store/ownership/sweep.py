@@ -95,8 +95,8 @@ def overdue(record: SessionRecord, nodes: dict[str, NodeRecord], now_ms: int) ->
 def ended_with_owner(machine: StateMachine, record: SessionRecord, now_ms: int) -> bool:
     """Return whether the policy "terminate" has ended the session by `now_ms`, and only the sweep is still to come.
 
-    If this is true at the time of an entry, it stays true. Time never goes back, and the owner can get a lease again
-    only by an operation that records the loss.
+    If this is true at the time of an entry, it stays true. Time never goes back, and an entry that gives the owner a
+    lease again, or makes it the only member, records the loss.
     """
     if record.policy != "terminate" or record.state == TERMINATED:
         return False

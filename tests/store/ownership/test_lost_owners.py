@@ -4,7 +4,7 @@ import pytest
 
 from raftstore import ops
 from raftstore.store.ownership.snapshot import FrozenState, restore, state_sum
-from raftstore.store.ownership.sweep import DueIndex
+from raftstore.store.ownership.sweep import DueIndex, as_swept
 from tests.store.ownership.conftest import BINDING
 
 LONGER_THAN_A_LEASE_MS = 4_000
@@ -85,6 +85,33 @@ def test_earlier_levels_and_sticky_nodes_keep_their_sessions(driver, level, memb
     driver.do("a", ops.renew_lease)
     assert driver.do("a", ops.reattach, "s", 1, BINDING)[0] == "OK"
     assert FrozenState(driver.machine).data_format == 3
+
+
+@pytest.mark.parametrize("members", ["ab", "bc"], ids=["one of two members", "removed member"])
+def test_the_session_stays_ended_when_its_lost_owner_becomes_the_only_member(driver, members):
+    lose_a(driver)
+    driver.change_map(members, level=4)
+    ended = as_swept(driver.machine, driver.machine.sessions["s"])
+    assert ended.reason == "OWNER_LOST"
+    driver.change_map("a", level=4)
+    assert as_swept(driver.machine, driver.machine.sessions["s"]) == ended
+    assert driver.do("a", ops.renew_lease)[0] == "OK"
+    assert driver.do("a", ops.reattach, "s", 1, BINDING)[0] == "SESSION_EXPIRED"
+    assert driver.do("a", ops.reattach, "patient", 1, BINDING)[0] == "OK"
+    create(driver, "later")
+    assert driver.do("a", ops.renew, "later", 1, 9_000)[0] == "OK"
+
+
+@pytest.mark.parametrize(("level", "alive"), [(3, "b"), (4, "")], ids=["level 3", "no entry has seen the loss"])
+def test_becoming_the_only_member_ends_no_session(driver, level, alive):
+    driver.change_map("ab", level=level)
+    create(driver)
+    driver.now_ms += LONGER_THAN_A_LEASE_MS
+    for node in alive:
+        driver.do(node, ops.renew_lease)
+    driver.change_map("a", level=4)
+    driver.do("a", ops.renew_lease)
+    assert driver.do("a", ops.reattach, "s", 1, BINDING)[0] == "OK"
 
 
 def test_a_snapshot_keeps_the_loss(driver):
