@@ -64,7 +64,7 @@ def _goes_on_after_create(original: Any) -> Any:
 def _without_last_value(original: Any) -> Any:
     async def call(self: Any, entry: Any) -> None:
         await original(self, entry)
-        entry.last_value = None
+        entry.handle._last_value = None
 
     return call
 

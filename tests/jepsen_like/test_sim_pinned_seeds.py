@@ -8,6 +8,7 @@ pytestmark = pytest.mark.slow
 
 OPTIONS = {
     "mix": Options(),
+    "host": Options(extras=("host",)),
     "old-level": Options(extras=("old-level",)),
     "gateway": Options(workload="gateway"),
     "gateway-timing": Options(workload="gateway", has_gateway_timing=True),
@@ -20,6 +21,7 @@ SEEDS = {
         153, 643, 925, 1134, 436356, 52063166, 104742197, 120574758, 120574797, 131150579, 131150580, 151890350,
         161472133, 164102403, 246704959, 510700159, 510700364,
     ),
+    "host": (540000007, 540000058),
     "old-level": (920028,),
     "gateway": (
         1375, 1471, 1500, 1548, 1677, 8100369, 8100832, 8100940, 8300021, 8300331, 8500751, 8500782,

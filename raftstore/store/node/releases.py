@@ -142,10 +142,12 @@ class Releases:
         if node.core.replica.will_refuse(request):
             stop_timer()
             return await node.execute(request)  # The session stays, so the application need not notice.
+        reason = "MOVED" if request.op is ops.freeze else request.field("reason")
+        reason = node.bindings.why_lapsed(session_id) or reason
         node.core.owned.begin_release(session_id)
         try:
             with self._writes_noted(session_id, request.is_own_version) as release:
-                node.bindings.end(session_id, "MOVED" if request.op is ops.freeze else request.field("reason"))
+                node.bindings.end(session_id, reason)
                 await self._release(session_id)
                 stop_timer()
                 await node.promises.wait_for(request)
@@ -230,9 +232,10 @@ class Releases:
         owned = self._node.core.owned
         try:
             async with self._lock(session_id):
+                reason = self._node.bindings.why_lapsed(session_id) or Reason.NODE_STOPPING
                 owned.begin_release(session_id)
                 with self._writes_noted(session_id, follows_any_write=False):
-                    self._node.bindings.end(session_id, Reason.NODE_STOPPING)
+                    self._node.bindings.end(session_id, reason)
                     await self._release(session_id)
                 if self._node.dispatcher.on_release:
                     owned.strike(session_id)  # It is not among those that the application must still hear of.

@@ -7,11 +7,13 @@ import pytest
 from raftstore import (
     BlockingSessionHost,
     Reason,
+    Rejected,
     SessionHost,
     SessionState,
     Unavailable,
     blocking_local_cluster,
     local_cluster,
+    ops,
 )
 from raftstore.store.node import dispatch
 from raftstore.testing.waiting import until, wait_until
@@ -148,6 +150,115 @@ def test_on_release_runs_first_and_saves_a_last_value(how):
             assert seen == [(False, handle.binding)]
             assert (await second.host.get("alice", timeout_ms=PATIENCE_MS)).value == b"quota used"
             first = second
+
+    asyncio.run(main())
+
+
+def before_first_save(server, hook):
+    """Await `hook()` in place of the server's next `set_value`, which then loses a race for the version."""
+    writes = server.node._runtime.bindings.writes
+
+    async def commit(request):
+        if request.op is not ops.set_value:
+            return await type(writes).commit(writes, request)
+        del writes.commit
+        await hook()
+        raise Rejected(Reason.VERSION_MISMATCH)
+
+    writes.commit = commit
+
+
+@pytest.mark.parametrize("where", ["here", "elsewhere", "arrival"])
+def test_a_last_value_is_kept_if_its_write_runs_out_of_time(where):
+    async def main():
+        options = {"on_release": lambda handle: b"quota used", "reaches_clients": where == "arrival"}
+        async with servers(**options) as (first, second, _):
+            await first.login(value=b"quota")
+            before_first_save(first, lambda: asyncio.sleep(first.node.config.timing.op_timeout_ms / 1_000))
+            if where == "here":
+                handle = await first.reconnect(counter=1)
+            elif where == "elsewhere":
+                assert await refusal_of(second.reconnect(counter=1)) is Reason.OWNERSHIP_CONFLICT
+                handle = await second.reconnect(counter=1)
+            else:
+                first.node._call(lambda _: lose_all(first))
+                handle = await first.arrival()
+            assert handle.value == b"quota used"
+
+    asyncio.run(main())
+
+
+def lose_all(server):
+    """Do what the node does after a stall of its event loop."""
+    runtime = server.node._runtime
+    runtime.fenced(runtime.owned.strike_all(), "LOOP_STALLED")
+
+
+def test_a_last_value_outlasts_a_second_outage():
+    async def main():
+        async with servers(1, on_release=lambda handle: b"quota used", reaches_clients=True) as (server,):
+
+            async def outage():
+                lose_all(server)
+                raise Unavailable(Reason.OVERLOADED, "the node is catching up")
+
+            await server.login(value=b"quota")
+            before_first_save(server, outage)
+            server.node._call(lambda _: lose_all(server))
+            assert (await server.arrival()).value == b"quota used"
+
+    asyncio.run(main())
+
+
+def test_an_earlier_save_does_not_overwrite_the_last_value():
+    async def main():
+        async with servers(1, on_release=lambda handle: b"quota used") as (server,):
+            bindings = server.node._runtime.bindings
+
+            async def release():
+                bindings.end("alice", "MOVED")
+                await bindings.unreleased.release("alice")
+
+            handle = await server.login(value=b"quota")
+            before_first_save(server, release)
+            assert await refusal_of(handle.save(b"earlier", timeout_ms=PATIENCE_MS)) is Reason.OWNERSHIP_CONFLICT
+            assert (await server.host.get("alice")).value == b"quota used"
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("call", ["migrate", "reconnect"])
+def test_a_handle_that_has_expired_keeps_that_reason_when_a_call_comes_before_the_sweep(call):
+    async def main():
+        async with servers(on_release=lambda handle: None) as (first, second, _):
+            handle = await first.login()
+            first.node._call(lambda _: first.node._runtime.owned.renew("alice", handle.epoch, expires_ns=1))
+            assert not handle and handle.reason is None
+            if call == "migrate":
+                await first.node.migrate("alice", expected_version=1, to=second.id, timeout_ms=PATIENCE_MS)
+            else:
+                await first.reconnect(counter=1)
+            assert await handle.wait_ended() == "TTL_EXPIRED"
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("reason", ["LEASE_LAPSED", "LOOP_STALLED"])
+def test_a_handle_that_has_lapsed_keeps_that_reason_when_a_call_comes_before_the_next_tick(reason):
+    async def main():
+        async with servers(1) as (server,):
+            handle = await server.login()
+            runtime = server.node._runtime
+            runtime._watchdog.stop()
+
+            def wake_up(_):
+                if reason == "LEASE_LAPSED":
+                    runtime.owned.lease_until_ns = 1
+                runtime.owned.keep_until(1)
+                runtime.bindings.end("alice", "REPLACED")
+
+            server.node._call(wake_up)
+            assert await handle.wait_ended() == reason
 
     asyncio.run(main())
 

@@ -190,7 +190,7 @@ class SessionHost:
     `on_release(handle)` is called for each handle that has ended. Stop the traffic there that does not ask the handle.
     The node waits for it before the session moves, ends, or is bound again here, and saves any bytes that it returns as
     the session's last value. If it raises or takes longer than three seconds, the session stays, and the next attempt
-    calls it again. No one waits for it when the node has lost its lease.
+    calls it again. It also stays until the last value is saved. No one waits when the node has lost its lease.
 
     Both callbacks may be plain functions or `async def`, and run where the node's callbacks run.
 

@@ -162,7 +162,7 @@ class Binder(Claim[BaseHandle]):
             raise refusal
         self._has_begun |= self._bindings.end(self._session_id, REPLACED)
         try:
-            await self._bindings.unreleased.release(self._session_id)
+            await self._bindings.unreleased.release(self._session_id, self._left_ms())
         except Exception as problem:
             raise self._runtime.releases.failure(self._session_id, problem) from None
         finally:
@@ -306,7 +306,7 @@ class TakeUp(Binder):
 
     async def _step_here(self, record: SessionRecord | None) -> SessionRecord | None:
         assert record is not None
-        if await self._bindings.unreleased.release_or_forget(self._session_id):
+        if await self._bindings.unreleased.release_or_forget(self._session_id, self._left_ms()):
             return None
         if record.state == ATTACHED:
             return record

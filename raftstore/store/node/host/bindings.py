@@ -8,6 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from raftstore.errors import InvalidArgument
+from raftstore.store.core.lease import LEASE_LAPSED, LOOP_STALLED
 from raftstore.store.core.proposals import Requests
 from raftstore.store.node.host.backlog import Backlog
 from raftstore.store.node.host.handles import REPLACED, BaseHandle
@@ -16,6 +17,7 @@ from raftstore.store.node.host.unreleased import Unreleased
 from raftstore.store.node.host.writes import HandleWrites
 from raftstore.store.node.session_lists import living_sessions
 from raftstore.store.ownership import ATTACHED, SessionRecord
+from raftstore.store.ownership.sweep import TTL_EXPIRED
 from raftstore.types import Reason
 
 if TYPE_CHECKING:
@@ -88,9 +90,21 @@ class Bindings:
         if handle is None:
             return False
         was_live = handle.reason is None
-        handle._end(reason)
+        handle._end(self.why_lapsed(session_id) or reason)
         self._retire([handle])
         return was_live
+
+    def why_lapsed(self, session_id: str) -> str | None:
+        """Return why a session that is still on the node's list may not be served any more, or None if it may.
+
+        Its handle has turned false for this reason, whichever call ends it before the node has reported the loss.
+        """
+        owned = self.runtime.owned
+        if session_id not in owned or owned.owns(session_id):
+            return None
+        if owned.ends_ns(session_id) < owned.own_until_ns:
+            return TTL_EXPIRED
+        return LEASE_LAPSED if owned.own_until_ns >= owned.lease_until_ns else LOOP_STALLED
 
     def lost(self, lost: Sequence[tuple[str, int]], reason: str) -> None:
         """End the handles of sessions that have left the node's list. The watchdog's thread may call this, too."""

@@ -50,6 +50,7 @@ class BaseHandle:
         self._record = record
         self._owns = bindings.runtime.owned.owns
         self._is_live = True
+        self._last_value: bytes | None = None  # what its `on_release` has returned
         self._waiters: list[Callable[[], object]] = []
 
     def __bool__(self) -> bool:

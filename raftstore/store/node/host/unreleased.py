@@ -2,7 +2,8 @@
 
 A handle ends at once, and its `on_release` runs afterwards. The node waits for that callback before the session leaves
 by choice, and before it gets another handle here. So a program never sets a binding up while it tears the previous one
-down. A callback that has failed is called again at the next such occasion.
+down. A callback that has failed is called again at the next such occasion, and a last value that the cluster has not
+saved in time is written again then.
 """
 
 from __future__ import annotations
@@ -15,11 +16,13 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from raftstore import ops
-from raftstore.errors import Rejected
+from raftstore.errors import RaftstoreError, Rejected, Unavailable
 from raftstore.store.node import waiting
 from raftstore.store.node.host.backlog import Backlog
 from raftstore.store.node.host.handles import REPLACED, BaseHandle
+from raftstore.store.node.host.writes import may_succeed_later
 from raftstore.store.node.session_lists import living
+from raftstore.types import Reason
 
 if TYPE_CHECKING:
     from raftstore.store.node.host.bindings import Bindings
@@ -29,13 +32,16 @@ log = logging.getLogger("raftstore.callbacks")
 _VALUE = ops.Value()
 
 
+class LastValueNotSavedError(Exception):
+    """`on_release` has succeeded, but the cluster has not saved the value that it returned."""
+
+
 @dataclass
 class _Entry:
     """A handle that has ended, until its `on_release` has succeeded and its last value is saved."""
 
     handle: BaseHandle
     call: asyncio.Task[None] | None = None  # the callback, unless it is still to run or has failed
-    last_value: bytes | None = None
 
 
 class Unreleased:
@@ -82,30 +88,44 @@ class Unreleased:
             self._bindings.current(session_id) is not None or session_id in self._entries
         )
 
-    async def release(self, session_id: str) -> None:
+    async def release(self, session_id: str, left_ms: int = 0) -> None:
         """Return when the program has released the session's ended handle, and its last value is saved.
 
-        Raises what the callback or the write raises, or TimeoutError.
+        The write may take `left_ms`, and at least `timing.op_timeout_ms`. Raises what the callback raises,
+        TimeoutError, or LastValueNotSavedError.
         """
         entry = self._entries.get(session_id)
         if entry is None:
             return
         await self._run_callback(entry)
-        if entry.last_value is not None:
-            with suppress(Rejected):  # The session has ended or left, so nobody needs the value.
-                timeout_ms = self._runtime.config.timing.op_timeout_ms
-                await self._bindings.writes.write(entry.handle, ops.set_value, (entry.last_value,), timeout_ms)
+        if entry.handle._last_value is not None:
+            await self._save_last_value(entry.handle, max(left_ms, self._runtime.config.timing.op_timeout_ms))
         self._forget(entry)
 
-    async def release_or_forget(self, session_id: str) -> bool:
-        """Release an ended handle if there is one, and return whether there was. The next handle covers a failure."""
+    async def _save_last_value(self, handle: BaseHandle, timeout_ms: int) -> None:
+        try:
+            await self._bindings.writes.write(handle, ops.set_value, (handle._last_value,), timeout_ms)
+        except RaftstoreError as problem:
+            # After a final refusal the session has ended or left, so nobody needs the value.
+            if not isinstance(problem, Rejected) or may_succeed_later(self._runtime, problem):
+                raise LastValueNotSavedError(str(problem)) from None
+
+    async def release_or_forget(self, session_id: str, left_ms: int) -> bool:
+        """Release an ended handle if there is one, and return whether there was. The next handle covers a failure.
+
+        Raises Unavailable if a gap in the lease has interrupted the write of the last value. The value is kept then,
+        because the session is offered again if it comes back.
+        """
         if not self.must_release(session_id):
             return False
         self._bindings.end(session_id, REPLACED)
+        fences = self._runtime.owned.fences
         try:
-            await self.release(session_id)
+            await self.release(session_id, left_ms)
         except Exception as problem:
-            log.warning("session %s gets a new handle, although on_release has failed: %r", session_id, problem)
+            if isinstance(problem, LastValueNotSavedError) and self._runtime.owned.fences != fences:
+                raise Unavailable(Reason.LEASE_LOST, str(problem)) from None
+            log.warning("session %s gets a new handle, although its release has failed: %r", session_id, problem)
             self._entries.pop(session_id, None)
         return True
 
@@ -134,7 +154,7 @@ class Unreleased:
             entry.call = None
             raise
         if type(result) is bytes and _VALUE.allows(result):
-            entry.last_value = result
+            entry.handle._last_value = result
             return
         if type(result) is bytes:  # To fail would keep the session here for ever.
             log.error("the last value of session %s is not saved: it %s", entry.handle.session_id, _VALUE.problem)

@@ -40,6 +40,12 @@ def is_passing(runtime: Runtime, refusal: Rejected | Unavailable) -> bool:
     return may_recover and refusal.reason in (Reason.NO_QUORUM, Reason.LEASE_LOST)
 
 
+def may_succeed_later(runtime: Runtime, refusal: Rejected | Unavailable) -> bool:
+    """Return whether a handle's write is worth another attempt."""
+    is_over = refusal.reason in (Reason.SESSION_EXPIRED, Reason.SESSION_TERMINATED)
+    return not is_over and is_passing(runtime, refusal)
+
+
 def is_same_binding(record: SessionRecord, bound: SessionRecord) -> bool:
     """Return whether the session is still bound as `bound` shows. Its value and its time to live may have changed."""
     unchanged = record._replace(state_version=bound.state_version, expires_at_ms=bound.expires_at_ms, value=bound.value)
@@ -153,7 +159,9 @@ class HandleWrites:
         until_ns = clock.now_ns() + timeout_ms * 1_000_000
         while True:
             record = self._record_of(handle) or (self._detached_record_of(handle) if op is ops.set_value else None)
-            if record is None:
+            # A `save` that has lost a race must not overwrite the last value with its next attempt.
+            is_outdated = op is ops.set_value and handle._last_value not in (None, *fields)
+            if record is None or is_outdated:
                 raise self._has_ended(handle)
             left_ms = max(1, (until_ns - clock.now_ns()) // 1_000_000)
             request = self._bindings.requests.make(op, (record.session_id, record.state_version, *fields), left_ms)
@@ -163,8 +171,7 @@ class HandleWrites:
             try:
                 written = await self.commit(request)
             except (Rejected, Unavailable) as refusal:
-                is_over = refusal.reason in (Reason.SESSION_EXPIRED, Reason.SESSION_TERMINATED)
-                if is_over or not is_passing(self._runtime, refusal) or clock.now_ns() >= until_ns:
+                if not may_succeed_later(self._runtime, refusal) or clock.now_ns() >= until_ns:
                     raise
                 await asyncio.sleep(AGAIN_S)
             else:
