@@ -102,6 +102,15 @@ class AddressStatus(TypedDict):
     epoch: int  #: The epoch of the address's session, which the announce program gets.
     announced_at: int | None  #: When it was last announced here, as Unix time in seconds.
     problem: str | None  #: Why the last attempt has failed.
+    home: NotRequired[str | None]  #: The gateway that last served clients, where the address returns. From level 4 on.
+    tried: NotRequired[list[str]]  #: The gateways that were tried in vain since the last answer. From level 4 on.
+
+
+class TrafficStatus(TypedDict):
+    """Whether clients get answers from this gateway, by WireGuard's byte counters. Keepalives do not count."""
+
+    is_answering: bool  #: Whether it has sent data to some client in the last 10 s.
+    unanswered_clients: int  #: How many clients have been asking for at least 8 s and have got nothing.
 
 
 ProbeStep = Literal["handshake", "tunnel", "forwarding", "virtual_ip", "return_path"]
@@ -135,6 +144,7 @@ class GatewayStatus(TypedDict, total=False):
     fitness: str  #: "healthy", "strained", "doubtful" or "unable". Not in older releases.
     trouble: str | None  #: Why it is not healthy, or None. Not in older releases.
     probed: dict[ProbeStep, ProbeResult]  #: How the others' probes of this gateway end. Only with WireGuard and probes.
+    traffic: TrafficStatus  #: Whether its clients get answers. Only with WireGuard, and not in older releases.
 
 
 class Status(GatewayStatus):
