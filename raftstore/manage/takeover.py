@@ -70,6 +70,10 @@ def _judge(row: Row, view: View) -> Takeover:
         return Takeover(Answer.UNKNOWN, _shortened(f"the gateways differ in {', '.join(differing)}"))
     if "probed" in view and view["probed"].get("handshake") != "passes":
         return Takeover(Answer.UNKNOWN, "no probe reaches it")
+    if "probed" in view and (forwarding := view["probed"].get("forwarding")) != "passes":
+        # A handshake passes at once, but a step needs several attempts to fail. Until then it is unknown.
+        why = "no gateway passes forwarding" if forwarding == "closed" else "forwarding is not proven"
+        return Takeover(Answer.UNKNOWN, why)
     return Takeover(Answer.YES, _reservation(view))
 
 

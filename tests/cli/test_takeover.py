@@ -35,7 +35,9 @@ def status_with(cluster, first, second):
     [
         (FIT, "yes", []),
         (UNPROBED, "yes: not probed", []),
-        (FIT | {"probed": PASSING | {"forwarding": "closed"}}, "yes: no gateway passes forwarding", []),
+        (FIT | {"probed": PASSING | {"forwarding": "closed"}}, "unknown: no gateway passes forwarding", []),
+        (FIT | {"probed": PASSING | {"forwarding": "unknown"}}, "unknown: forwarding is not proven", []),
+        (FIT | {"probed": PASSING | {"tunnel": "closed"}}, "yes: no gateway passes tunnel", []),
         (FIT | {"probed": dict.fromkeys(PASSING, "unknown")}, "unknown: no probe reaches it", []),
         (FIT | {"differs_in": ["port"]}, "unknown: the gateways differ in port", []),
         (EARLIER, "unknown: earlier release", []),
