@@ -115,7 +115,8 @@ class TrafficStatus(TypedDict):
 
 ProbeStep = Literal["handshake", "tunnel", "forwarding", "virtual_ip", "return_path"]
 # A step that "fails" counts against the gateway. One that is "closed" fails at all gateways, and may be meant to.
-ProbeResult = Literal["passes", "fails", "closed", "unknown"]
+# One that is "disputed" fails for a reason that may lie with the prober or the network. That is only a warning.
+ProbeResult = Literal["passes", "fails", "disputed", "closed", "unknown"]
 
 
 class Objection(TypedDict):

@@ -68,6 +68,8 @@ def _judge(row: Row, view: View) -> Takeover:
         return Takeover(Answer.UNKNOWN, "earlier release")
     if differing := view.get("differs_in"):  # Nobody knows which gateway is right.
         return Takeover(Answer.UNKNOWN, _shortened(f"the gateways differ in {', '.join(differing)}"))
+    if disputed := _steps(view, "disputed"):
+        return Takeover(Answer.UNKNOWN, f"the probe is disputed at {disputed[0]}")
     if "probed" in view and view["probed"].get("handshake") != "passes":
         return Takeover(Answer.UNKNOWN, "no probe reaches it")
     if "probed" in view and (forwarding := view["probed"].get("forwarding")) != "passes":

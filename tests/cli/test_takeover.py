@@ -39,6 +39,11 @@ def status_with(cluster, first, second):
         (FIT | {"probed": PASSING | {"forwarding": "unknown"}}, "unknown: forwarding is not proven", []),
         (FIT | {"probed": PASSING | {"tunnel": "closed"}}, "yes: no gateway passes tunnel", []),
         (FIT | {"probed": dict.fromkeys(PASSING, "unknown")}, "unknown: no probe reaches it", []),
+        (
+            FIT | {"probed": PASSING | {"forwarding": "disputed"}, "warnings": ["a probe fails"]},
+            "unknown: the probe is disputed at forwarding",
+            ["gateway_warns"],
+        ),
         (FIT | {"differs_in": ["port"]}, "unknown: the gateways differ in port", []),
         (EARLIER, "unknown: earlier release", []),
         (troubled("strained", "its disk is slow"), "yes: but its disk is slow", ["gateway_warns"]),
