@@ -23,6 +23,8 @@ pytestmark = pytest.mark.slow
 NODES = ("vpn-1", "vpn-2", "vpn-3")
 PAGES = 'severity="page"'
 PAGE_WITHIN_S = 40
+UNANSWERED_PAGE_WITHIN_S = 90
+DEPARTED_COUNT_S = 60  # For so long a gateway counts clients that have left as unanswered.
 LONGEST_WAIT_S = 320  # of any rule
 SCRAPES = 8  # of each case. More would only cost time.
 PASSING = {"handshake": "passes", "tunnel": "passes", "forwarding": "passes"}
@@ -35,6 +37,7 @@ GATEWAY = {
     "fitness": "healthy",
     "trouble": None,
     "probed": PASSING,
+    "traffic": {"is_answering": False, "unanswered_clients": 0},
 }
 NEW_METRICS = re.compile(r"raftstore_(ready|draining|gateway_|virtual_ip|sessions_waiting|\w+(?<!node)_info).*\n")
 
@@ -43,6 +46,7 @@ ALONE = {"quorum": False, "role": "candidate", "ready": False, "lease_remaining_
 NEW = ALONE | {"role": "new", "cluster_id": "", "peers": [], "nodes": [], "fitness": "unable"}
 UNABLE = {"fitness": "unable", "trouble": "it is broken", "warnings": ["it goes on"]}
 FAILS_PROBE = UNABLE | {"fitness": "doubtful", "probed": PASSING | {"forwarding": "fails"}}
+FORWARDING_CLOSED = {"probed": PASSING | {"forwarding": "closed"}}
 LEAVES_CLIENTS = {"ready": False, "not_ready": "it is broken", "warnings": []}
 REFUSES = {"clients": {"alice": {"problem": "wrong key"}}, "client_counts": {"connected": 0, "refused": 1}}
 FULL_DISK = {"name": "disk", "verdict": "problem", "detail": "it is full", "remedy": ""}
@@ -50,6 +54,10 @@ FULL_DISK = {"name": "disk", "verdict": "problem", "detail": "it is full", "reme
 
 def address(state, epoch=1):
     return {"address": {"state": state, "epoch": epoch, "announced_at": None, "problem": "the cloud refuses"}}
+
+
+def traffic(unanswered, *, is_answering=False):
+    return {"traffic": {"is_answering": is_answering, "unanswered_clients": unanswered}}
 
 
 def without(node_id, sessions):
@@ -141,6 +149,8 @@ def test_ordinary_events_wake_nobody_up():
         (Cause.CERTIFICATE_EXPIRED, ({}, {}, {"certificate_end_ms": 1})),
         (Cause.VIRTUAL_IP_UNANNOUNCED, (address("failed"), {}, {})),
         (Cause.NO_GATEWAY_FIT, (UNABLE, UNABLE, FAILS_PROBE)),
+        (Cause.NO_GATEWAY_FIT, (FAILS_PROBE, FAILS_PROBE, FAILS_PROBE)),
+        (Cause.HOLDER_FAILS_PROBE, (FAILS_PROBE, {}, {})),
         (Cause.SESSIONS_WAIT, (without("vpn-3", 2), without("vpn-3", 2), AWAY)),
     ],
 )
@@ -170,6 +180,60 @@ def test_what_only_threatens_a_failover_is_a_ticket(tmp_path, gateways, cause, c
     assert causes_in(views) == {cause}
     recording = recorded(tmp_path, gateways, views, LONGEST_WAIT_S)
     recording.assert_raised([f"ticket {cause}"], by="severity,cause", only='alertname!="RaftstoreNoLease"')
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_outage"),
+    [
+        pytest.param((traffic(2), {}, {}), True, id="two clients"),
+        pytest.param((traffic(1), traffic(1), {}), True, id="one client at each of two gateways"),
+        pytest.param((traffic(1) | FORWARDING_CLOSED, {}, {}), True, id="one client and a closed step"),
+        pytest.param((traffic(1), FAILS_PROBE, FORWARDING_CLOSED), False, id="one client at a gateway that passes"),
+        pytest.param((traffic(1) | {"probed": dict.fromkeys(PASSING, "unknown")}, {}, {}), False, id="not probed"),
+        pytest.param((traffic(9), traffic(0, is_answering=True), {}), False, id="another gateway answers"),
+    ],
+)
+def test_unanswered_clients_page_when_the_verdict_names_them(tmp_path, gateways, changes, is_outage):
+    """The other cluster of the job answers its clients."""
+    views = changed(gateways, changes)
+    assert (Cause.CLIENTS_UNANSWERED in causes_in(views)) == is_outage
+    before = changed(gateways, (traffic(0, is_answering=True), {}, {}))
+    recording = recorded(tmp_path, before, views, 2 * UNANSWERED_PAGE_WITHIN_S)
+    recording.assert_raised(["local clients_unanswered"] if is_outage else [], by="cluster,cause", only=PAGES)
+
+
+@pytest.mark.parametrize(("sessions", "alerts"), [(0, ["RaftstoreClientsUnanswered"]), (1, [])])
+def test_a_gateway_that_measures_no_traffic_may_answer_the_clients_that_it_has(tmp_path, gateways, sessions, alerts):
+    views = changed(gateways, (traffic(2), {"sessions_owned": sessions}, {}))
+    del views["vpn-2"]["traffic"]
+    recorded(tmp_path, gateways, views, 2 * UNANSWERED_PAGE_WITHIN_S).assert_raised(alerts)
+
+
+@pytest.mark.parametrize(
+    ("phases", "alerts"),
+    [
+        pytest.param([(2, DEPARTED_COUNT_S), (0, 60)], [], id="two laptops are closed"),
+        pytest.param(
+            [(2, 30), (0, 5), (2, UNANSWERED_PAGE_WITHIN_S - 50)], ["RaftstoreClientsUnanswered"], id="a move"
+        ),
+    ],
+)
+def test_the_wait_for_unanswered_clients_outlasts_departures_and_moves(tmp_path, gateways, phases, alerts):
+    """A phase is a number of unanswered clients, and the seconds from its first scrape to its last one."""
+    recording = Recording(tmp_path)
+    for unanswered, duration_s in phases:
+        recording.scrape(pages_of(changed(gateways, (traffic(unanswered), {}, {}))))
+        recording.hold(duration_s)
+    recording.assert_raised(alerts)
+
+
+@pytest.mark.parametrize(("home", "away"), [("vpn-1", 0), (None, 0), ("vpn-2", 1)])
+def test_the_metrics_tell_of_trials_of_the_virtual_ip(gateways, home, away):
+    gateways["vpn-1"]["address"] |= {"home": home, "tried": ["vpn-2", "vpn-3"]}
+    pages = pages_of(gateways)
+    assert f"raftstore_virtual_ip_away {away}.0" in pages["vpn-1"]
+    assert "raftstore_virtual_ip_tried_gateways 2.0" in pages["vpn-1"]
+    assert "raftstore_virtual_ip_" not in pages["vpn-2"]
 
 
 def test_unserved_sessions_are_a_ticket(tmp_path, real):

@@ -19,6 +19,22 @@ groups:
       - record: raftstore:new_events
         # A series begins with its first event, so `increase` would miss that one.
         expr: 'raftstore_event_total - (raftstore_event_total offset 5m or raftstore_event_total * 0) > 0'
+      - record: raftstore:clients_unanswered
+        # One client may talk to a dead host, so it counts only at a gateway that does not pass a step of the probe.
+        # A node that owns sessions and does not measure its traffic may well be answering.
+        expr: >-
+          (
+            sum by (job, cluster) (raftstore_gateway_unanswered_clients * on (job, instance) group_left (cluster) raftstore:node) >= 2
+            or group by (job, cluster) (
+              raftstore:node and on (job, instance) raftstore_gateway_unanswered_clients > 0
+              and on (job, instance) raftstore_gateway_probe{result!~"passes|unknown"} == 1
+            )
+          )
+          unless on (job, cluster) (
+            raftstore:node and on (job, instance) raftstore_sessions_owned > 0
+            unless on (job, instance) raftstore_gateway_answering
+          )
+          unless on (job, cluster) (raftstore:node and on (job, instance) raftstore_gateway_answering == 1)
 
       # --- Clients are cut off ----------------------------------------------------------------------------------------
       - alert: RaftstoreNoNodeAnswers
@@ -67,6 +83,29 @@ groups:
         annotations:
           summary: 'The VPN of {{ $labels.cluster }} may be down, because no gateway has announced the virtual IP'
           description: 'The announce program fails, the holder is gone, or Prometheus cannot reach it. `raftstore status` says which.'
+      - alert: RaftstoreHolderFailsProbe
+        # The virtual IP normally leaves such a holder within seconds.
+        expr: >-
+          raftstore:node and on (job, instance) raftstore_virtual_ip == 1
+          and on (job, instance) raftstore_gateway_probe{step=~"forwarding|return_path",result="fails"} == 1
+          and on (job, instance) raftstore_gateway_fitness{fitness=~"doubtful|unable"} == 1
+          unless on (job, cluster) ALERTS{alertname="RaftstoreNoGatewayFit"}
+        for: 30s
+        labels: { severity: page, cause: holder_fails_probe }
+        annotations:
+          summary: 'The VPN of {{ $labels.cluster }} may be down, because {{ $labels.instance }} holds the virtual IP and fails a probe'
+          description: '`raftstore status` shows the step and its remedy. `raftstore wireguard move --address --to NODE` tries another gateway.'
+      - alert: RaftstoreClientsUnanswered
+        # The 15 s bridge a move, after which the next gateway begins to count anew. Clients that have simply left count
+        # for up to a minute, so `for` must be longer than both together.
+        expr: >-
+          max_over_time(raftstore:clients_unanswered[15s])
+          unless on (job, cluster) (raftstore:node and on (job, instance) raftstore_gateway_answering == 1)
+        for: 80s
+        labels: { severity: page, cause: clients_unanswered }
+        annotations:
+          summary: 'Clients of {{ $labels.cluster }} send requests, and no gateway answers them'
+          description: 'Check the servers, forwarding on the gateways, and the return path. `raftstore status` says which gateways were tried.'
       - alert: RaftstoreAllClientsRefused
         expr: >-
           group by (job, cluster) (raftstore:node and on (job, instance) raftstore_clients{state="refused"} > 0)

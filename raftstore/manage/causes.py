@@ -19,7 +19,7 @@ class Condition(IntEnum):
     NO_QUORUM = 3
     """No node has a majority, so the cluster refuses all changes."""
     DEGRADED = 6
-    """The cluster has a majority, but a node does not serve, a gateway is in trouble, or sessions wait."""
+    """The cluster has a majority, but a node or gateway is in trouble, clients get no answers, or sessions wait."""
 
 
 class Cause(StrEnum):
@@ -43,6 +43,10 @@ class Cause(StrEnum):
     """The holder of the virtual IP cannot announce it."""
     NO_GATEWAY_FIT = auto()
     """Each gateway fails a check or a probe, or does not serve. So the VPN may be down."""
+    HOLDER_FAILS_PROBE = auto()
+    """The holder of the virtual IP fails the probe at forwarding or the return path, and another gateway may be fit."""
+    CLIENTS_UNANSWERED = auto()
+    """Clients send requests, and no gateway sends any client anything."""
     SESSIONS_WAIT = auto()
     """A node that is gone or was removed still owns sessions."""
     GATEWAYS_DIFFER = auto()

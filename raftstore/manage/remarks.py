@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 
 from raftstore.manage.gateways import about_differences, remarks_on_machines
+from raftstore.manage.traffic import about_trials, about_unanswered_clients
 from raftstore.manage.verdict import about_former_node, about_unserved, at_removed_nodes, not_rejoined, verdict
 from raftstore.manage.views import (
     NOT_IN_FILE,
@@ -49,6 +50,8 @@ def remarks(views: Views) -> list[str]:
     notes += remarks_on_machines(answers(views))
     notes += _about_revoked(answers(views))
     notes += _about_holders(answers(views))
+    if traffic := about_unanswered_clients(views) or about_trials(answers(views)):
+        notes.append(f"{traffic}.")
     notes += _about_levels(views, members)
     return [note for note in notes if note and note.rstrip(".") != worst.sentence]
 
@@ -128,6 +131,12 @@ def _about_holders(statuses: Mapping[str, Status]) -> Iterator[str]:
             yield f"{name} holds the virtual IP."
         elif state == "announcing":
             yield f"{name} is announcing the virtual IP. It serves clients when that has succeeded."
+        home = status["address"].get("home") if "address" in status else None
+        if home not in (None, name):
+            yield (
+                f"The virtual IP is away from {home}, which served the clients last. It returns when {home} is fit, "
+                f"unless {name} proves that it serves them."
+            )
 
 
 def _about_levels(views: Views, members: list[str]) -> Iterator[str]:

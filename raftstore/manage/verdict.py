@@ -13,7 +13,8 @@ from raftstore.config import ClusterConfig
 from raftstore.manage.causes import Cause, Condition, condition_of
 from raftstore.manage.gateways import about_differences, about_machines, about_refused_clients
 from raftstore.manage.split_brain import about_two_clusters, about_two_holders
-from raftstore.manage.takeover import takeovers
+from raftstore.manage.takeover import STEP_NAMES, Answer, Takeover, takeovers
+from raftstore.manage.traffic import about_unanswered_clients
 from raftstore.manage.views import (
     DRAINING,
     GONE,
@@ -33,8 +34,11 @@ from raftstore.manage.views import (
     rows,
     why_not_serving,
 )
-from raftstore.status import LeaseStatus, Status
+from raftstore.status import LeaseStatus, ProbeStep, Status
 from raftstore.system.wording import counted, sessions_wait, stop_vpn_first
+
+# Clients can be connected to a gateway that fails these steps of the probe, and still reach nothing.
+STEPS_BEHIND_TUNNEL: tuple[ProbeStep, ...] = ("forwarding", "return_path")
 
 
 class Verdict(NamedTuple):
@@ -196,7 +200,8 @@ def about_unserved(name: str, status: Status) -> str:
 def _outages(views: Views) -> Iterator[Problem]:
     """Find what may cut all clients off, although there is a majority.
 
-    A gateway of which nothing is known may well serve. One that was drained is out of service on purpose.
+    A gateway of which nothing is known may well serve. One that was drained is out of service on purpose. Unanswered
+    clients come last, because the other problems would explain them.
     """
     answered = answers(views)
     for name, status in answered.items():
@@ -205,9 +210,31 @@ def _outages(views: Views) -> Iterator[Problem]:
             yield Problem(Cause.VIRTUAL_IP_UNANNOUNCED, f"The VPN may be down. {why}".rstrip("."))
     gateways = takeovers(views)
     on_duty = [row.node for row in rows(views) if row.state != DRAINING and "fitness" in answered.get(row.node, {})]
+    on_duty.sort(key=lambda name: "address" not in answered[name])  # The holder's trouble is what the clients meet.
     if on_duty and all(takeover.is_unfit for takeover in gateways.values()):
         why = f"At {on_duty[0]}, {gateways[on_duty[0]].reason}".removesuffix(".").rstrip()  # An ellipsis stays one.
         yield Problem(Cause.NO_GATEWAY_FIT, f"The VPN may be down, because no gateway is fit. {why}")
+    else:
+        yield from _failing_holders(answered, gateways)
+    if unanswered := about_unanswered_clients(views):
+        yield Problem(Cause.CLIENTS_UNANSWERED, unanswered)
+
+
+def _failing_holders(statuses: Mapping[str, Status], gateways: Mapping[str, Takeover]) -> Iterator[Problem]:
+    """A holder stays until another gateway is known to be fitter. The operator may try one without that proof.
+
+    A failed step that has not lowered the holder's rank may be the prober's fault.
+    """
+    candidates = [name for name, takeover in gateways.items() if not takeover.is_unfit]
+    candidates.sort(key=lambda name: gateways[name].answer is not Answer.YES)
+    for name, status in statuses.items():
+        failed = [step for step in STEPS_BEHIND_TUNNEL if status.get("probed", {}).get(step) == "fails"]
+        if "address" in status and failed and status.get("fitness") in ("doubtful", "unable") and candidates:
+            why = f"{name} holds the virtual IP, and fails the probe at {STEP_NAMES.get(failed[0], failed[0])}"
+            sentence = f"The VPN may be down. {why}. Fix what it reports, or move the clients"
+            yield Problem(
+                Cause.HOLDER_FAILS_PROBE, sentence, f"raftstore wireguard move --address --to {candidates[0]}"
+            )
 
 
 def at_removed_nodes(views: Views) -> list[Problem]:

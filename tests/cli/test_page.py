@@ -348,6 +348,13 @@ def test_gateways_say_whether_they_could_take_over(cluster: FakeCluster, address
     assert page.problems == []
 
 
+def test_the_page_tells_of_unanswered_clients(cluster: FakeCluster, address: str) -> None:
+    for node in cluster.nodes.values():
+        node.extra_status = {"clients": {}, "traffic": {"is_answering": False, "unanswered_clients": 1}}
+    state = ask(address, "state")
+    assert state["exit_code"] == 6 and state["sentence"].startswith("3 clients send requests and get no answer")
+
+
 def test_the_page_admits_that_it_may_be_stale(cluster: FakeCluster, address: str, page: Browser) -> None:
     """First the cluster loses its majority, and then the page loses its server."""
     page.open(address)

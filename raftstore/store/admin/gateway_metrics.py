@@ -1,4 +1,4 @@
-"""The metrics of a node's gateway: its fitness, its probes, its clients and the virtual IP.
+"""The metrics of a node's gateway: its fitness, its probes, its clients, their traffic and the virtual IP.
 
 A node without a gateway has none of them.
 """
@@ -10,7 +10,7 @@ from typing import get_args
 
 from prometheus_client.metrics_core import GaugeMetricFamily, Metric
 
-from raftstore.status import AddressState, GatewayStatus, ProbeResult
+from raftstore.status import AddressState, AddressStatus, GatewayStatus, ProbeResult, Status, TrafficStatus
 from raftstore.store.ownership.gateway_reports import Fitness
 
 
@@ -22,7 +22,7 @@ def one_of(name: str, text: str, label: str, states: Iterable[str], present: str
     return metric
 
 
-def gateway_metrics(status: GatewayStatus) -> Iterator[Metric]:
+def gateway_metrics(status: Status) -> Iterator[Metric]:
     """Yield what this status tells of a gateway."""
     yield from _clients(status.get("client_counts", {}))
     if "fitness" not in status:
@@ -40,10 +40,30 @@ def gateway_metrics(status: GatewayStatus) -> Iterator[Metric]:
         yield GaugeMetricFamily("raftstore_gateway_problems", "Problems that `raftstore doctor` finds", value=problems)
     if "probed" in status:
         yield _probes(status)
+    if "traffic" in status:
+        yield from _traffic(status["traffic"])
     if status.get("mode") == "floating":
         text = "1 for the state of the virtual IP at its holder. At the other gateways all are 0"
         state = status["address"]["state"] if "address" in status else None
         yield one_of("raftstore_virtual_ip", text, "state", get_args(AddressState), state)
+    if "address" in status:
+        yield from _trials(status["node"], status["address"])
+
+
+def _traffic(traffic: TrafficStatus) -> Iterator[Metric]:
+    text = "1 if this gateway has sent data to some client in the last 10 s, otherwise 0"
+    yield GaugeMetricFamily("raftstore_gateway_answering", text, value=traffic["is_answering"])
+    text = "Clients that have been sending requests to this gateway for at least 8 s without an answer"
+    yield GaugeMetricFamily("raftstore_gateway_unanswered_clients", text, value=traffic["unanswered_clients"])
+
+
+def _trials(holder: str, address: AddressStatus) -> Iterator[Metric]:
+    if "home" in address:
+        text = "1 if another gateway than this holder of the virtual IP served the clients last, otherwise 0"
+        yield GaugeMetricFamily("raftstore_virtual_ip_away", text, value=address["home"] not in (None, holder))
+    if "tried" in address:
+        text = "Gateways at which the virtual IP was tried since a client last got an answer (only at the holder)"
+        yield GaugeMetricFamily("raftstore_virtual_ip_tried_gateways", text, value=len(address["tried"]))
 
 
 def _clients(counts: Mapping[str, int]) -> Iterator[Metric]:

@@ -1,0 +1,55 @@
+"""Finds an outage in the clients' own traffic, which shows faults that no check and no probe sees.
+
+The rule `raftstore:clients_unanswered` in `deploy/alerts.yml` makes the same decision from the metrics.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from raftstore.manage.takeover import STEP_NAMES
+from raftstore.manage.views import GONE, Views, answers, rows
+from raftstore.status import Status
+
+SEVERAL_CLIENTS = 2  # So many unanswered clients are an outage even if the probes pass. One may talk to a dead host.
+WHAT_TO_CHECK = "Check the servers, forwarding on the gateways, and the return path"
+
+
+def about_unanswered_clients(views: Views) -> str:
+    """Say that clients ask and no gateway sends them anything, and what to check. Otherwise the text is empty."""
+    statuses = answers(views)
+    asked = {name: status for name, status in statuses.items() if _unanswered_at(status)}
+    count = sum(map(_unanswered_at, asked.values()))
+    suspects = [suspect for name, status in asked.items() for suspect in _steps_not_passed(name, status)]
+    if (count < SEVERAL_CLIENTS and not suspects) or _may_be_answering(views):
+        return ""
+    who = "1 client sends requests and gets" if count == 1 else f"{count} clients send requests and get"
+    sentences = [f"{who} no answer from any gateway", *suspects[:1], about_trials(statuses), WHAT_TO_CHECK]
+    return ". ".join(filter(None, sentences))
+
+
+def about_trials(statuses: Mapping[str, Status]) -> str:
+    """Say at which gateways the virtual IP has been without an answer for the clients, or return an empty text."""
+    for status in statuses.values():
+        if "address" in status and (tried := status["address"].get("tried")):
+            return f"The virtual IP was tried at {', '.join(tried)} without success"
+    return ""
+
+
+def _unanswered_at(status: Status) -> int:
+    return status["traffic"]["unanswered_clients"] if "traffic" in status else 0
+
+
+def _steps_not_passed(node_id: str, status: Status) -> Iterator[str]:
+    """A closed step may be intended, but it proves nothing for the gateway. One that is unknown is never a fault."""
+    for step, result in status.get("probed", {}).items():
+        if result not in ("passes", "unknown"):
+            yield f"{node_id} does not pass the probe at {STEP_NAMES.get(step, step)}"
+
+
+def _may_be_answering(views: Views) -> bool:
+    """A gateway that reports no traffic may well answer the clients that it owns, unless it is gone."""
+    measured = {name: status["traffic"] for name, status in answers(views).items() if "traffic" in status}
+    if any(traffic["is_answering"] for traffic in measured.values()):
+        return True
+    return any(row.sessions and row.state != GONE for row in rows(views) if row.node not in measured)

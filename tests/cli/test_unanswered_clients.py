@@ -1,0 +1,137 @@
+"""What `raftstore status` says when clients get no answers, or the holder of the virtual IP fails a probe."""
+
+import json
+
+import pytest
+
+from tests.support.fake_node import first_map
+
+PASSING = {"handshake": "passes", "tunnel": "passes", "forwarding": "passes"}
+UNMEASURED = {"clients": {}, "fitness": "healthy", "trouble": None, "probed": PASSING}
+WHAT_TO_CHECK = "Check the servers, forwarding on the gateways, and the return path."
+TROUBLE = "the probe from vpn-1 fails at the step forwarding; type iptables -P FORWARD ACCEPT"
+DOUBTFUL = {"fitness": "doubtful", "trouble": TROUBLE, "warnings": [f"it goes on, although {TROUBLE}"]}
+
+
+def gateway(unanswered=0, *, is_answering=False, **probed):
+    traffic = {"is_answering": is_answering, "unanswered_clients": unanswered}
+    return UNMEASURED | {"traffic": traffic, "probed": PASSING | probed}
+
+
+def holding(**more):
+    return {"address": {"state": "announced", "epoch": 3, "announced_at": 1, "problem": None, **more}}
+
+
+def arrange(cluster, first, second, *, sessions=(2, 2), second_is_live=True):
+    """Make two gateways that own so many sessions, and a witness."""
+    cluster.maps.append(first_map())
+    leases = [
+        {"node": "vpn-1", "live": True, "draining": False, "sessions": sessions[0]},
+        {"node": "vpn-2", "live": second_is_live, "draining": False, "sessions": sessions[1]},
+    ]
+    for node, status in zip(cluster.nodes.values(), (first, second, {"is_witness": True}), strict=True):
+        node.extra_status = status | {"nodes": leases}
+
+
+def causes_of(cluster):
+    return json.loads(cluster.run("status", "-o", "json").stdout)["causes"]
+
+
+def lines_of(cluster):
+    return cluster.run("status").stdout.splitlines()
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_outage"),
+    [
+        pytest.param(gateway(), gateway(), False, id="idle"),
+        pytest.param(gateway(2), gateway(), True, id="two clients"),
+        pytest.param(gateway(1), gateway(1), True, id="one client at each gateway"),
+        pytest.param(gateway(5, is_answering=True), gateway(), False, id="another client is answered"),
+        pytest.param(gateway(5), gateway(is_answering=True), False, id="another gateway answers"),
+        pytest.param(gateway(1), gateway(), False, id="one client and passing probes"),
+        pytest.param(gateway(1, forwarding="unknown"), gateway(), False, id="one client and an unknown step"),
+        pytest.param(gateway(1, forwarding="closed"), gateway(), True, id="one client and a closed step"),
+        pytest.param(gateway(1, forwarding="fails"), gateway(), True, id="one client and a failed step"),
+        pytest.param(gateway(1), gateway(forwarding="fails"), False, id="one client and a broken standby"),
+        pytest.param(gateway(forwarding="closed"), gateway(), False, id="a closed step and no client"),
+        pytest.param(gateway(2), UNMEASURED, False, id="an earlier release may be answering"),
+    ],
+)
+def test_clients_that_no_gateway_answers_are_an_outage(cluster, first, second, is_outage):
+    arrange(cluster, first, second)
+    result = cluster.run("status", "-o", "json")
+    assert (result.exit_code, json.loads(result.stdout)["causes"]) == (
+        (6, ["clients_unanswered"]) if is_outage else (0, [])
+    )
+
+
+@pytest.mark.parametrize(
+    ("sessions", "is_live", "is_outage"),
+    [(2, True, False), (0, True, True), (2, False, True)],
+    ids=["it has clients", "it is a standby", "it is gone"],
+)
+def test_a_gateway_out_of_reach_may_answer_only_the_clients_that_it_has(cluster, sessions, is_live, is_outage):
+    arrange(cluster, gateway(2), gateway(), sessions=(2, sessions), second_is_live=is_live)
+    cluster.nodes["vpn-1"].extra_status["peers"] = [{"node": "vpn-2", "connected": is_live}]
+    cluster.stop("vpn-2")
+    assert ("clients_unanswered" in causes_of(cluster)) == is_outage
+
+
+def test_the_verdict_says_what_was_tried_and_what_to_check(cluster):
+    arrange(cluster, gateway(3) | holding(home="vpn-1", tried=["vpn-1", "vpn-2"]), gateway())
+    assert lines_of(cluster)[-2:] == [
+        "vpn-1 holds the virtual IP.",
+        "3 clients send requests and get no answer from any gateway. The virtual IP was tried at vpn-1, vpn-2 without "
+        f"success. {WHAT_TO_CHECK}",
+    ]
+
+
+def test_the_verdict_names_a_closed_step(cluster):
+    arrange(cluster, gateway(1, forwarding="closed"), gateway(forwarding="closed"))
+    assert lines_of(cluster)[-1] == (
+        "1 client sends requests and gets no answer from any gateway. vpn-1 does not pass the probe at forwarding. "
+        f"{WHAT_TO_CHECK}"
+    )
+
+
+def test_a_trial_is_a_remark_and_no_alarm(cluster):
+    arrange(cluster, gateway(), gateway() | holding(home="vpn-1", tried=["vpn-1"]))
+    away, tried, verdict = lines_of(cluster)[-3:]
+    assert away.startswith("The virtual IP is away from vpn-1, which served the clients last.")
+    assert (tried, verdict) == ("The virtual IP was tried at vpn-1 without success.", "The cluster serves.")
+
+
+@pytest.mark.parametrize("address", [{}, {"home": None, "tried": []}, {"home": "vpn-1", "tried": []}])
+def test_a_virtual_ip_at_home_needs_no_remark(cluster, address):
+    arrange(cluster, gateway() | holding(**address), gateway())
+    assert [line for line in lines_of(cluster) if "virtual IP" in line] == ["vpn-1 holds the virtual IP."]
+
+
+def test_a_failing_holder_is_reported_with_its_remedy_if_no_gateway_is_fit(cluster):
+    arrange(cluster, gateway() | DOUBTFUL, gateway(2, forwarding="fails") | DOUBTFUL | holding())
+    lines = lines_of(cluster)
+    assert lines[-1] == "The VPN may be down, because no gateway is fit. At vpn-2, the probe fails at forwarding."
+    assert f"vpn-2 warns: it goes on, although {TROUBLE}" in lines
+    assert lines[-2].startswith("2 clients send requests and get no answer")
+    assert causes_of(cluster) == ["no_gateway_fit", "clients_unanswered", "gateway_warns"]
+
+
+@pytest.mark.parametrize("step", ["forwarding", "return_path"])
+@pytest.mark.parametrize("standby", [gateway(), {"clients": {}}], ids=["fit", "unknown"])
+def test_a_failing_holder_is_reported_with_the_move_if_another_gateway_may_be_fit(cluster, standby, step):
+    """It still answers, as a resolver on the gateway does."""
+    arrange(cluster, standby, gateway(is_answering=True, **{step: "fails"}) | DOUBTFUL | holding())
+    lines = lines_of(cluster)
+    assert lines[2].strip().endswith(f"no: the probe fails at {step.replace('_', ' ')}")
+    assert lines[-1].startswith("The VPN may be down. vpn-2 holds the virtual IP, and fails the probe at")
+    assert lines[-1].endswith(": raftstore wireguard move --address --to vpn-1")
+    assert causes_of(cluster) == ["holder_fails_probe", "gateway_warns"]
+
+
+@pytest.mark.parametrize(
+    "holder", [gateway(forwarding="fails"), gateway(tunnel="fails") | DOUBTFUL], ids=["not its fault", "only pings"]
+)
+def test_other_failed_probes_of_the_holder_are_no_outage(cluster, holder):
+    arrange(cluster, gateway(), holder | holding())
+    assert "holder_fails_probe" not in causes_of(cluster)
