@@ -11,7 +11,7 @@ import inspect
 import json
 import signal
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -24,6 +24,7 @@ from raftstore import ClusterConfig, Gateway, Node, Session, calm_collector
 from raftstore.gate import Gate
 from raftstore.gateway import UserSpaceGate
 from raftstore.gateway.api import engine_of
+from raftstore.gateway.data_path import SubclassPath
 from raftstore.gateway.hook_program import HookProgram
 from raftstore.hook import GatedPlace, Hook
 from raftstore.service import configure_logging
@@ -80,19 +81,15 @@ def noted_call(
     journal.note("done", session=session, **fields)
 
 
-class WatchedDataPath:
+class WatchedDataPath(SubclassPath):
     """Stands between the library and the user's gateway. What that calls on itself does not pass here."""
 
     def __init__(self, gateway: Gateway, journal: JournalWriter) -> None:
-        self._gateway = gateway
+        super().__init__(gateway)
         self._journal = journal
         self._asking = asyncio.Lock()  # In production no two calls of `endpoints` overlap.
         self._has_changed = asyncio.Event()
         self._extra = ExtraCalls(gateway, journal, self.endpoints)
-
-    @property
-    def prefix(self) -> str:
-        return self._gateway.prefix
 
     async def _call(self, method: str, *arguments: object) -> Any:
         result = getattr(self._gateway, method)(*arguments)
@@ -142,12 +139,6 @@ class WatchedDataPath:
 
     async def close(self) -> None:
         await self._call("close")
-
-    def problem(self) -> str | None:
-        return self._gateway.problem()
-
-    def warnings(self) -> Sequence[str]:
-        return self._gateway.warnings()
 
     async def sample(self) -> None:
         """Ask `endpoints` again and again, and at once after each change."""

@@ -52,7 +52,14 @@ def _counts_half_as_foreign(original: Any) -> Any:
 
 def _overlooks_the_probe(original: Any) -> Any:
     """A gateway that hears its clients offers itself for further ones, although its probe fails."""
-    return lambda self: (trouble := original(self)) and trouble._replace(fails_probe=False)
+    return lambda self: (trouble := original(self)) and trouble._replace(lowest_rank=Fitness.HEALTHY)
+
+
+def _ranks_all_as_unable(original: Any) -> Any:
+    """Any failed check but a probe makes a gateway unable."""
+    return lambda fault, is_heard: original(
+        fault if fault.is_way_in else fault._replace(rank=Fitness.UNABLE), is_heard=is_heard
+    )
 
 
 _OF_SHARED: dict[str, Defect] = {
@@ -79,7 +86,7 @@ _OF_SHARED: dict[str, Defect] = {
     "all-troubles-rank-alike": Defect(
         "A gateway whose check fails is no better than one without a link.",
         "unserved",
-        attribute(Trouble, "of", lambda _: lambda problem: Trouble(problem, Fitness.UNABLE)),
+        attribute(Trouble, "of", _ranks_all_as_unable),
     ),
     "sessions-wait-for-the-data-path": Defect(
         "Sessions are not renewed while the data path fails.",

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from enum import Enum, auto
 from random import Random
@@ -22,8 +22,9 @@ from jepsen_like.sim.defects import patched
 from jepsen_like.sim.virtual_time import SimClock
 from raftstore import gate, gateway
 from raftstore.gateway.api import engine_of
-from raftstore.gateway.health import DATA_PATH
-from raftstore.gateway.installed import Doubt
+from raftstore.gateway.checks import Fault
+from raftstore.gateway.data_path import DataPath
+from raftstore.gateway.loops import Work
 from raftstore.gateway.modes.mode import Mode, ModeMaker
 from raftstore.store.node.node import Node
 from raftstore.types import Session
@@ -254,17 +255,16 @@ class SimGate(gate.Gate):
         return True
 
 
-class SimGateway(gateway.Gateway):
+class SimGateway(gateway.Gateway, DataPath):
     """The production gateway in front of a simulated kernel."""
 
     def __init__(self, node: Node, kernel: Kernel, mode: ModeMaker = Mode) -> None:
         super().__init__(node, gate=(lambda _name: SimGate(kernel)) if kernel.has_gate else None, _mode=mode)
         self._kernel = kernel
         self._has_alarm = False
+        self._fails_probe = False
         self._has_prepared = False
         self._heard_at = 0 if kernel.heard else kernel.heard_at  # as the last poll has found it
-        if kernel.may_ail:
-            engine_of(self).health.run_checks = self._run_checks
 
     async def start(self) -> None:
         await super().start()
@@ -274,15 +274,21 @@ class SimGateway(gateway.Gateway):
     async def _inspect(self) -> None:
         await asyncio.sleep(INSPECTION_S)
         self._has_alarm = Ailment.FALSE_ALARM in self._kernel.ailments
-        engine_of(self).health.failed_probe = "its probe fails" if self._kernel.fails_probe else None
+        self._fails_probe = self._kernel.fails_probe
 
-    async def _run_checks(self) -> None:
-        await asyncio.gather(self._inspect(), engine_of(self).loops.once_more(DATA_PATH))
+    async def run_checks(self, poll: Work) -> None:
+        await (asyncio.gather(self._inspect(), poll()) if self._kernel.may_ail else poll())
 
     def problem(self) -> str | None:
-        if Ailment.NO_LINK in self._kernel.ailments:
-            return "it has no link"
-        return Doubt("a host does not answer") if self._has_alarm else None
+        return "it has no link" if Ailment.NO_LINK in self._kernel.ailments else None
+
+    def faults(self) -> Sequence[Fault]:
+        faults = list(super().faults())
+        if self._has_alarm:
+            faults.append(Fault("a host does not answer"))
+        if self._fails_probe:
+            faults.append(Fault("its probe fails", is_way_in=True))
+        return faults
 
     async def prepare(self) -> None:
         if not self._has_prepared:

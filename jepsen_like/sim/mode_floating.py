@@ -25,7 +25,7 @@ from jepsen_like.sim.process import Process
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
 from raftstore.gateway.modes.floating import Floating
-from raftstore.gateway.standby import WarmClient
+from raftstore.gateway.standby import WarmClient, WarmPath
 from raftstore.gateway_names import ADDRESS, NOWHERE
 from raftstore.types import Session
 
@@ -45,7 +45,6 @@ class FloatingGateway(FetchingGateway):
         self._to_call: Mapping[str, str] = {}
         self._longest_lease_ns = 0
         self._kernel.reveal_warm()  # Nothing tells a new process that an earlier one has left them warm.
-        self.engine.standby.path = self
 
     async def _announce(self, epoch: int) -> None:
         if not self.node.owns(ADDRESS, epoch):
@@ -75,6 +74,9 @@ class FloatingGateway(FetchingGateway):
         return self.clients if self._holds_address() else ()
 
     # --- the warm standby ------------------------------------------------------------------------------------
+    def warm_path(self) -> WarmPath:
+        return self
+
     async def warm(self, clients: Mapping[str, WarmClient]) -> Collection[str]:
         """The change takes effect before it returns or fails, as that of a program does."""
         taken = [s for s, client in clients.items() if not self._kernel.refuses(address_of(client.entry))]

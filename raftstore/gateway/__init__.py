@@ -10,6 +10,7 @@ Both reach their node only through `raftstore/store/gateway_api.py`, and consist
 | `deadline.py` | The gate's deadline. **Read here why a gate may move.** |
 | `lifecycle.py` | The order of stopping: the gate shuts before the node says goodbye. |
 | `health.py` | Whether this gateway can serve clients, which it tells the other nodes. |
+| `checks.py` | The one shape of a health check, and of the faults that it finds. |
 | `evidence.py` | What real clients show of it: they are heard, or they are silent. |
 | `sessions.py` | Reads, locks and passes on single sessions. |
 | `loops.py` | Work that is repeated, and its last errors. |
@@ -19,6 +20,7 @@ Both reach their node only through `raftstore/store/gateway_api.py`, and consist
 | file | job |
 |---|---|
 | `api.py` | The public class. It holds no logic. |
+| `data_path.py` | All that the engine asks of a data path. |
 | `engine.py` | Puts the parts together, and finds the clients that must leave before the deadline may move. |
 | `decision.py` | What to do next for one client, as a function of typed values. |
 | `reconciler.py` | Gathers these values and takes the steps. **Read here why no two gateways serve one client.** |

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import ClassVar, Self
 
 from raftstore.gate import Gate
+from raftstore.gateway.data_path import DataPath, SubclassPath
 from raftstore.gateway.deadline import GateChoice
 from raftstore.gateway.engine import Engine
 from raftstore.gateway.modes.mode import Mode, ModeMaker
@@ -35,7 +36,9 @@ class Gateway(ABC):
 
     def __init__(self, node: Node, *, gate: GateChoice = Gate.open, _mode: ModeMaker = Mode) -> None:
         self.node = node  #: The node whose clients this gateway serves.
-        self.__engine = Engine(node, self, gate, _mode, self.why_not_serving)  # Only our own data paths have a mode.
+        data_path = self if isinstance(self, DataPath) else SubclassPath(self)
+        # Only the library's own data paths have a mode. A subclass may still set `prefix` after this call.
+        self.__engine = Engine(node, data_path, lambda: self.prefix, gate, _mode, self.why_not_serving)
 
     # --- what a subclass fills in -------------------------------------------------------------------------------------
     @abstractmethod

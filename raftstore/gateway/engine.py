@@ -9,10 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from raftstore.gateway.client_table import ClientTable
+from raftstore.gateway.data_path import DataPath
 from raftstore.gateway.deadline import GateChoice, GateDeadline, Look
 from raftstore.gateway.evidence import ClientEvidence
 from raftstore.gateway.health import DATA_PATH, STALLED_POLLS_MAX, DataPathHealth
-from raftstore.gateway.installed import DataPath, InstalledClients
+from raftstore.gateway.installed import InstalledClients
 from raftstore.gateway.lifecycle import Lifecycle
 from raftstore.gateway.loops import COMPARE_S, GATE, GUARD_S, Loops
 from raftstore.gateway.modes.mode import ModeContext, ModeMaker
@@ -34,6 +35,7 @@ class Engine:
         self,
         node: Node,
         data_path: DataPath,
+        prefix: Callable[[], str],
         open_gate: GateChoice,
         make_mode: ModeMaker,
         why_not_serving: Callable[[], str | None],
@@ -52,8 +54,9 @@ class Engine:
         self.health = DataPathHealth(store, data_path, mode, loops, deadline, lifecycle, self.installed, evidence)
         parts = self.table, self.installed, self.health
         self.standby = WarmStandby(store, mode, loops, sessions, deadline, *parts, repair=self._repair)
-        self.reconciler = Reconciler(store, data_path, mode, loops, sessions, deadline, lifecycle, *parts, self.standby)
-        self.data_path_status = GatewayStatus()  # A data path replaces this whole, because any thread may read it.
+        self.reconciler = Reconciler(
+            store, data_path, prefix, mode, loops, sessions, deadline, lifecycle, *parts, self.standby
+        )
         self._matched_entries: Mapping[str, bytes] | None = None  # with which all clients agreed at the last look
         self._matched_revision = 0
         self._all_held_at: tuple[object, int] | None = None  # as of the last look, if the node held all clients then
@@ -118,7 +121,7 @@ class Engine:
         self.loops.repeat("its health", self.reconciler.follow_health, GUARD_S)
         self.loops.repeat("its warnings", self.health.note_warnings, COMPARE_S)
         self.health.start()
-        self.standby.start()
+        self.standby.start(self.data_path.warm_path())
 
     def _repair(self, session_id: str) -> None:
         self.reconciler.enqueue(session_id)
@@ -143,7 +146,7 @@ class Engine:
             **self.health.status(),
             **self.mode.status(),
             **self.standby.status(),
-            **self.data_path_status,
+            **self.data_path.status(),
         }
 
     # --- the gate -----------------------------------------------------------------------------------------------------

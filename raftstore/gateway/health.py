@@ -9,9 +9,9 @@ report may be older than the trouble. Therefore the report of a trouble is also 
 itself for fitter runs all its checks anew, and says in its own report which question it has answered. One whose data
 path hangs never answers.
 
-**A probe is no client.** A failed probe makes a gateway a doubtful place for further clients. But it may have failed
-for a reason that no client meets. So it counts against the clients that are here only while none of them is heard.
-`evidence.py` says what else follows from real clients.
+**Evidence excuses only the path that it took.** A client that is heard proves the way in, and says nothing about
+forwarding or the inner network. So it excuses a failed check of the way in and no other, and only for the clients that
+are already here. `evidence.py` says what else follows from real clients.
 """
 
 from __future__ import annotations
@@ -21,20 +21,21 @@ from abc import ABC, abstractmethod
 from functools import partial
 from typing import NamedTuple
 
+from raftstore.gateway.checks import Check, Fault
+from raftstore.gateway.data_path import DataPath
 from raftstore.gateway.deadline import GateDeadline
 from raftstore.gateway.evidence import ClientEvidence
-from raftstore.gateway.installed import DataPath, Doubt, InstalledClients
+from raftstore.gateway.installed import InstalledClients
 from raftstore.gateway.lifecycle import Lifecycle
-from raftstore.gateway.loops import COMPARE_S, Loops, Work
+from raftstore.gateway.loops import COMPARE_S, Loops
 from raftstore.gateway.modes.mode import Mode
 from raftstore.routing import Placement
 from raftstore.status import GatewayStatus
-from raftstore.store.gateway_api import Fitness, GatewayApi
+from raftstore.store.gateway_api import Fitness, GatewayApi, PeerInfo
 from raftstore.system.clock import SystemClock
 
 # A data path that fails or is silent for so many checks, or 10 s, is given up if another gateway is fitter.
 STALLED_POLLS_MAX = 100
-FAILED_POLLS = 2  # So many failures in a row are a trouble. One alone may come from a change by another program.
 NEVER_NS = 1 << 63
 NOBODY = Placement({})
 
@@ -52,20 +53,19 @@ class Trouble(NamedTuple):
     why: str
     serves: Fitness  # how good a place it is for the clients that it has
     can_change: bool = True  # whether it can install and release clients
-    fails_probe: bool = False
+    lowest_rank: Fitness = Fitness.HEALTHY  # of all its faults, including those that its clients excuse
     is_silence: bool = False  # whether nothing but the silence of its clients speaks for that rank
 
     @classmethod
-    def of(cls, problem: str) -> Trouble:
-        """Return the trouble for what `problem` has said."""
-        return cls(problem, Fitness.DOUBTFUL if isinstance(problem, Doubt) else Fitness.UNABLE)
+    def of(cls, fault: Fault, *, is_heard: bool) -> Trouble:
+        """Return what a fault means for the clients that are here, given whether one of them is heard."""
+        is_excused = fault.is_way_in and is_heard
+        return cls(fault.why, Fitness.HEALTHY if is_excused else fault.rank)
 
     @property
     def fitness(self) -> Fitness:
         """How good a place it is for further clients."""
-        if not self.can_change:
-            return Fitness.UNABLE
-        return min(self.serves, Fitness.DOUBTFUL) if self.fails_probe else self.serves
+        return min(self.serves, self.lowest_rank) if self.can_change else Fitness.UNABLE
 
 
 class GatewayHealth(ABC):
@@ -97,6 +97,10 @@ class GatewayHealth(ABC):
     @abstractmethod
     def why_refusing(self) -> str | None:
         """Return why no client is served here, whether or not another gateway is fitter."""
+
+    def peer_info(self) -> PeerInfo:
+        """Return what the data path adds to the report."""
+        return PeerInfo()
 
     def start(self) -> None:
         """Begin to report, and to answer the questions of others."""
@@ -156,6 +160,7 @@ class GatewayHealth(ABC):
                 fitness=self.fitness(),
                 is_ill=self.trouble is not None,
                 checked_ms=self._answered_ms,
+                info=self.peer_info(),
             )
 
     async def _answer_question(self) -> None:
@@ -218,13 +223,11 @@ class DataPathHealth(GatewayHealth):
         self._installed = installed
         self.evidence = evidence
         self.warnings: list[str] = []
-        self.run_checks: Work = partial(loops.once_more, DATA_PATH)  # A data path with slow checks replaces this.
-        self.failed_probe: str | None = None  # A data path sets this to a sentence that names the step.
         self._ready_ns = NEVER_NS  # from when on this gateway could serve every client. Before, it waits for a lease.
         self._stalled_polls = 0  # how many checks have passed since the data path last answered
-        self._failed_polls = 0  # in a row
+        self._polls = Check(fall=2)  # One failure may come from a change by another program.
         self._changes = 0  # how many the data path had finished at the last check
-        self._causes: tuple[str | None, ...] = (None, None)  # what can silence clients, as of the last check
+        self._fault_count = 0  # of the data path, at the last check
 
     def why_waiting(self) -> str | None:
         """Tell of a gateway that has just started."""
@@ -243,8 +246,12 @@ class DataPathHealth(GatewayHealth):
 
     async def examine(self) -> bool:
         """Ask the data path anew."""
-        await self.run_checks()
-        return not self._failed_polls
+        await self._data_path.run_checks(partial(self._loops.once_more, DATA_PATH))
+        return not self._polls.failures
+
+    def peer_info(self) -> PeerInfo:
+        """Ask the data path."""
+        return self._data_path.peer_info()
 
     def find_trouble(self) -> Trouble | None:
         """Look at all that is known. Of troubles with the same rank the first one counts, so silence comes last.
@@ -252,34 +259,35 @@ class DataPathHealth(GatewayHealth):
         The clients in a data path that cannot be changed most likely still pass. So they leave for a doubtful gateway
         only if a check fails here too.
         """
-        problem = self._data_path.problem()
-        found = [Trouble.of(problem)] if problem else []
+        faults = self._data_path.faults()
+        is_heard = self.evidence.is_heard()
+        found = [Trouble.of(fault, is_heard=is_heard) for fault in faults]
+        passes_checks = all(fault.is_way_in for fault in faults)
         if why := self._mode.problem():
             found.append(Trouble(why, Fitness.DOUBTFUL))
         if disk := self._store.disk_problem():
             found.append(Trouble(disk, Fitness.STRAINED))
-        if self.failed_probe is not None:
-            found.append(Trouble(self.failed_probe, Fitness.HEALTHY if self.evidence.is_heard() else Fitness.DOUBTFUL))
         if silence := self.evidence.why_cut_off():
             found.append(Trouble(silence, Fitness.DOUBTFUL, is_silence=True))
         if failure := self._why_unchangeable():
-            may_pass = self._installed.clients and not problem
+            may_pass = self._installed.clients and passes_checks
             found.insert(0, Trouble(failure, Fitness.DOUBTFUL if may_pass else Fitness.UNABLE))
         worst = min(found, key=lambda trouble: trouble.serves, default=None)
         if worst is None:
             return None
-        return worst._replace(can_change=failure is None, fails_probe=self.failed_probe is not None)
+        lowest_rank = min((fault.rank for fault in faults), default=Fitness.HEALTHY)
+        return worst._replace(can_change=failure is None, lowest_rank=lowest_rank)
 
-    def _excuse_silence_if_mended(self) -> None:
-        """A trouble that has ended may have been the cause of a silence, and the clients may have left meanwhile."""
-        former, self._causes = self._causes, (self._data_path.problem(), self.failed_probe)
-        if any(before and not now for before, now in zip(former, self._causes, strict=True)):
+    def _excuse_silence_if_fixed(self) -> None:
+        """A fault that has ended may have been the cause of a silence, and the clients may have left meanwhile."""
+        previous_count = self._fault_count
+        self._fault_count = len(self._data_path.faults())
+        if self._fault_count < previous_count:
             self.evidence.excuse()
 
     def _why_unchangeable(self) -> str | None:
-        error = self._loops.last_errors.get(DATA_PATH)
-        if error is not None and self._failed_polls >= FAILED_POLLS:
-            return f"its data path fails: {error}"
+        if self._polls.fault is not None:
+            return f"its data path fails: {self._polls.fault.why}"
         return "its data path does not answer" if self._stalled_polls > STALLED_POLLS_MAX else None
 
     def check(self) -> bool:
@@ -288,7 +296,7 @@ class DataPathHealth(GatewayHealth):
         if self._changes != self._installed.changes:
             self._changes = self._installed.changes
             self.note_progress()
-        self._excuse_silence_if_mended()
+        self._excuse_silence_if_fixed()
         has_changed = super().check()
         if (why := self.why_give_up()) is not None:
             self._lifecycle.give_up(why)
@@ -309,20 +317,21 @@ class DataPathHealth(GatewayHealth):
 
     def note_progress(self) -> None:
         """Take note that the data path has finished some work, or owes no answer. One that is busy does not hang."""
-        if not self._failed_polls:
+        if not self._polls.failures:
             self._stalled_polls = 0
 
     def note_heard(self) -> None:
         """Take note that authentic packets of a real client have arrived."""
         self.evidence.note_heard()
 
-    def note_failed_poll(self) -> None:
+    def note_failed_poll(self, error: str) -> None:
         """Take note that the data path could not be prepared or asked."""
-        self._failed_polls += 1
+        self._polls.note(error)
 
     def note_poll(self, begun_ns: int) -> None:
         """Take note that the data path has answered a poll that began at this time."""
-        self._failed_polls = self._stalled_polls = 0
+        self._polls.note(None)
+        self._stalled_polls = 0
         self.evidence.note_poll(begun_ns)
 
     async def note_warnings(self) -> None:

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Protocol
 
+from raftstore.gateway.data_path import DataPath
 from raftstore.gateway.lifecycle import Lifecycle
 from raftstore.gateway.modes.mode import Mode
 from raftstore.gateway.sessions import GatewaySessions
@@ -28,27 +28,6 @@ CARRY_MAX_S = 30.0  # how long it may take to set up one client. After two such 
 LEFT_S = 600.0
 
 
-class DataPath(Protocol):
-    """What a subclass of `Gateway` fills in. That class describes each member."""
-
-    @property
-    def prefix(self) -> str: ...
-
-    async def carry(self, session: Session, entry: bytes) -> None: ...
-
-    async def release(self, session_id: str) -> None: ...
-
-    async def endpoints(self) -> Mapping[str, str | None]: ...
-
-    async def prepare(self) -> None: ...
-
-    async def close(self) -> None: ...
-
-    def problem(self) -> str | None: ...
-
-    def warnings(self) -> Sequence[str]: ...
-
-
 class DialledEndpoint(str):
     """An address that `endpoints` reports because the gateway sends to it. The client has not answered from there."""
 
@@ -57,12 +36,6 @@ class DialledEndpoint(str):
 
 class FixedEndpoints(dict[str, str | None]):
     """An answer of `endpoints` that nobody changes. If the same object comes again, no client has to be compared."""
-
-    __slots__ = ()
-
-
-class Doubt(str):
-    """A problem that `problem` reports although packets may pass, such as a host that answers no ping."""
 
     __slots__ = ()
 

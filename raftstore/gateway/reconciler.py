@@ -27,18 +27,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
+from collections.abc import Callable, Collection, Coroutine, Iterable
 from functools import partial
 from itertools import islice
 from typing import Any
 
 from raftstore.errors import RaftstoreError
-from raftstore.gate import Gate
 from raftstore.gateway.client_table import ClientTable
+from raftstore.gateway.data_path import DataPath
 from raftstore.gateway.deadline import GateDeadline
 from raftstore.gateway.decision import Action, Facts, NextAction, is_at_rest, may_stay, next_step
 from raftstore.gateway.health import DATA_PATH, DataPathHealth
-from raftstore.gateway.installed import DataPath, InstalledClient, InstalledClients
+from raftstore.gateway.installed import InstalledClient, InstalledClients
 from raftstore.gateway.lifecycle import Lifecycle
 from raftstore.gateway.loops import COMPARE_S, GUARD_S, Loops, log
 from raftstore.gateway.modes.mode import Mode
@@ -68,6 +68,7 @@ class Reconciler:
         self,
         store: GatewayApi,
         data_path: DataPath,
+        prefix: Callable[[], str],
         mode: Mode,
         loops: Loops,
         sessions: GatewaySessions,
@@ -85,6 +86,7 @@ class Reconciler:
         self._deadline = deadline  # only to read it
         self._lifecycle = lifecycle
         self._data_path = data_path
+        self._prefix = prefix
         self._mode = mode
         self._table = table
         self._installed = installed
@@ -92,9 +94,6 @@ class Reconciler:
         self._standby = standby
         self._agenda = Agenda(store.version_of)
         self.repairs = Repairs(self._attempt_repair)
-        # A data path that hears of changes in the kernel replaces this, so that it need not ask in each round.
-        self.is_attached: Callable[[Gate], Awaitable[bool]] = lambda gate: asyncio.to_thread(gate.is_attached)
-        self.why_withdrawn: Callable[[str], str] = lambda session_id: "REMOVED"  # for a session without an entry
         self._fetch_turns = asyncio.Semaphore(FETCHES_AT_ONCE)
         self._given_up: dict[str, int] = {}  # the version at which the node began to give a session up
         self._was_reported = False
@@ -139,7 +138,7 @@ class Reconciler:
     def read_table(self, table: Table) -> None:
         """Repair the clients whose entries have changed."""
         if not self._lifecycle.is_stopping:
-            for session_id in self._table.update(table, self._data_path.prefix):
+            for session_id in self._table.update(table, self._prefix()):
                 self._mode.forget(session_id)
                 self._standby.note_entry(session_id)
                 self.enqueue(session_id)
@@ -174,12 +173,12 @@ class Reconciler:
         self.read_table(self._node.table())
         gate = self._deadline.gate
         try:
-            is_gated = gate is None or await self.is_attached(gate)
+            is_gated = gate is None or await self._data_path.is_gated(gate)
             if not is_gated or DATA_PATH in self._loops.last_errors:
                 await self._data_path.prepare()
             await self._poll()
-        except Exception:
-            self._health.note_failed_poll()
+        except Exception as error:
+            self._health.note_failed_poll(str(error) or repr(error))
             raise
         finally:
             self._loops.hurry(CLIENTS)
@@ -399,7 +398,8 @@ class Reconciler:
         version = session.state_version
         match step.action:
             case Action.TERMINATE:
-                await node.terminate(session_id, expected_version=version, reason=self.why_withdrawn(session_id))
+                reason = self._data_path.why_withdrawn(session_id)
+                await node.terminate(session_id, expected_version=version, reason=reason)
             case Action.RESUME:
                 await take_up(node, session, step.binding)
             case Action.BIND_AGAIN:

@@ -98,7 +98,7 @@ class WarmPath(Protocol):
 
 
 class WarmStandby:
-    """The warm clients of one gateway. It does nothing unless the data path sets `path`."""
+    """The warm clients of one gateway. It does nothing unless the data path has a `WarmPath`."""
 
     def __init__(
         self,
@@ -131,9 +131,10 @@ class WarmStandby:
         self._failed: list[str] = []  # the same, but only from `_retry_at_ns` on
         self._retry_at_ns = 0
 
-    def start(self) -> None:
+    def start(self, path: WarmPath | None) -> None:
         """Begin to stand by whenever that is possible. Only the kernel's gate holds warm clients back."""
-        if self.path is not None and self._anchor and self._deadline.is_in_kernel:
+        self.path = path
+        if path is not None and self._anchor and self._deadline.is_in_kernel:
             self._loops.repeat(STANDBY, self._follow, FOLLOW_S)
 
     # --- what the reconciler and the engine ask and tell --------------------------------------------------------------

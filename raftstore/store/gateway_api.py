@@ -61,6 +61,7 @@ __all__ = [
     "Leases",
     "LoggedLease",
     "Node",
+    "PeerInfo",
     "Reporter",
     "Steering",
     "entries_without_gate",
@@ -88,6 +89,17 @@ class Leases(NamedTuple):
 
     cluster_time_ms: int
     by_node: dict[str, Lease]
+
+
+class PeerInfo(NamedTuple):
+    """The fields of a `GatewayReport` that only the data paths of other gateways read."""
+
+    addresses: str = ""
+    terms: str = ""
+    probes: str = ""
+
+
+NO_PEER_INFO = PeerInfo()
 
 
 class GatewayApi:
@@ -258,6 +270,11 @@ class GatewayApi:
         """Return the fittest gateways that can begin to serve a client."""
         return self._others(without, lambda report: report.fitness > Fitness.UNABLE)
 
+    def healthy_others(self) -> list[str]:
+        """Return the other gateways that hold their leases, are not drained, and have been healthy for a while."""
+        steady_ms = self._runtime.machine.clock_ms - WELL_FOR_MS
+        return sorted(n for n, report in self.reports_of_others().items() if 0 < report.well_since_ms <= steady_ms)
+
     def _others(self, without: Collection[str], counts: Callable[[GatewayReport], bool]) -> Placement:
         def find(runtime: Runtime) -> Placement:
             steady_ms = runtime.machine.clock_ms - WELL_FOR_MS
@@ -357,9 +374,6 @@ class Reporter:
         self._mark = _Mark()
         self._clean_ms = 0  # No session that has ended before this time is in the data path any more.
         self._outdated_ms = 0  # the `ill_since_ms` of a report whose answers count no more
-        self.addresses = ""  # for the next report. See `GatewayReport.addresses`.
-        self.terms = ""  # the same for `GatewayReport.terms`
-        self.probes = ""  # and for `GatewayReport.probes`
         self.why_unpublished = ""  # why the last report did not reach the others, to be appended to a sentence
 
     def note_clean(self, until_ns: int, clients_sum: str) -> None:
@@ -410,7 +424,9 @@ class Reporter:
     def _as_told(self, fitness: Fitness) -> Fitness:
         return fitness if fitness is Fitness.HEALTHY or self._has_ranks() else Fitness.UNABLE
 
-    def _report(self, fitness: Fitness, *, has_gate: bool, is_ill: bool, checked_ms: int) -> GatewayReport:
+    def _report(
+        self, fitness: Fitness, *, has_gate: bool, is_ill: bool, checked_ms: int, info: PeerInfo
+    ) -> GatewayReport:
         since_ms = self.published().since_ms if self.is_known(has_gate=has_gate, fitness=fitness) else 0
         if since_ms <= self._outdated_ms:
             since_ms = max(self._node._call(_read_leases).cluster_time_ms, self._outdated_ms + 1)
@@ -419,14 +435,22 @@ class Reporter:
             return report
         if is_ill:
             report = report._replace(rank=int(fitness), ill_since_ms=since_ms)
-        return report._replace(checked_ms=checked_ms, addresses=self.addresses, terms=self.terms, probes=self.probes)
+        return report._replace(checked_ms=checked_ms, addresses=info.addresses, terms=info.terms, probes=info.probes)
 
-    async def publish(self, *, has_gate: bool, fitness: Fitness, is_ill: bool = False, checked_ms: int = 0) -> None:
+    async def publish(
+        self,
+        *,
+        has_gate: bool,
+        fitness: Fitness,
+        is_ill: bool = False,
+        checked_ms: int = 0,
+        info: PeerInfo = NO_PEER_INFO,
+    ) -> None:
         """Write the report, unless the others know it. A gateway that has just started is unable, but not ill."""
         self._run = GatewayReport.run_of(self._node._runtime.incarnation)
         for _ in range(REPORT_TRIES):
             former = GatewayReport.read(self._node.table(), self._node.node_id)
-            report = self._report(fitness, has_gate=has_gate, is_ill=is_ill, checked_ms=checked_ms)
+            report = self._report(fitness, has_gate=has_gate, is_ill=is_ill, checked_ms=checked_ms, info=info)
             if not has_gate:
                 report = report._replace(clients=self._clients_sum, released_ms=self._released_ms(former))
             report = report.fitted()

@@ -19,9 +19,9 @@ from itertools import islice
 
 from raftstore.config import WireguardTable
 from raftstore.errors import Unavailable
-from raftstore.gateway.installed import Doubt
+from raftstore.gateway.checks import Fault
 from raftstore.status import GatewayStatus
-from raftstore.store.gateway_api import GatewayApi
+from raftstore.store.gateway_api import Fitness, GatewayApi
 from raftstore.system.wording import counted
 from raftstore.wireguard.kernel.forwarding import FurtherLan
 from raftstore.wireguard.terms import PUBLIC_KEY, ExpectedKeys, digest, pack, terms_of, unpack
@@ -42,7 +42,8 @@ class Comparison:
         self._expected_keys = ExpectedKeys()
         self._counted: Mapping[str, bytes] | None = None  # the entries from which the next one follows
         self._expected: Counter[str] = Counter()
-        self.problem: str | None = None  # as `Gateway.problem` tells it
+        self.terms = ""  # for the gateway's report
+        self.fault: Fault | None = None
         self.warnings: list[str] = []
         self.status = GatewayStatus()
 
@@ -51,10 +52,10 @@ class Comparison:
         terms = terms_of(self._settings, public_key)
         own = {name: digest(text) for name, text in terms.items()}
         forwarded = islice((digest(str(lan.network)) for lan in lans if lan.is_forwarded()), REPORTED_LANS_MAX)
-        self._store.report.terms = pack({**own, LANS: ",".join(forwarded)})
+        self.terms = pack({**own, LANS: ",".join(forwarded)})
         others = self._reported()
         differing = {name: ids for name in own if (ids := _differing(name, own[name], others))}
-        self.problem = self._why_unexpected(public_key, clients) or (_why_outvoted(own, others) if is_idle else None)
+        self.fault = self._unexpected_key(public_key, clients) or (_outvoted_term(own, others) if is_idle else None)
         self.warnings = [self._about(name, ids) for name, ids in differing.items()] + list(_about_lans(lans, others))
         self.status = GatewayStatus(settings=terms, differs_in=list(differing))
 
@@ -63,7 +64,7 @@ class Comparison:
             return {node_id: unpack(report.terms) for node_id, report in self._store.reports_of_others().items()}
         return {}
 
-    def _why_unexpected(self, public_key: str, clients: Mapping[str, bytes]) -> str | None:
+    def _unexpected_key(self, public_key: str, clients: Mapping[str, bytes]) -> Fault | None:
         if clients is not self._counted:
             self._counted = clients
             self._expected = self._expected_keys.count(clients.values())
@@ -75,7 +76,7 @@ class Comparison:
             f"{self._settings.key} is not the key that is expected by {whose}; install the bundle or copy the file "
             "from where they were added or the key was rotated, and restart this gateway"
         )
-        return Doubt(problem) if served else problem
+        return Fault(problem, Fitness.DOUBTFUL if served else Fitness.UNABLE)
 
     def _about(self, name: str, node_ids: Iterable[str]) -> str:
         what = f"the key in {self._settings.key}" if name == PUBLIC_KEY else f"wireguard.{name}"
@@ -87,11 +88,11 @@ def _differing(name: str, own: str, others: Digests) -> list[str]:
     return sorted(node_id for node_id, told in others.items() if told.get(name, own) != own)
 
 
-def _why_outvoted(own: Mapping[str, str], others: Digests) -> Doubt | None:
+def _outvoted_term(own: Mapping[str, str], others: Digests) -> Fault | None:
     for name in DIALLED_TERMS:
         votes = Counter([own[name], *(told[name] for told in others.values() if name in told)])
         if votes[own[name]] < max(votes.values()):
-            return Doubt(f"most gateways have another wireguard.{name}, so clients may not reach this one")
+            return Fault(f"most gateways have another wireguard.{name}, so clients may not reach this one")
     return None
 
 

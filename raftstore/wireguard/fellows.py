@@ -26,6 +26,11 @@ class Fellows(NamedTuple):
     addresses: frozenset[kernel.Address] = frozenset()  # of the gateways, for which NAT must not use the virtual IP
 
 
+def reported_addresses(addresses: Iterable[kernel.Address]) -> str:
+    """Return how a gateway's report names the first of these addresses of its machine."""
+    return " ".join([str(address) for address in addresses][:REPORTED_ADDRESSES_MAX])
+
+
 class FellowWatch:
     """Follows the cluster map, the name server and the gateways' reports. Call the methods in the event loop.
 
@@ -35,10 +40,6 @@ class FellowWatch:
     def __init__(self, store: GatewayApi) -> None:
         self._store = store
         self._names = BackgroundResolver()
-
-    def report(self, addresses: Iterable[kernel.Address]) -> None:
-        """Let the next report tell the first of these addresses of this machine."""
-        self._store.report.addresses = " ".join([str(address) for address in addresses][:REPORTED_ADDRESSES_MAX])
 
     def look(self) -> Fellows:
         """Return what is known now. This never waits, so a host name counts from a later call on."""

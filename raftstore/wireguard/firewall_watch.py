@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Callable, Collection
 
 from raftstore.config import WireguardTable
+from raftstore.gateway.checks import Check
+from raftstore.store.gateway_api import Fitness
 from raftstore.wireguard.kernel import inspection
 from raftstore.wireguard.kernel.changes import ROUTING, KernelChanges, Schedule
 from raftstore.wireguard.kernel.findings import Finding, Severity
@@ -29,6 +31,7 @@ class FirewallWatch:
         self.schedule = Schedule(changes, (Subject.FIREWALL, *ROUTING))  # Routes decide by which devices packets leave.
         self._refuted: set[Finding] = set()
         self.findings: list[Finding] = []  # without those that packets have refuted
+        self.check = Check(fall=2, rank=Fitness.UNABLE)
 
     def is_due(self) -> bool:
         """Return whether an inspection may find something new. Each probe may refute an alarm, or stop doing so."""
@@ -37,15 +40,12 @@ class FirewallWatch:
         return self.schedule.is_due()
 
     async def inspect(self) -> None:
-        """Return when `findings` tells of all that was wrong when this was called."""
+        """Return when `findings` and `check` have all that was wrong when this was called."""
         with self.schedule.looking():
-            await self._inspect()
+            await self.check.run(self._inspect, CONFIRM_AFTER_S)
 
-    async def _inspect(self) -> None:
+    async def _inspect(self) -> str | None:
         findings, refuted = await self._look()
-        if any(finding not in self.findings for finding in findings if finding.severity is Severity.UNHEALTHY):
-            await asyncio.sleep(CONFIRM_AFTER_S)
-            findings, refuted = await self._look()
         for _ in range(REFUTING_LOOKS):
             if refuted <= self._refuted:
                 break
@@ -53,6 +53,7 @@ class FirewallWatch:
             findings, refuted = await self._look()
         self.findings = findings
         self._refuted = refuted
+        return next((str(finding) for finding in findings if finding.severity is Severity.UNHEALTHY), None)
 
     async def _look(self) -> tuple[list[Finding], set[Finding]]:
         read = await asyncio.to_thread(inspection.check_firewall, self._settings)

@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
@@ -22,12 +22,16 @@ from raftstore.errors import Unavailable
 from raftstore.gate import Gate
 from raftstore.gateway import NOWHERE, Gateway
 from raftstore.gateway.api import engine_of
-from raftstore.gateway.health import DATA_PATH
-from raftstore.gateway.installed import Doubt, FixedEndpoints
-from raftstore.gateway.loops import COMPARE_S
-from raftstore.store.gateway_api import Node
+from raftstore.gateway.checks import Fault
+from raftstore.gateway.data_path import DataPath
+from raftstore.gateway.health import DATA_PATH, REPORT
+from raftstore.gateway.installed import FixedEndpoints
+from raftstore.gateway.loops import COMPARE_S, Work
+from raftstore.gateway.standby import WarmPath
+from raftstore.status import GatewayStatus
+from raftstore.store.gateway_api import Fitness, Node, PeerInfo
 from raftstore.system.clock import SystemClock
-from raftstore.system.programs import CommandError, run
+from raftstore.system.programs import CommandError
 from raftstore.types import Session, Table
 from raftstore.wireguard.calling import Calling
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
@@ -36,8 +40,9 @@ from raftstore.wireguard.counters import CounterWatch
 from raftstore.wireguard.dialler import Dialler
 from raftstore.wireguard.entry_guard import FOLLOW_EVERY_S, EntryGuard
 from raftstore.wireguard.expirer import EXPIRE_EVERY_S, Expirer
-from raftstore.wireguard.fellows import FellowWatch
+from raftstore.wireguard.fellows import FellowWatch, reported_addresses
 from raftstore.wireguard.firewall_watch import FirewallWatch
+from raftstore.wireguard.health_address import PING_EVERY_S, PINGS, HealthAddress
 from raftstore.wireguard.kernel.changes import ASK_EVERY_S, KernelChanges
 from raftstore.wireguard.kernel.device import AGAIN_AFTER_S, AT_ONCE, Batches, Peer, usable_endpoint
 from raftstore.wireguard.kernel.direct_clients import warnings_of
@@ -47,17 +52,13 @@ from raftstore.wireguard.kernel.peer_watch import WATCH_CLIENTS_PER_S
 from raftstore.wireguard.kernel.state import has_link
 from raftstore.wireguard.modes.floating_path import FloatingPath
 from raftstore.wireguard.modes.sides import side_of
-from raftstore.wireguard.probe.mutual import MutualProbes
+from raftstore.wireguard.probe.mutual import MutualProbes, ProbeContext
 from raftstore.wireguard.restorer import Restorer
 from raftstore.wireguard.warm_clients import WarmClients
 from raftstore.wireguard.way_out import WAY_OUT, WAY_OUT_EVERY_S, WayOut
 
 WATCH_EVERY_S = 0.2  # how often the gateway looks whether a client has connected or roamed
 NOTE_CLIENTS_PER_S = 1_000  # With more clients, their times and bytes in the status are older than a second.
-PING_EVERY_S = 1.0
-# The pings to `health_address` in three seconds in a row. If all are lost, the inner network cannot be reached.
-PINGS_AT_ONCE = (1, 3, 3)
-PINGS = "pings"  # what they are called in the log
 INSPECTION = "the inspection of its machine"
 CLIENT_STATES = ("connected", "idle", "never_seen", "refused", "disabled")
 
@@ -66,7 +67,7 @@ log = logging.getLogger("raftstore.gateway")
 T = TypeVar("T")
 
 
-class WireguardGateway(Gateway):
+class WireguardGateway(Gateway, DataPath):
     """Serves the clients that `raftstore wireguard add` has put into the shared table.
 
     `announce` is the path of the program that moves the virtual IP in the mode `floating`, if ARP or NDP cannot.
@@ -96,7 +97,7 @@ class WireguardGateway(Gateway):
         self._restorer = Restorer(node.node_id, settings, self._path, self._do, self._restore_clients, changes)
         self._note_at_s = 0.0  # when to bring the status up to date next, if there are many clients
         self._disabled = (-1, 0)  # a version of the table, and how many disabled clients it has
-        self._broken: str | None = None  # why the data path cannot be set up
+        self._broken: str | None = None  # why `prepare` has failed
         # Which peers belong to a session, as they were when they came. There are two while a client changes its key.
         self._peers: dict[str, dict[str, Peer]] = {}
         self._polled: Mapping[str, Peer] | None = None  # the peers by key, from which the next two follow
@@ -106,25 +107,42 @@ class WireguardGateway(Gateway):
         self._dialler = Dialler(settings.address)
         self._counters = CounterWatch()
         self._way_out = WayOut(settings, lambda: self.clients, self._engine.sessions.get)
+        self._health_address = HealthAddress(settings.health_address)
         self._fellows = FellowWatch(self._engine.store)
+        self._own_addresses = ""  # for the report
+        self._status = GatewayStatus()  # replaced as a whole, because any thread may read it
         self._comparison = Comparison(self._engine.store, settings)
         self._expirer = Expirer(self._engine.store)
         self._guard = EntryGuard(
             node, settings, self._path, self._do, self._known_clients, lambda: bool(self._peers), changes
         )
-        self._probes = MutualProbes(self._engine, settings, self._path, self._do, lambda: self._guard.probe_addresses)
+        self._probes = MutualProbes(
+            self._probe_context(), settings, self._path, self._do, lambda: self._guard.probe_addresses
+        )
         self._firewall = FirewallWatch(settings, self._probes.passed_packets, changes)
         self._is_hurried = False  # whether the next round comes early, because a client has a new endpoint
         self._calling = Calling(self._loops, partial(self._do, self._path.go_on_calling))
         self._path.calls.wake = self._calling.wake
         self._adding = Batches(self._add_peers)
         self._removing = Batches(self._remove_peers)
-        self._engine.health.run_checks = self._run_checks
-        self._engine.reconciler.is_attached = self._restorer.is_attached
-        self._engine.reconciler.why_withdrawn = self._expirer.why_withdrawn
+        self._warm: WarmClients | None = None
         if isinstance(self._path, FloatingPath):
-            warm = WarmClients(self._path, self._do, self._loops, self._guard, self._dialler, self._peers)
-            self._engine.standby.path = warm
+            self._warm = WarmClients(self._path, self._do, self._loops, self._guard, self._dialler, self._peers)
+
+    def _probe_context(self) -> ProbeContext:
+        engine = self._engine
+        return ProbeContext(
+            engine.store,
+            is_holder=self._is_holder,
+            is_gate_open=lambda: engine.deadline.why_shut() is None,
+            is_heard=engine.health.evidence.is_heard,
+            has_own_fault=lambda: any(self._local_faults()),
+            hurry_report=partial(self._loops.hurry, REPORT),
+        )
+
+    def _is_holder(self) -> bool:
+        address = self._engine.mode.status().get("address")
+        return address is not None and address["state"] == "announced"
 
     def _do(self, function: Callable[..., T], *arguments: Any) -> asyncio.Future[T]:
         call = asyncio.get_running_loop().run_in_executor(self._thread, function, *arguments)
@@ -140,7 +158,7 @@ class WireguardGateway(Gateway):
         """Begin to serve clients, and to look whether the inner network can be reached."""
         await super().start()
         self._loops.repeat(INSPECTION, self._inspect_if_due, ASK_EVERY_S)
-        self._loops.repeat(WAY_OUT, self._way_out.check, WAY_OUT_EVERY_S)
+        self._loops.repeat(WAY_OUT, self._way_out.look, WAY_OUT_EVERY_S)
         self._loops.repeat("the endpoints of its clients", self._watch_endpoints, WATCH_EVERY_S)
         self._loops.repeat("the review of its clients", self._guard.watch, ASK_EVERY_S)
         self._loops.repeat("the clients of other gateways", self._guard.follow, FOLLOW_EVERY_S)
@@ -148,7 +166,7 @@ class WireguardGateway(Gateway):
         if self._settings.probe:
             self._loops.repeat("the probes", self._probes.run, COMPARE_S)
         if self._settings.health_address:
-            self._loops.repeat(PINGS, self._ping, PING_EVERY_S)
+            self._loops.repeat(PINGS, self._health_address.ping, PING_EVERY_S)
 
     async def prepare(self) -> None:
         """Make the device, gate it, and remove what an earlier process has left half done.
@@ -221,9 +239,9 @@ class WireguardGateway(Gateway):
         self._path.check_devices()
         if (fellows := self._fellows.look()) != self._path.fellows:
             await self._do(self._path.follow, fellows)
-        self._fellows.report(self._path.own_addresses)
+        self._own_addresses = reported_addresses(self._path.own_addresses)
         if await self._restorer.restore(len(self._path.device.keys)):
-            self._broken = self._restorer.error if self._restorer.has_failed_twice else None
+            self._broken = None  # From now on the restorer's check says whether the set-up is whole.
         self._comparison.look(self._path.device.public_key, self.clients, self._path.lans, is_idle=not self._peers)
         look = self._path.watch.peers if self._is_hurried else self._path.look  # The latter counts seconds.
         peers = await self._do(look, self._counters.needs_each_second)
@@ -310,7 +328,7 @@ class WireguardGateway(Gateway):
                 client.notes["last_handshake"] = peer.last_handshake
                 client.notes["received_bytes"] = peer.received_bytes
                 client.notes["sent_bytes"] = peer.sent_bytes
-        self._engine.data_path_status = {
+        self._status = {
             "client_counts": self._count(served),
             "routers": self._guard.routers(),
             **self._comparison.status,
@@ -366,57 +384,67 @@ class WireguardGateway(Gateway):
         await self._firewall.inspect()
         self._probes.explanation = next(map(str, self._firewall.findings), "")
 
-    def problem(self) -> str | None:
-        """Look at the links, the set-up, the firewall and the key, and whether the last pings were answered."""
+    # --- what the engine asks beyond `Gateway` ------------------------------------------------------------------------
+    def faults(self) -> Sequence[Fault]:
+        """Return what this machine's own checks and the probes of the others have found."""
+        return [*self._local_faults(), *self._probes.faults]
+
+    def _local_faults(self) -> Iterator[Fault]:
         for device in (self._settings.outer, self._settings.inner):
             if not has_link(device):
-                return f"{device} has no link"
-        if self._broken is not None and not has_link(self._settings.device):
-            return self._broken
-        if unhealthy := [finding for finding in self._firewall.findings if finding.severity is Severity.UNHEALTHY]:
-            return str(unhealthy[0])
-        if self._comparison.problem is not None:
-            return self._comparison.problem
-        if self._way_out.problem is not None:
-            return Doubt(self._way_out.problem)
-        if PINGS in self._loops.last_errors:
-            return Doubt(f"{self._settings.health_address} does not answer")
-        if self._broken is not None and DATA_PATH not in self._loops.last_errors:  # Else that is the same trouble.
-            return Doubt(self._broken)
-        return None
+                yield Fault(f"{device} has no link", Fitness.UNABLE)
+        of_setup = self._restorer.check.fault if self._broken is None else Fault(self._broken)
+        if of_setup is not None and not has_link(self._settings.device):
+            yield Fault(of_setup.why, Fitness.UNABLE)
+        if DATA_PATH in self._loops.last_errors:
+            of_setup = None  # The engine reports the same failure.
+        checked = self._firewall.check.fault, self._comparison.fault, self._way_out.check.fault
+        yield from filter(None, (*checked, self._health_address.check.fault, of_setup))
 
-    async def _run_checks(self) -> None:
-        """Return when `problem` tells of all that was wrong when this was called."""
+    def is_disputed(self) -> bool:
+        """Ask the probes."""
+        return bool(self._probes.disputes)
+
+    async def run_checks(self, poll: Work) -> None:
+        """Run all checks side by side, and read the newest results of the probes."""
         self._firewall.schedule.hurry()
-        checks = [self._loops.once_more(INSPECTION), self._loops.once_more(WAY_OUT), self._compare_twice_if_unsure()]
-        if self._settings.health_address and PINGS not in self._loops.last_errors:
+        checks = [self._loops.once_more(INSPECTION), self._loops.once_more(WAY_OUT), self._compare_until_sure(poll)]
+        if self._settings.health_address and self._health_address.check.fault is None:
             checks.append(self._loops.once_more(PINGS))
         await asyncio.gather(*checks)
         if self._settings.probe:
             self._probes.judge_anew()
 
-    async def _compare_twice_if_unsure(self) -> None:
+    async def _compare_until_sure(self, poll: Work) -> None:
         self._restorer.hurry()
-        await self._loops.once_more(DATA_PATH)
-        if self._restorer.error is not None and self._broken is None:
-            await self._loops.once_more(DATA_PATH)
+        await poll()
+        if self._restorer.check.is_unsure:
+            await poll()
+
+    async def is_gated(self, gate: Gate) -> bool:
+        """Ask the devices only if the kernel has notified a change, or a while has passed."""
+        return await self._restorer.is_attached(gate)
+
+    def warm_path(self) -> WarmPath | None:
+        """Only the mode `floating` has a warm standby."""
+        return self._warm
+
+    def why_withdrawn(self, session_id: str) -> str:
+        """Distinguish clients that have expired or were disabled from those that were removed."""
+        return self._expirer.why_withdrawn(session_id)
+
+    def peer_info(self) -> PeerInfo:
+        """Report this machine's addresses, the settings in which gateways must agree, and the probes' results."""
+        return PeerInfo(self._own_addresses, self._comparison.terms, self._probes.notice_text)
+
+    def status(self) -> GatewayStatus:
+        """Return what the last poll has found."""
+        return self._status
 
     def warnings(self) -> Sequence[str]:
         """Tell of rules and routes that are missing for some of the clients' packets, and of single clients."""
         findings = (*self._firewall.findings, *self._path.findings())
         warnings = [str(finding) for finding in findings if finding.severity is Severity.WARNS]
+        warnings += self._probes.disputes
         warnings += self._of_direct_clients
         return warnings + self._dialler.warnings() + self._guard.warnings() + self._comparison.warnings
-
-    async def _ping(self) -> None:
-        """Return after an answer. Each ping is a command of its own, because `ping` ends at an ICMP error."""
-        ping = partial(run, "ping", "-q", "-c", "1", "-W", "1", self._settings.health_address)
-        next_s = 0.0
-        for count in PINGS_AT_ONCE:
-            await asyncio.sleep(next_s - time.monotonic())
-            next_s = time.monotonic() + PING_EVERY_S
-            ends = await asyncio.gather(*(asyncio.to_thread(ping) for _ in range(count)), return_exceptions=True)
-            errors = [end for end in ends if isinstance(end, BaseException)]
-            if len(errors) < count:
-                return
-        raise errors[0]

@@ -20,6 +20,7 @@ from typing import Any
 
 from raftstore.config import WireguardTable
 from raftstore.gate import Gate
+from raftstore.gateway.checks import Check
 from raftstore.system.programs import CommandError
 from raftstore.wireguard.kernel.changes import ROUTING, KernelChanges, Schedule
 from raftstore.wireguard.kernel.data_path import KernelPath, Step
@@ -65,8 +66,7 @@ class Restorer:
         self._unheard: dict[Subject, str] = {}  # as the log has it
         self._changed: list[str] = []  # by the comparison that is under way
         self._errors: list[str] = []  # of that, or else of the last one
-        self.error: str | None = None  # why the last comparison has failed
-        self.has_failed_twice = False  # in a row. One failure may come from a program that changes the same thing.
+        self.check = Check(fall=2)  # One failure may come from a program that changes the same thing.
 
     def hurry(self) -> None:
         """Let the next calls compare everything."""
@@ -75,8 +75,7 @@ class Restorer:
 
     def begin_anew(self) -> None:
         """Forget the failures, because the data path was set up again."""
-        self.error = None
-        self.has_failed_twice = False
+        self.check.note(None)
         self.hurry()
 
     async def is_attached(self, gate: Gate) -> bool:
@@ -94,7 +93,7 @@ class Restorer:
 
         They go in steps, so that arriving clients need not wait.
         """
-        if self.error is not None or not has_link(self._tunnel):
+        if self.check.failures or not has_link(self._tunnel):
             self.hurry()
         if self._path.owes_comparison_of_clients():
             self._clients.repeat()
@@ -107,8 +106,7 @@ class Restorer:
         if self._changed:
             changed = ", ".join(self._changed)
             log.warning("%s has set again what had changed in the kernel: %s", self._node_id, changed)
-        self.has_failed_twice = bool(self._errors) and self.error is not None
-        self.error = f"its set-up in the kernel cannot be restored: {self._errors[0]}" if self._errors else None
+        self.check.note(f"its set-up in the kernel cannot be restored: {self._errors[0]}" if self._errors else None)
         self._log_unheard()
         return True
 

@@ -13,6 +13,7 @@ from ipaddress import ip_address
 
 from raftstore.config import Address, WireguardTable
 from raftstore.errors import Unavailable
+from raftstore.gateway.checks import Check
 from raftstore.gateway_names import ASLEEP, DIALLED, NOWHERE
 from raftstore.types import Session
 from raftstore.wireguard.kernel import next_hops
@@ -40,17 +41,13 @@ class WayOut:
         self._get = get
         self._sample: dict[str, kernel.Address] = {}  # by session
         self._unsearched: list[str] = []
-        self.problem: str | None = None  # what the last check has found
+        self.check = Check(fall=2)
 
-    async def check(self) -> None:
-        """Bring `problem` up to date."""
+    async def look(self) -> None:
+        """Bring `check` up to date."""
         with contextlib.suppress(Unavailable):  # A node that has not caught up since its start knows no client yet.
             await self._refresh_sample()
-        problem = await self._find_problem()
-        if problem is not None and self.problem is None:
-            await asyncio.sleep(CONFIRM_AFTER_S)
-            problem = await self._find_problem()
-        self.problem = problem
+        await self.check.run(self._find_problem, CONFIRM_AFTER_S)
 
     async def _refresh_sample(self) -> None:
         """Clients fall asleep when nobody can send to them. So they stay in the sample while there is a problem."""
@@ -60,7 +57,7 @@ class WayOut:
         sample: dict[str, kernel.Address] = {}
         for session_id in dict.fromkeys((*self._sample, *searched)):
             if session_id in clients and len(sample) < SAMPLE_MAX:
-                kept = None if self.problem is None else self._sample.get(session_id)
+                kept = None if self.check.fault is None else self._sample.get(session_id)
                 if (host := _host_if_awake(await self._get(session_id)) or kept) is not None:
                     sample[session_id] = host
         self._sample = sample

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 
 from raftstore.gateway import NOWHERE
-from raftstore.gateway.installed import Doubt
+from raftstore.gateway.checks import Fault
 from raftstore.gateway.modes import balanced
 from raftstore.gateway.modes.balanced import Balanced, Heard
 from raftstore.testing.waiting import until
@@ -122,7 +122,7 @@ def test_gateways_whose_checks_all_fail_pass_the_balancers_check_and_fetch():
     async def main():
         async with site() as paths:
             for path in paths:
-                path.trouble = Doubt("the health address does not answer")
+                path.trouble = Fault("the health address does not answer")
             await until(lambda: not any(is_well(path, other) for path in paths for other in paths))
             await until(lambda: all(passed for path in paths for _, passed, _ in path.node.ready()))
             for taker in paths:
@@ -140,7 +140,7 @@ def test_a_gateway_whose_probe_fails_is_ready_again_when_a_client_shakes_hands_t
     async def main():
         async with site() as paths:
             second = paths[1]
-            second.engine.health.failed_probe = "its probe fails"
+            second.failed_probe = Fault("its probe fails", is_way_in=True)
             await until(lambda: second.node.status()["not_ready"] == "its probe fails")
             second.listener.proofs["alice"] = HOME
             await until(lambda: carrier(paths) is second and second.node.status()["ready"])

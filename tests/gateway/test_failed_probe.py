@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from raftstore.gateway import NOWHERE, evidence, health
-from raftstore.gateway.installed import Doubt
+from raftstore.gateway.checks import Fault
 from raftstore.manage.causes import Condition
 from raftstore.manage.verdict import verdict
 from raftstore.store import gateway_api
@@ -34,7 +34,7 @@ async def fail_probe_while_heard(paths):
     await serve(paths, name)
     await until_session(first, name, lambda session: session.binding != NOWHERE)  # Its endpoint is stored.
     first.engine.health.note_heard()
-    first.engine.health.failed_probe = FAILED
+    first.failed_probe = Fault(FAILED, is_way_in=True)
     await until(lambda: report_of(first).fitness is Fitness.DOUBTFUL)
     await until(lambda: all(report_of(other, first).checked_ms >= report_of(first).ill_since_ms for other in others))
     return name
@@ -60,7 +60,7 @@ def test_a_failed_probe_takes_clients_only_from_a_gateway_that_hears_none(monkey
             fall_silent(first, monkeypatch)
             await until(lambda: carrier(paths, name) in paths[1:])
             await until(lambda: first.node.status()["not_ready"] == FAILED)
-            first.engine.health.failed_probe = None
+            first.failed_probe = None
             await until(lambda: first.node.status()["ready"] and report_of(first).fitness is Fitness.HEALTHY)
 
     asyncio.run(main())
@@ -74,11 +74,11 @@ def test_answers_from_the_time_when_the_probe_began_to_fail_move_no_client_later
             asked_ms = report_of(first).ill_since_ms
             for other in others:
 
-                async def finds_the_same(path=other):
-                    path.trouble = Doubt("the router does not answer")
+                async def finds_the_same(poll, path=other):
+                    path.trouble = Fault("the router does not answer")
 
-                other.engine.health.run_checks = finds_the_same
-            first.trouble = Doubt("the router does not answer")
+                other.run_checks = finds_the_same
+            first.trouble = Fault("the router does not answer")
             await until(lambda: all(report_of(other).fitness is Fitness.DOUBTFUL for other in others))
             assert report_of(first).ill_since_ms > asked_ms
             assert first.node.owned_epoch(name) == 1
@@ -93,7 +93,7 @@ def test_a_takeover_prefers_the_gateway_whose_probe_passes():
             names = names_for(paths, "vpn-1", 8)
             await serve(paths, *names)
             second.engine.health.note_heard()
-            second.engine.health.failed_probe = FAILED
+            second.failed_probe = Fault(FAILED, is_way_in=True)
             await until(lambda: all(report_of(second, path).fitness is Fitness.DOUBTFUL for path in paths))
             cut_off(paths, first)
             await until(lambda: third.kernel.keys() == set(names))

@@ -6,7 +6,7 @@ import pytest
 
 from raftstore import Reason, Unavailable, local_cluster
 from raftstore.gateway import health, loops
-from raftstore.gateway.installed import Doubt
+from raftstore.gateway.checks import Fault
 from raftstore.manage.causes import Condition
 from raftstore.manage.verdict import verdict
 from raftstore.store import gateway_api
@@ -74,12 +74,12 @@ def test_a_healthy_report_from_before_a_trouble_moves_no_client():
             may_check = asyncio.Event()
             for other in others:
 
-                async def slow_check(path=other):
+                async def slow_check(poll, path=other):
                     await may_check.wait()
-                    path.trouble = Doubt("the router does not answer")
+                    path.trouble = Fault("the router does not answer")
 
-                other.engine.health.run_checks = slow_check
-            first.trouble = Doubt("the router does not answer")
+                other.run_checks = slow_check
+            first.trouble = Fault("the router does not answer")
             await until(lambda: report_of(first).fitness is Fitness.DOUBTFUL)
             first.engine.health.check()
             assert [report_of(other).fitness for other in others] == [Fitness.HEALTHY] * 2
@@ -104,7 +104,7 @@ def test_a_gateway_that_cannot_serve_hands_over_to_one_whose_check_fails():
         async with gateways(3, takeover="auto") as paths:
             name, _ = await client_at_first(paths)
             for path in paths:
-                path.trouble = Doubt("the router does not answer")
+                path.trouble = Fault("the router does not answer")
             await until(lambda: all(report_of(path).fitness is Fitness.DOUBTFUL for path in paths))
             paths[0].trouble = paths[1].trouble = "the cable is cut"
             await until(lambda: carrier(paths, name) is paths[2])
@@ -120,7 +120,7 @@ def test_a_takeover_goes_to_the_gateway_that_may_pass_packets():
         async with gateways(3, takeover="auto") as paths:
             names = names_for(paths, "vpn-1", 8)
             await serve(paths, *names)
-            paths[1].trouble, paths[2].trouble = "the cable is cut", Doubt("the router does not answer")
+            paths[1].trouble, paths[2].trouble = "the cable is cut", Fault("the router does not answer")
             await until(lambda: [report_of(path).fitness for path in paths[1:]] == [Fitness.UNABLE, Fitness.DOUBTFUL])
             cut_off(paths, paths[0])
             await until(lambda: paths[2].kernel.keys() == set(names))
@@ -277,7 +277,7 @@ def test_a_report_has_its_released_form_before_protocol_level_3(monkeypatch):
     async def main():
         async with gateways(3, takeover="auto") as paths:
             name, _ = await client_at_first(paths)
-            paths[0].trouble = Doubt("the router does not answer")
+            paths[0].trouble = Fault("the router does not answer")
             await until(lambda: carrier(paths, name) in paths[1:])
             for path in paths:
                 report = report_of(path)

@@ -10,7 +10,7 @@ from itertools import islice
 import pytest
 
 from raftstore import Unavailable, local_cluster
-from raftstore.gateway.installed import Doubt
+from raftstore.gateway.checks import Fault
 from raftstore.gateway.modes import floating
 from raftstore.gateway.modes.floating import Floating
 from raftstore.gateway_names import ADDRESS
@@ -172,7 +172,7 @@ def test_a_doubtful_gateway_gets_and_keeps_the_address_that_no_healthy_one_can_a
     async def main():
         async with site() as (cloud, paths):
             first, second, doubtful = paths
-            doubtful.trouble = Doubt("a check fails")
+            doubtful.trouble = Fault("a check fails")
             await until(lambda: doubtful.node.status()["not_ready"] == "a check fails")
             cloud.failing = {first.node.node_id, second.node.node_id}
             del cloud.asked[:]

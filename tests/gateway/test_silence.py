@@ -6,8 +6,8 @@ import contextlib
 import pytest
 
 from raftstore.gateway import NOWHERE, evidence, health
+from raftstore.gateway.checks import Fault
 from raftstore.gateway.evidence import SILENT_CLIENTS, STUCK_CLIENTS
-from raftstore.gateway.installed import Doubt
 from raftstore.gateway.modes.floating import Floating
 from raftstore.gateway.modes.mode import Mode
 from raftstore.gateway_names import ADDRESS, UNANSWERED
@@ -144,8 +144,8 @@ def test_the_end_of_another_trouble_ends_the_doubt_that_silence_has_left():
             deaf.hears = False
             await move(names, first, deaf)
             await until(lambda: serves_all(paths, names) is first)
-            deaf.trouble = Doubt("the router does not answer")
-            await until(lambda: deaf.node.status()["not_ready"] == deaf.trouble)
+            deaf.trouble = Fault("the router does not answer")
+            await until(lambda: deaf.node.status()["not_ready"] == deaf.trouble.why)
             deaf.trouble = None
             await until(lambda: deaf.node.status()["ready"])
 

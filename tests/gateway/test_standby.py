@@ -26,7 +26,6 @@ class WarmPath(DataPath):
         self.called = []
         self.cools = True
         self.probes_until_ns = 0
-        self.engine.standby.path = self
         open_until = self.wall.open_until
 
         def watched(until_ns, version=0):
@@ -38,6 +37,9 @@ class WarmPath(DataPath):
                 ]
 
         self.wall.open_until = watched
+
+    def warm_path(self):
+        return self
 
     async def warm(self, clients):
         if self.wall.deadline_ns:

@@ -7,7 +7,7 @@ from unittest.mock import MagicMock
 
 from raftstore import Gateway, local_cluster
 from raftstore.testing.waiting import until
-from tests.support.data_path import TIMING, DataPath, serve
+from tests.support.data_path import TIMING, UserGateway, serve
 
 # Names that come to mind for a gateway's own state, and so to the authors of subclasses too.
 TEMPTING = """
@@ -22,6 +22,7 @@ TEMPTING = """
     _well_others _who_begins _why_data_path_fails _why_drained _why_gate_shut _why_not_well _why_untold
     _without_gate
     _parts _reconciler _health _installed _sessions _lifecycle
+    faults is_disputed is_gated peer_info run_checks status traffic warm_path why_withdrawn
 """
 
 
@@ -29,7 +30,7 @@ class Bare(Gateway):
     carry = release = endpoints = None
 
 
-class Crowded(DataPath):
+class Crowded(UserGateway):
     def __init__(self, node):
         super().__init__(node, [])
         self.own = {name: asyncio.Lock() for name in TEMPTING.split()}

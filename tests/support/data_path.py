@@ -16,8 +16,9 @@ from typing import Any, cast
 
 from raftstore import Node, Rejected, Session, SessionState, Unavailable, local_cluster, ops
 from raftstore.gate import Gate
-from raftstore.gateway import NOWHERE, Gateway, decision
+from raftstore.gateway import NOWHERE, Gateway, data_path, decision
 from raftstore.gateway.api import engine_of
+from raftstore.gateway.checks import Fault
 from raftstore.gateway.modes.mode import Mode, ModeMaker
 from raftstore.routing import Placement
 from raftstore.status import DrainProgress
@@ -69,7 +70,7 @@ class GivenLease:
         return getattr(self._node, name)
 
 
-class DataPath(Gateway):
+class UserGateway(Gateway):
     """Sessions and endpoints in a dictionary, which stays when the gateway's process has ended."""
 
     def __init__(self, node: Node, others: list[DataPath], *, has_gate: bool = True, mode: ModeMaker = Mode) -> None:
@@ -89,7 +90,8 @@ class DataPath(Gateway):
         self.may_release.set()
         self.busy: set[str] = set()
         self.calls: list[str] = []
-        self.trouble: str | None = None
+        self.trouble: str | Fault | None = None  # A text is what `problem` returns.
+        self.failed_probe: Fault | None = None
         self.hears = True
         self.may_look = asyncio.Event()
         self.may_look.set()
@@ -148,11 +150,18 @@ class DataPath(Gateway):
         self.works = True
 
     def problem(self) -> str | None:
-        return self.trouble
+        return self.trouble if isinstance(self.trouble, str) else None
 
     def next_step(self, session_id: str, session: Session | None) -> decision.NextAction | None:
         """Return what this gateway would do for the client now."""
         return decision.next_step(self.engine.reconciler.facts(session_id, session))
+
+
+class DataPath(UserGateway, data_path.DataPath):
+    """Also has what only the library's own data paths can report."""
+
+    def faults(self) -> list[Fault]:
+        return [*super().faults(), *(found for found in (self.trouble, self.failed_probe) if isinstance(found, Fault))]
 
 
 async def until_session(path: DataPath, session_id: str, condition: Callable[[Session], bool]) -> Session:

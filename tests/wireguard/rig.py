@@ -98,7 +98,9 @@ class Gateway(Loop):
         self.run(self.path.endpoints())
 
     def problem(self) -> str | None:
-        return self.host.inside(self.path.problem)
+        """Return the worst fault, as the engine would report it."""
+        faults = self.host.inside(self.path.faults)
+        return min(faults, key=lambda fault: fault.rank).why if faults else None
 
     def claimed(self) -> set[str]:
         return self.host.inside(self.path._path.addresses.claimed)

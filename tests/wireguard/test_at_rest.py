@@ -66,7 +66,7 @@ class Bench:
         return [" ".join([os.path.basename(words[0]), *words[1:]]) for words in self._started]
 
     async def _round(self, path):
-        if not await path._engine.reconciler.is_attached(path.gate):
+        if not await path.is_gated(path.gate):
             await path.prepare()
         await path._restorer.restore(len(path._peers))
         await path._guard.watch()

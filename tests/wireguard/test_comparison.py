@@ -7,10 +7,9 @@ from types import SimpleNamespace
 import pytest
 
 from raftstore.config import WireguardTable
-from raftstore.gateway.installed import Doubt
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.wireguard.server_key import check_server_key
-from raftstore.store.ownership.gateway_reports import GATEWAYS, GatewayReport
+from raftstore.store.ownership.gateway_reports import GATEWAYS, Fitness, GatewayReport
 from raftstore.types import Table
 from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry
 from raftstore.wireguard.comparison import Comparison
@@ -39,10 +38,10 @@ def clients_expecting(*keys):
 def compared(*others, public_key=KEY, entries=None, lans=(), is_idle=True, **keys):
     """Return the comparison of a gateway, and its report. The others have made these reports."""
     reports = {f"vpn-{number}": report for number, report in enumerate(others, 2)}
-    store = SimpleNamespace(report=SimpleNamespace(), reports_of_others=lambda: reports)
+    store = SimpleNamespace(reports_of_others=lambda: reports)
     comparison = Comparison(store, replace(SETTINGS, **keys))
     comparison.look(public_key, entries or {}, lans, is_idle=is_idle)
-    entry = GatewayReport("run", terms=store.report.terms).encode()
+    entry = GatewayReport("run", terms=comparison.terms).encode()
     return comparison, GatewayReport.read(Table(1, {GATEWAYS + "vpn-1": entry}), "vpn-1")
 
 
@@ -62,32 +61,32 @@ def test_both_gateways_name_a_difference_and_stay_fit(name):
         assert [warning.partition(";")[0] for warning in comparison.warnings] == [
             f"wireguard.{name} differs from that of vpn-2"
         ]
-        assert comparison.problem is None
+        assert comparison.fault is None
 
 
 def test_local_keys_the_order_of_lists_and_other_releases_are_no_difference():
     local = {"key": "/k", "device": "wg7", "outer": "a", "inner": "b", "endpoint": "x:1", "health_address": "10.0.0.9"}
     later = report()._replace(terms=f"{report().terms} unknown=1 what")
     comparison, _ = compared(report(**local, clients=SETTINGS.clients[::-1]), GatewayReport("earlier"), later)
-    assert (comparison.problem, comparison.warnings, comparison.status["differs_in"]) == (None, [], [])
+    assert (comparison.fault, comparison.warnings, comparison.status["differs_in"]) == (None, [], [])
 
 
 def test_a_majority_makes_only_an_idle_gateway_doubtful():
-    assert isinstance(compared(report(), report(), port=1)[0].problem, Doubt)
-    assert compared(report(), report(), port=1, is_idle=False)[0].problem is None
-    assert compared(report(), report(port=1))[0].problem is None
+    assert compared(report(), report(), port=1)[0].fault.rank is Fitness.DOUBTFUL
+    assert compared(report(), report(), port=1, is_idle=False)[0].fault is None
+    assert compared(report(), report(port=1))[0].fault is None
 
 
 def test_the_clients_decide_which_key_is_right():
     def problem(*expected):
         damaged = {"a": b"{", "b": b"[]", "c": b'{"server_key": []}'}
         wrong = report(public_key=OTHER_KEY)
-        return compared(wrong, wrong, entries=clients_expecting(*expected) | damaged)[0].problem
+        return compared(wrong, wrong, entries=clients_expecting(*expected) | damaged)[0].fault
 
     assert problem() is problem(KEY) is problem(KEY, OTHER_KEY) is None
-    assert type(problem(OTHER_KEY)) is str
-    assert isinstance(problem(KEY, OTHER_KEY, OTHER_KEY), Doubt)
-    assert "2 clients of 3" in problem(KEY, OTHER_KEY, OTHER_KEY)
+    assert problem(OTHER_KEY).rank is Fitness.UNABLE
+    assert problem(KEY, OTHER_KEY, OTHER_KEY).rank is Fitness.DOUBTFUL
+    assert "2 clients of 3" in problem(KEY, OTHER_KEY, OTHER_KEY).why
 
 
 def test_the_terms_leave_room_in_a_report():

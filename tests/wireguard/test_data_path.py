@@ -22,7 +22,6 @@ from raftstore.system.programs import CommandError, run, which
 from raftstore.testing.network import INSIDE, PORT, SERVER_KEY, SHARED, Namespace
 from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients.keys import new_key, public_key
-from raftstore.wireguard.gateway import PINGS
 from raftstore.wireguard.kernel.device import AT_ONCE, Device, Peer
 from raftstore.wireguard.kernel.state import has_link, links
 from tests.wireguard.rig import Site
@@ -236,11 +235,11 @@ def test_all_gateways_answer_for_the_shared_address_in_the_same_way(site: Site) 
 def test_a_gateway_notices_whether_the_inner_network_can_be_reached(site: Site, address: str, answers: bool) -> None:
     if which("ping") is None:
         pytest.skip("not installed: ping (Debian: iputils-ping)")
-    path = site.first.path
-    path._settings = replace(path._settings, health_address=address)
-    assert site.first.host.inside(path.problem) is None
-    assert site.first.run(path._loops.attempt(PINGS, path._ping)) is answers
-    assert site.first.host.inside(path.problem) == (None if answers else "10.20.0.99 does not answer")
+    gateway = site.first
+    gateway.path._health_address._address = address
+    assert gateway.problem() is None
+    gateway.run(gateway.path._health_address.ping())
+    assert gateway.problem() == (None if answers else "10.20.0.99 does not answer")
 
 
 def put_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, script: str) -> None:

@@ -89,7 +89,7 @@ def test_no_client_gets_the_address_of_a_router_or_of_a_named_node(lone, address
     gateway.run(gateway.serve(entry("10.20.128.7", networks=("172.16.7.0/24",))))  # The route is meant for it.
     assert gateway.claimed() == {"10.20.128.7"}
     gateway.run(gateway.path.endpoints())
-    assert gateway.path._engine.data_path_status["routers"]["10.20.128.254"] == ["0.0.0.0/0"]
+    assert gateway.path.status()["routers"]["10.20.128.254"] == ["0.0.0.0/0"]
 
 
 def test_a_client_is_taken_out_when_a_node_or_a_router_comes_later(lone, addresses):

@@ -10,7 +10,6 @@ from raftstore.system.programs import which
 from raftstore.testing.network import INSIDE, PORT, SHARED
 from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients.keys import new_key, public_key
-from raftstore.wireguard.gateway import PINGS
 from raftstore.wireguard.kernel.return_path import UNANSWERED_LOOKS
 from tests.wireguard.rig import sh
 
@@ -124,12 +123,13 @@ def test_inside_hosts_get_an_answer_when_they_check_an_ipv6_client(lone):
 def test_one_error_does_not_end_the_health_check(lone, monkeypatch):
     if which("ping") is None:
         pytest.skip("not installed: ping (Debian: iputils-ping)")
-    monkeypatch.setattr("raftstore.wireguard.gateway.PING_EVERY_S", 0)
+    monkeypatch.setattr("raftstore.wireguard.health_address.PING_EVERY_S", 0)
     gateway = lone.first
     gateway.start(health_address=INSIDE[0])
     rule = "icmp type echo-request numgen inc mod 1000 0 reject"
     lone.net.inside.run("nft", f"table ip once {{ chain in {{ type filter hook input priority 0; {rule}; }}; }}")
-    assert gateway.run(gateway.path._loops.attempt(PINGS, gateway.path._ping))
+    gateway.run(gateway.path._health_address.ping())
+    assert gateway.problem() is None
 
 
 # --- the source of handshake initiations -----------------------------------------------------------------------------

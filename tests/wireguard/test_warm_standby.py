@@ -44,7 +44,7 @@ class Standby:
 
     @property
     def path(self):
-        return self.gateway.path._engine.standby.path
+        return self.gateway.path.warm_path()
 
     def do(self, function, *arguments):
         async def in_loop():

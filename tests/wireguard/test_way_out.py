@@ -34,7 +34,7 @@ def checker(gateway, bindings):
         return SimpleNamespace(binding=bindings[session_id])
 
     made = WayOut(gateway.settings, lambda: bindings, get)
-    return lambda: gateway.run(made.check()) or made.problem
+    return lambda: gateway.run(made.look()) or (made.check.fault and made.check.fault.why)
 
 
 @pytest.mark.parametrize("version", ROUTERS)
@@ -59,8 +59,8 @@ def test_a_node_that_has_not_caught_up_has_nothing_to_check(lone):
         raise Unavailable(Reason.NO_QUORUM, "it has not caught up since its start")
 
     made = WayOut(lone.first.settings, lambda: ["alice"], get)
-    lone.first.run(made.check())
-    assert made.problem is None
+    lone.first.run(made.look())
+    assert made.check.fault is None
 
 
 def test_one_client_without_a_route_is_no_trouble_of_the_gateway(lone):

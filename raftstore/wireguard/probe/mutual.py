@@ -16,11 +16,10 @@ from typing import Any, NamedTuple
 from raftstore.config import Address as Place
 from raftstore.config import WireguardTable
 from raftstore.config.tables import FLOATING
-from raftstore.gateway.engine import Engine
-from raftstore.gateway.health import REPORT
+from raftstore.gateway.checks import Fault
 from raftstore.gateway.loops import COMPARE_S
 from raftstore.status import GatewayStatus
-from raftstore.store.gateway_api import FITNESS_LEVEL, GatewayReport
+from raftstore.store.gateway_api import FITNESS_LEVEL, GatewayApi, GatewayReport
 from raftstore.system.programs import CommandError
 from raftstore.wireguard.kernel.data_path import KernelPath
 from raftstore.wireguard.kernel.firewall.model import Packet
@@ -32,6 +31,7 @@ from raftstore.wireguard.probe.notice import NAME_LENGTH, Address, Check, Notice
 from raftstore.wireguard.probe.prober import Prober, Target
 
 PROBED_MAX = 4  # Of more gateways, each one probes so many that follow it in the order of their ids.
+WAY_IN = ("handshake", "virtual_ip", "tunnel")  # the steps that a client proves by being heard
 
 _TUNNEL = {4: Check.TUNNEL_4, 6: Check.TUNNEL_6}
 _FORWARDING = {4: Check.FORWARDING_4, 6: Check.FORWARDING_6}
@@ -44,6 +44,17 @@ class Fellow(NamedTuple):
     notice: Notice
 
 
+class ProbeContext(NamedTuple):
+    """What the probes can learn about their gateway and ask of it. None of these functions waits."""
+
+    store: GatewayApi
+    is_holder: Callable[[], bool]  # whether it holds the virtual IP, and has announced it
+    is_gate_open: Callable[[], bool]
+    is_heard: Callable[[], bool]
+    has_own_fault: Callable[[], bool]  # whether a check other than the probes fails
+    hurry_report: Callable[[], None]
+
+
 class MutualProbes:
     """Call the methods in the event loop. `do` runs a function in the thread of the data path.
 
@@ -52,15 +63,15 @@ class MutualProbes:
 
     def __init__(
         self,
-        engine: Engine,
+        context: ProbeContext,
         settings: WireguardTable,
         path: KernelPath,
         do: Callable[..., Awaitable[Any]],
         free_addresses: Callable[[], tuple[Address, ...] | None],
     ) -> None:
-        self._engine = engine
-        self._store = engine.store
-        self._node_id = engine.node.node_id
+        self._context = context
+        self._store = context.store
+        self._node_id = context.store.node.node_id
         self._settings = settings
         self._path = path
         self._do = do
@@ -78,6 +89,9 @@ class MutualProbes:
         self._admitting: asyncio.Future[Any] | None = None
         self._notice: Notice | None = None
         self._fellows: dict[str, Fellow] = {}
+        self.faults: tuple[Fault, ...] = ()  # the failed steps that are this gateway's own fault
+        self.disputes: tuple[str, ...] = ()  # warnings about failed steps that either gateway may have caused
+        self.notice_text = ""  # for the gateway's report
         self.status = GatewayStatus()  # Any thread may read this.
         self.explanation = ""  # what an inspection has found that may be the cause of a failure
 
@@ -92,8 +106,9 @@ class MutualProbes:
                         await self._has_news.wait()
         finally:
             self._prober.close()
-            self._store.report.probes = ""
-            self._engine.health.failed_probe = None
+            self.notice_text = ""
+            self.faults = ()
+            self.disputes = ()
             self.status = GatewayStatus()
 
     def _hurry(self) -> None:
@@ -130,10 +145,6 @@ class MutualProbes:
         notices = ((node_id, report, read_notice(report.probes)) for node_id, report in reports.items())
         self._fellows = {node_id: Fellow(_name_in(report), notice) for node_id, report, notice in notices if notice}
 
-    def _is_holder(self) -> bool:
-        address = self._engine.mode.status().get("address")
-        return address is not None and address["state"] == "announced"
-
     # --- being probed -------------------------------------------------------------------------------------------------
     def _admit(self, probers: Sequence[str]) -> None:
         known = self._prober_addresses | {
@@ -149,7 +160,7 @@ class MutualProbes:
 
     def _admission(self, addresses: tuple[Address, ...]) -> Admission:
         pinged = {self._tunnel_host(self._path.places.inner, version) for version in (4, 6)} | {self._health_host}
-        needs_claim = self._health_host is not None and not self._settings.masquerade and self._is_holder()
+        needs_claim = self._health_host is not None and not self._settings.masquerade and self._context.is_holder()
         return Admission(
             addresses,
             pinged=frozenset(host for host in pinged if host is not None),
@@ -168,7 +179,7 @@ class MutualProbes:
 
     def _publish(self) -> None:
         """While the peer is being set anew, the former addresses stay in the notice, so that it changes only once."""
-        self._has_opened |= self._engine.deadline.why_shut() is None
+        self._has_opened |= self._context.is_gate_open()
         places = self._path.places
         peer = self._path.probe_peer
         if places.outer is None or not self._has_opened or (peer.admitted is None and self._notice is None):
@@ -177,11 +188,11 @@ class MutualProbes:
             is_changing = peer.admitted is None and peer.wanted is not None
             addresses = self._notice.probe_addresses if is_changing and self._notice else peer.addresses
             results = self._prober.results(self._judge.has_worked)
-            self._notice = Notice(places.outer, places.inner, addresses, self._is_holder(), results)
+            self._notice = Notice(places.outer, places.inner, addresses, self._context.is_holder(), results)
         text = "" if self._notice is None else self._notice.encode()
-        if text != self._store.report.probes:
-            self._store.report.probes = text
-            self._engine.loops.hurry(REPORT)
+        if text != self.notice_text:
+            self.notice_text = text
+            self._context.hurry_report()
 
     # --- probing ------------------------------------------------------------------------------------------------------
     def _plans(self, node_ids: Sequence[str]) -> Iterator[tuple[Target, Plan]]:
@@ -216,11 +227,13 @@ class MutualProbes:
         self._judge.judge(
             {node_id: fellow.notice for node_id, fellow in everybody.items()},
             {node_id: fellow.name for node_id, fellow in everybody.items()},
-            is_heard=self._engine.health.evidence.is_heard(),
+            is_heard=self._context.is_heard(),
             is_unsure=self._prober.is_unsure,
         )
-        failure = next(iter(self._judge.failures.values()), None)
-        self._engine.health.failed_probe = None if failure is None else self._sentence(failure)
+        self.faults = tuple(
+            Fault(self._sentence(failure), is_way_in=failure.check.step in WAY_IN)
+            for failure in self._judge.failures.values()
+        )
         self.status = {"probed": self._judge.steps()}
 
     def _sentence(self, failure: Failure) -> str:

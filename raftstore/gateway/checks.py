@@ -1,0 +1,60 @@
+"""The one shape of a gateway's health checks, and the faults that they find."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple
+
+from raftstore.store.gateway_api import Fitness
+
+
+class Fault(NamedTuple):
+    """Something that is wrong with this gateway itself. Only such a fault lowers its rank."""
+
+    why: str
+    rank: Fitness = Fitness.DOUBTFUL
+    is_way_in: bool = False  # whether the check covers only the path from the clients into the tunnel
+
+
+class Check:
+    """Turns single attempts into a result, so that one lost packet or a firewall reload moves no client.
+
+    The check fails after `fall` consecutive failed attempts, and passes again after `rise` consecutive good ones.
+    """
+
+    def __init__(self, *, fall: int, rise: int = 1, rank: Fitness = Fitness.DOUBTFUL) -> None:
+        self._fall = fall
+        self._rise = rise
+        self._rank = rank
+        self.failures = 0  # consecutive ones
+        self._successes = 0  # likewise
+        self.fault: Fault | None = None  # while the check fails. Any thread may read it.
+
+    @property
+    def is_unsure(self) -> bool:
+        """Whether the last attempt has failed, but the check has not failed yet."""
+        return self.failures > 0 and self.fault is None
+
+    def note(self, problem: str | None) -> None:
+        """Record an attempt: why it failed, or None if it succeeded."""
+        if problem is None:
+            self.failures = 0
+            self._successes += 1
+            if self._successes >= self._rise:
+                self.fault = None
+        else:
+            self._successes = 0
+            self.failures += 1
+            if self.failures >= self._fall or self.fault is not None:
+                self.fault = Fault(problem, self._rank)
+
+    async def run(self, attempt: Callable[[], Awaitable[str | None]], interval_s: float) -> None:
+        """Make an attempt, and repeat it at this interval until the check has either passed or failed."""
+        loop = asyncio.get_running_loop()
+        while True:
+            next_s = loop.time() + interval_s
+            self.note(await attempt())
+            if not self.is_unsure:
+                return
+            await asyncio.sleep(next_s - loop.time())

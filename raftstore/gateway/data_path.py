@@ -1,0 +1,139 @@
+"""The one interface through which the engine of a `Gateway` uses its data path.
+
+A user's subclass of `Gateway` fills in the first part, and `SubclassPath` adapts it. The library's own gateways derive
+from `DataPath` as well, and so can override the second part. That part may change between releases.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Mapping, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftstore.gate import Gate
+from raftstore.gateway.checks import Fault
+from raftstore.gateway.loops import Work
+from raftstore.status import GatewayStatus
+from raftstore.store.gateway_api import Fitness, PeerInfo
+from raftstore.types import Session
+
+if TYPE_CHECKING:
+    from raftstore.gateway.api import Gateway
+    from raftstore.gateway.standby import WarmPath
+
+
+class Traffic(NamedTuple):
+    """Whether clients get answers, as of one reading of the data path's counters. Times are `SystemClock`'s."""
+
+    read_ns: int
+    answered_ns: int  # the last reading that showed data for a client who could receive it, or 0
+    asking: Collection[str]  # the clients that keep asking and get nothing
+
+
+class DataPath(ABC):
+    """All that the engine asks of a data path. The engine calls it on its event loop."""
+
+    # --- what `Gateway` describes for its subclasses ------------------------------------------------------------------
+    @abstractmethod
+    async def carry(self, session: Session, entry: bytes) -> None:
+        """See `Gateway.carry`."""
+
+    @abstractmethod
+    async def release(self, session_id: str) -> None:
+        """See `Gateway.release`."""
+
+    @abstractmethod
+    async def endpoints(self) -> Mapping[str, str | None]:
+        """See `Gateway.endpoints`."""
+
+    @abstractmethod
+    async def prepare(self) -> None:
+        """See `Gateway.prepare`."""
+
+    @abstractmethod
+    async def close(self) -> None:
+        """See `Gateway.close`."""
+
+    @abstractmethod
+    def problem(self) -> str | None:
+        """See `Gateway.problem`."""
+
+    @abstractmethod
+    def warnings(self) -> Sequence[str]:
+        """See `Gateway.warnings`."""
+
+    # --- health -------------------------------------------------------------------------------------------------------
+    def faults(self) -> Sequence[Fault]:
+        """Return this gateway's own faults. Among those of one rank, the first is reported. This must not block."""
+        problem = self.problem()
+        return [Fault(problem, Fitness.UNABLE)] if problem else []
+
+    def is_disputed(self) -> bool:
+        """Return whether a probe between this gateway and another one fails, and either of them may be the cause."""
+        return False
+
+    async def run_checks(self, poll: Work) -> None:
+        """Return when `faults` has all that was wrong at the call. `poll` lets the engine call `endpoints` again."""
+        await poll()
+
+    def traffic(self) -> Traffic | None:
+        """Return whether clients get answers, or None if this data path does not measure that."""
+        return None
+
+    async def is_gated(self, gate: Gate) -> bool:
+        """Return whether the gate is still attached to all devices. This is asked once a second."""
+        return await asyncio.to_thread(gate.is_attached)
+
+    # --- clients ------------------------------------------------------------------------------------------------------
+    def warm_path(self) -> WarmPath | None:
+        """Return what holds the clients of a warm standby, or None if this data path cannot be one."""
+        return None
+
+    def why_withdrawn(self, session_id: str) -> str:
+        """Return the reason with which the session of a client ends that has no entry any more."""
+        return "REMOVED"
+
+    # --- what others learn --------------------------------------------------------------------------------------------
+    def peer_info(self) -> PeerInfo:
+        """Return what the next report tells the data paths of the other gateways."""
+        return PeerInfo()
+
+    def status(self) -> GatewayStatus:
+        """Return what the data path adds to the node's status. Any thread may ask."""
+        return GatewayStatus()
+
+
+class SubclassPath(DataPath):
+    """The data path of a user's `Gateway`. It uses only the documented names, so the subclass may use all others."""
+
+    def __init__(self, gateway: Gateway) -> None:
+        self._gateway = gateway
+
+    async def carry(self, session: Session, entry: bytes) -> None:
+        """Call the subclass."""
+        await self._gateway.carry(session, entry)
+
+    async def release(self, session_id: str) -> None:
+        """Call the subclass."""
+        await self._gateway.release(session_id)
+
+    async def endpoints(self) -> Mapping[str, str | None]:
+        """Call the subclass."""
+        return await self._gateway.endpoints()
+
+    async def prepare(self) -> None:
+        """Call the subclass."""
+        await self._gateway.prepare()
+
+    async def close(self) -> None:
+        """Call the subclass."""
+        await self._gateway.close()
+
+    def problem(self) -> str | None:
+        """Call the subclass."""
+        return self._gateway.problem()
+
+    def warnings(self) -> Sequence[str]:
+        """Call the subclass."""
+        return self._gateway.warnings()

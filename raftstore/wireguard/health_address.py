@@ -1,0 +1,40 @@
+"""Checks whether the inner network can be reached, by pinging the host in `health_address`."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from functools import partial
+
+from raftstore.gateway.checks import Check
+from raftstore.system.programs import run
+
+PINGS = "pings"  # what they are called in the log
+PING_EVERY_S = 1.0
+PINGS_WHILE_UNSURE = 3  # at once, so that packet loss alone rarely fails the check
+
+log = logging.getLogger("raftstore.gateway")
+
+
+class HealthAddress:
+    """Use it in the event loop."""
+
+    def __init__(self, address: str) -> None:
+        self._address = address
+        self.check = Check(fall=3)
+
+    async def ping(self) -> None:
+        """Bring `check` up to date. This takes up to three seconds."""
+        await self.check.run(self._attempt, PING_EVERY_S)
+
+    async def _attempt(self) -> str | None:
+        """Each ping is a command of its own, because `ping` exits at the first ICMP error."""
+        ping = partial(run, "ping", "-q", "-c", "1", "-W", "1", self._address)
+        count = PINGS_WHILE_UNSURE if self.check.failures else 1
+        results = await asyncio.gather(*(asyncio.to_thread(ping) for _ in range(count)), return_exceptions=True)
+        errors = [result for result in results if isinstance(result, BaseException)]
+        if len(errors) < count:
+            return None
+        if not self.check.failures:  # The cause may also be local, such as a missing `ping`.
+            log.info("a ping to %s failed: %s", self._address, errors[0])
+        return f"{self._address} does not answer"
