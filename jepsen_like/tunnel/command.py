@@ -17,6 +17,7 @@ from pathlib import Path
 from statistics import median
 
 import click
+from click.core import ParameterSource
 from rich.console import Console
 from rich.table import Table
 
@@ -26,6 +27,7 @@ from jepsen_like.commands import CRASH, FAIL, UNKNOWN, timing_option
 from jepsen_like.store import make_directory, write_json
 from jepsen_like.tunnel import keepalived, plot
 from jepsen_like.tunnel.faults import FAULTS, NOTHING_HANGS, STALL
+from jepsen_like.tunnel.losses.command import losses_command
 from jepsen_like.tunnel.modes import SITES
 from jepsen_like.tunnel.site import CHECK_EVERY_MS, ROUTED, Setup
 from jepsen_like.tunnel.trials import Laboratory, Trial
@@ -54,7 +56,12 @@ class Rival(click.Choice):  # type: ignore[type-arg]  # Older releases of click 
             self.fail(f"{problem}; name such an environment, or {' or '.join(self.choices)}", param, ctx)
 
 
-@click.command("tunnel", epilog="\b\nFaults:\n" + "\n".join(f"  {name:8} {what}" for name, what in FAULTS.items()))
+@click.group(
+    "tunnel",
+    invoke_without_command=True,
+    subcommand_metavar="[losses ...]",
+    epilog="\b\nFaults:\n" + "\n".join(f"  {name:8} {what}" for name, what in FAULTS.items()),
+)
 @click.option(
     "--mode", type=click.Choice(list(SITES)), default=SHARED, show_default=True, help="The mode of the gateways."
 )
@@ -155,6 +162,11 @@ def tunnel_command(
     The exit status is 1 if two gateways ever carried a client at the same time, or if one was not served again. It is 2
     if this machine cannot run gateways, or a fault that was named.
     """
+    context = click.get_current_context()
+    if context.invoked_subcommand is not None:
+        if any(context.get_parameter_source(name) is ParameterSource.COMMANDLINE for name in context.params):
+            raise click.UsageError(f"{context.invoked_subcommand} has its own options. Write them after its name.")
+        return
     setup = _setup(mode, network, ipv6, announce_delay_ms, check_every_ms)
     possible = tuple(fault for fault in FAULTS if fault not in SITES[mode].lacks)
     if lacking := [fault for fault in faults if fault not in possible]:
@@ -219,6 +231,9 @@ def tunnel_command(
     if problems:
         sys.exit(FAIL)
     click.echo("No two gateways carried a client at the same time.")
+
+
+tunnel_command.add_command(losses_command)
 
 
 def _setup(mode: str, network: str | None, ipv6: bool, delay_ms: int | None, check_ms: int | None) -> Setup:

@@ -1,0 +1,112 @@
+"""What can go wrong. Each function is called for the cluster and for the plain server.
+
+The plain server stands in the place of the holder. A fault of the standby does not touch it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from jepsen_like.tunnel.losses.network import INNER, OUTER, SERVER_NUMBER, port_of
+from jepsen_like.tunnel.losses.sites import Site
+
+SLOW_ANNOUNCEMENT_S = 60
+
+Disturbance = Callable[[Site], None]
+GatewayFault = Callable[[Site, int], None]  # gets the number of the gateway that it hits
+
+_FORWARD_DROP = "table ip filter {\nchain FORWARD { type filter hook forward priority 0; policy drop; }\n}"
+
+
+def holder(fault: GatewayFault) -> Disturbance:
+    """Aim a fault at the gateway that holds the virtual IP when the row starts."""
+    return lambda site: fault(site, site.holder)
+
+
+def standby(fault: GatewayFault) -> Disturbance:
+    """Aim a fault at the other gateway."""
+
+    def disturb(site: Site) -> None:
+        if site.standby is not None:
+            fault(site, site.standby)
+
+    return disturb
+
+
+# --- faults of one gateway --------------------------------------------------------------------------------------------
+def loses_power(site: Site, number: int) -> None:
+    """Take both links down, and end the node."""
+    site.net.switch.ip(*(f"link set {port_of(number, side)} down" for side in (OUTER, INNER)))
+    site.kill_node(number, restart=False)
+
+
+def pauses(site: Site, number: int) -> None:
+    """Stop the node for longer than its lease, as a starved machine does."""
+    site.pause_node(number)
+
+
+def crashes(site: Site, number: int) -> None:
+    """Kill the node, which is restarted."""
+    site.kill_node(number, restart=True)
+
+
+def forwards_nothing(site: Site, number: int) -> None:
+    """Set the policy of the chain FORWARD to drop, as Docker does."""
+    site.net.gateways[number - 1].run("nft", "-f", "-", text=_FORWARD_DROP)
+
+
+def loses_inner(site: Site, number: int) -> None:
+    """Let the inner link lead nowhere, as a wrong VLAN does. It stays up."""
+    site.net.switch.ip(f"link set {port_of(number, INNER)} nomaster")
+
+
+def loses_outer(site: Site, number: int) -> None:
+    """Let the outer link lead nowhere. It stays up."""
+    site.net.switch.ip(f"link set {port_of(number, OUTER)} nomaster")
+
+
+def gets_no_udp(site: Site, number: int) -> None:
+    """Drop all UDP on its way to the gateway's outer interface, as a wrong security group does."""
+    site.net.drop_frames(f"oifname {port_of(number, OUTER)} ip protocol udp")
+
+
+def announces_slowly(site: Site, number: int) -> None:
+    """Let the announce program take long whenever it has to move the route."""
+    site.precede_announcements(number, f'[ -n "$is_here" ] || sleep {SLOW_ANNOUNCEMENT_S}')
+
+
+def cannot_announce(site: Site, number: int) -> None:
+    """Let the announce program fail, as it does when a cloud's API is down. The route stays as it is."""
+    site.precede_announcements(number, "echo the API is down; exit 1")
+
+
+# --- faults between the gateways, which are aimed at the standby ------------------------------------------------------
+def loses_udp_with_holder(site: Site, number: int) -> None:
+    """Drop UDP between the gateways. Their probes fail, and Raft goes on."""
+    matches = [match for side in (OUTER, INNER) for match in _between(number, site.holder, side)]
+    site.net.drop_frames(*(f"{match} ip protocol udp" for match in matches))
+
+
+def loses_holder_and_server(site: Site, number: int) -> None:
+    """Cut the link between two racks. The standby still reaches the witness and the router."""
+    site.net.drop_frames(
+        *_between(number, site.holder, OUTER),
+        *_between(number, site.holder, INNER),
+        *_between(number, SERVER_NUMBER, INNER),
+    )
+
+
+def _between(one: int, other: int, side: str) -> list[str]:
+    """Return matches for the frames between two hosts, in both directions."""
+    return [f"iifname {port_of(a, side)} oifname {port_of(b, side)}" for a, b in ((one, other), (other, one))]
+
+
+# --- faults that no move can help -------------------------------------------------------------------------------------
+def server_leaves(site: Site) -> None:
+    """Cut the server off."""
+    site.net.switch.ip(f"link set {port_of(SERVER_NUMBER, INNER)} nomaster")
+
+
+def server_returns(site: Site) -> None:
+    """Undo `server_leaves`."""
+    site.net.switch.ip(f"link set {port_of(SERVER_NUMBER, INNER)} master {INNER}")

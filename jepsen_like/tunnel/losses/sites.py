@@ -1,0 +1,244 @@
+"""The two rivals of the benchmark: a cluster, and one plain WireGuard server. Both translate the clients' addresses."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shlex
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import orjson
+
+from jepsen_like.cluster.installation import Installation
+from jepsen_like.tunnel.losses import network
+from jepsen_like.tunnel.losses.clients import Client
+from jepsen_like.tunnel.losses.network import INNER, OUTER, Network, address_of, set_sysctls
+from raftstore.config.tables import FLOATING, SHORT_LEASE_TIMING, TimingTable
+from raftstore.errors import RaftstoreError
+from raftstore.gateway_names import ADDRESS
+from raftstore.members import WITNESS
+from raftstore.store.ownership.gateway_reports import GATEWAYS
+from raftstore.testing.devices import make_device
+from raftstore.testing.network import PEER_PORT, PORT, SERVER_KEY
+from raftstore.testing.processes import LocalProcesses
+from raftstore.wireguard.clients.entry import CLIENTS
+
+NUMBERS = {"vpn-1": 1, "vpn-2": 2, "witness": 3}  # of each node's host
+GATEWAY_IDS = ("vpn-1", "vpn-2")
+PAUSE_LEASES = 3  # A pause lasts for so many short leases, which is enough for an election and a takeover.
+RESTART_AFTER_S = 1.0  # as in the systemd unit
+ANNOUNCE_TIMEOUT_MS = 180_000
+READ_WAIT_S = 1.0
+
+_MASQUERADE = f"""
+table ip nat {{
+  chain out {{ type nat hook postrouting priority 100; iifname wg0 oifname {INNER} masquerade; }}
+}}
+"""
+
+
+@dataclass(frozen=True)
+class Layout:
+    """How a row's cluster differs from the usual one."""
+
+    raft_side: str = OUTER  # the network in which the nodes talk to each other
+    has_health_address: bool = False
+    is_routed: bool = False  # whether an announce program moves the virtual IP, instead of gratuitous ARP
+    standby_leads: bool = False  # when the row starts. Otherwise the holder does.
+
+    @property
+    def virtual_ip(self) -> str:
+        """The address that the clients dial."""
+        return network.ROUTED_VIRTUAL_IP if self.is_routed else network.LAN_VIRTUAL_IP
+
+
+def timing_for(short_lease_ms: int) -> dict[str, int]:
+    """Return the timing of `init --wireguard`, stretched to this short lease."""
+    usual = {**SHORT_LEASE_TIMING, "loop_stall_max_ms": TimingTable().loop_stall_max_ms}
+    stretched = {key: ms * short_lease_ms // usual["short_lease_ms"] for key, ms in usual.items()}
+    return {**stretched, "lease_ttl_ms": max(usual["lease_ttl_ms"], 3 * short_lease_ms)}
+
+
+class Site(ABC):
+    """What a disturbance can reach. A gateway is named by the number of its host."""
+
+    net: Network
+    holder: int  # when the row starts
+    standby: int | None
+
+    @abstractmethod
+    def pause_node(self, number: int) -> None:
+        """Stop the node's process for a moment."""
+
+    @abstractmethod
+    def kill_node(self, number: int, *, restart: bool) -> None:
+        """Kill the node's process."""
+
+    @abstractmethod
+    def precede_announcements(self, number: int, command: str) -> None:
+        """Let the announce program run this shell command first. If that fails, so does the program."""
+
+
+class PlainServer(Site):
+    """What `wg-quick` sets up. It has no node and no announce program, so their faults do not touch it."""
+
+    holder = 1
+    standby = None
+
+    def __init__(self, net: Network, layout: Layout, clients: Sequence[Client]) -> None:
+        self.net = net
+        [host] = net.gateways
+        make_device(host)
+        peers = [word for client in clients for word in ("peer", client.entry.key, "allowed-ips", client.address)]
+        host.run("wg", "set", "wg0", "listen-port", str(PORT), "private-key", "/dev/stdin", *peers, text=SERVER_KEY)
+        host.ip(
+            f"address add {layout.virtual_ip} dev {OUTER}",
+            f"address add {network.TUNNEL_ADDRESS}/24 dev wg0",
+            "link set wg0 mtu 1420 up",
+        )
+        set_sysctls(host, {"ip_forward": 1})
+        host.run("nft", "-f", "-", text=_MASQUERADE)
+        if layout.is_routed:
+            net.router.ip(f"route add {layout.virtual_ip} via {address_of(self.holder, OUTER)}")
+
+    def pause_node(self, number: int) -> None:
+        """There is no node."""
+
+    def kill_node(self, number: int, *, restart: bool) -> None:
+        """There is no node."""
+
+    def precede_announcements(self, number: int, command: str) -> None:
+        """There is no announce program."""
+
+
+class Cluster(LocalProcesses, Site):
+    """Two gateways in the mode `floating`, and a witness."""
+
+    def __init__(self, net: Network, layout: Layout, short_lease_ms: int, installation: Installation | None) -> None:
+        self.net = net
+        self._layout = layout
+        self._installation = installation
+        self._pause_s = PAUSE_LEASES * short_lease_ms / 1_000
+        self._timers = contextlib.ExitStack()
+        nodes = {name: {"peer": f"{address_of(n, layout.raft_side)}:{PEER_PORT}"} for name, n in NUMBERS.items()}
+        nodes["witness"]["role"] = WITNESS
+        wireguard = {
+            "mode": FLOATING,
+            "address": layout.virtual_ip,
+            "outer": OUTER,
+            "inner": INNER,
+            "clients": [network.CLIENT_RANGE],
+            "tunnel_addresses": [network.TUNNEL_ADDRESS],
+            "networks": [network.INNER_RANGE],
+            "masquerade": True,
+            "health_address": network.SERVER if layout.has_health_address else "",
+            "announce_timeout_ms": ANNOUNCE_TIMEOUT_MS,
+        }
+        super().__init__(nodes, takeover="auto", wireguard=wireguard, timing=timing_for(short_lease_ms))
+        (self.directory / "server.key").touch(0o600)
+        (self.directory / "server.key").write_text(SERVER_KEY)
+        for node_id in GATEWAY_IDS:
+            make_device(net.gateways[NUMBERS[node_id] - 1])
+            self.precede_announcements(NUMBERS[node_id], "true")
+
+    # --- running the nodes --------------------------------------------------------------------------------------------
+    def program(self) -> list[str]:
+        """Run the chosen installation."""
+        return super().program() if self._installation is None else self._installation.program
+
+    def enter(self, node_id: str) -> list[str]:
+        """Let each node run on its own host."""
+        return self.net.gateways[NUMBERS[node_id] - 1].enter
+
+    def options(self, node_id: str) -> list[str]:
+        """Add the announce program, if the network needs one."""
+        if self._layout.is_routed and node_id in GATEWAY_IDS:
+            return ["--announce", str(self._announce_program(NUMBERS[node_id]))]
+        return []
+
+    async def wait_ready(self, *node_ids: str) -> None:
+        """Leave the witness out. It serves nobody, so its status never says that it is ready."""
+        await super().wait_ready(*(node_id for node_id in node_ids if node_id in GATEWAY_IDS))
+
+    def close(self) -> None:
+        """Kill all nodes, and let no timer start one again."""
+        self._timers.close()
+        super().close()
+
+    # --- asking the cluster -------------------------------------------------------------------------------------------
+    async def add_clients(self, clients: Sequence[Client]) -> bool:
+        """Put the clients into the table of the gateways."""
+        api = self.clients["vpn-1"]
+        changes = {CLIENTS + client.name: client.entry.pack() for client in clients}
+        await api.change_table((await api.read_table()).version, changes)
+        return True
+
+    async def are_gateways_healthy(self) -> bool:
+        """Return whether both gateways have reported that they are healthy."""
+        entries = (await self.clients["vpn-1"].read_table()).entries
+        return all(orjson.loads(entries.get(GATEWAYS + name, b"{}")).get("well_since_ms") for name in GATEWAY_IDS)
+
+    async def owner_of_address(self) -> str | None:
+        """Return the gateway that holds the virtual IP, or None if none does or none can tell.
+
+        Either gateway may be paused or cut off, and the witness answers no reads. So the first answer counts.
+        """
+        reads = [asyncio.create_task(self.clients[node_id].get(ADDRESS)) for node_id in GATEWAY_IDS]
+        try:
+            for read in asyncio.as_completed(reads, timeout=READ_WAIT_S):
+                with contextlib.suppress(RaftstoreError, TimeoutError):
+                    return (await read).owner
+            return None
+        finally:
+            for task in reads:
+                task.cancel()
+            await asyncio.gather(*reads, return_exceptions=True)
+
+    def assign_roles(self, holder: str) -> str:
+        """Call this gateway the holder and the other one the standby. Return the one that must lead."""
+        [standby] = set(GATEWAY_IDS) - {holder}
+        self.holder = NUMBERS[holder]
+        self.standby = NUMBERS[standby]
+        return standby if self._layout.standby_leads else holder
+
+    async def is_led_by(self, node_id: str) -> bool:
+        """Return whether this node leads. If it does not, ask the leader to hand over to it."""
+        leader = (await self.clients["witness"].status())["leader"]
+        if leader not in (None, node_id):
+            await self.clients[leader].transfer_leadership(node_id)
+        return leader == node_id
+
+    # --- disturbances -------------------------------------------------------------------------------------------------
+    def pause_node(self, number: int) -> None:
+        """Stop the node's process for `PAUSE_LEASES` short leases."""
+        node_id = self.node_ids[number - 1]
+        self.freeze(node_id)
+        self._timers.callback(asyncio.get_running_loop().call_later(self._pause_s, self.thaw, node_id).cancel)
+
+    def kill_node(self, number: int, *, restart: bool) -> None:
+        """Kill the node's process. With `restart`, start it again as systemd does."""
+        node_id = self.node_ids[number - 1]
+        self.kill(node_id)
+        if restart:
+            self._timers.callback(asyncio.get_running_loop().call_later(RESTART_AFTER_S, self.start, node_id).cancel)
+
+    def precede_announcements(self, number: int, command: str) -> None:
+        """Write the gateway's announce program. `$is_here` is not empty if the route leads to this gateway already."""
+        on_router = shlex.join(["nsenter", "--target", str(self.net.router.pid), "--net"])
+        via = address_of(number, OUTER)
+        lines = [
+            "#!/bin/sh -e",
+            f'is_here=$({on_router} ip route show "$1" via {via})',
+            command,
+            f'exec {on_router} ip route replace "$1" via {via}',
+        ]
+        draft = self.directory / "announce.new"  # A shell that is running must not see its script change.
+        draft.write_text("\n".join(lines) + "\n")
+        draft.chmod(0o700)
+        draft.replace(self._announce_program(number))
+
+    def _announce_program(self, number: int) -> Path:
+        return self.directory / f"announce-{number}"
