@@ -135,7 +135,6 @@ class WireguardGateway(Gateway, DataPath):
             engine.store,
             is_holder=self._is_holder,
             is_gate_open=lambda: engine.deadline.why_shut() is None,
-            is_heard=engine.health.evidence.is_heard,
             has_own_fault=lambda: any(self._local_faults()),
             hurry_report=partial(self._loops.hurry, REPORT),
         )

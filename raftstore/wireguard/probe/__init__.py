@@ -8,9 +8,12 @@ The other modules let gateways probe each other. `mutual.py` puts them together:
 | module | what it does |
 |---|---|
 | `attempt.py`, `tap.py` | send the packets of one attempt, and hear what comes back |
-| `prober.py` | repeats the attempts |
+| `control.py` | sends the plain datagram that accompanies a forwarded one |
+| `prober.py`, `streaks.py` | repeat the attempts, and count their failures |
 | `notice.py` | tells the other gateways the results |
-| `judging.py` | decides what they mean |
+| `blame.py` | decides whose fault a failed probe is |
+| `judging.py` | keeps this gateway's faults and disputes until their step passes |
+| `sentences.py` | describes them to the operator |
 
 `kernel/probe_peer.py` is the side that is probed.
 """

@@ -18,8 +18,10 @@ from typing import NamedTuple
 from raftstore.wireguard.kernel.probe_passage import PROBE_PORTS
 from raftstore.wireguard.kernel.probe_peer import MAGIC, TOKEN_BYTES
 from raftstore.wireguard.probe import packets
+from raftstore.wireguard.probe.control import control_token
 from raftstore.wireguard.probe.notice import Address, Check
 from raftstore.wireguard.probe.protocol import CookieReceived, Established, Initiator, PacketReceived
+from raftstore.wireguard.probe.streaks import Outcome
 from raftstore.wireguard.probe.tap import Tap
 
 REPEAT_AFTER_S = 0.3  # Then the packets without an answer are sent again.
@@ -51,12 +53,13 @@ class Attempt:
         self._now_ns = now_ns
         self._waiting = {secrets.token_bytes(TOKEN_BYTES): check for check in plan.errands}
         self._passed: set[Check] = set()
+        self._controlled: set[Check] = set()
         self._cookies = 0
         self._is_complete = asyncio.Event()
         self._socket: socket.socket
 
-    async def run(self, device: str, tap: Tap) -> set[Check]:
-        """Return the checks that have passed. Raises OSError if this machine cannot send, which proves nothing.
+    async def run(self, device: str, tap: Tap) -> Outcome:
+        """Return what has got through. Raises OSError if this machine cannot send, which proves nothing.
 
         The socket is bound to the device, so that a packet for the virtual IP leaves the machine.
         """
@@ -72,7 +75,7 @@ class Attempt:
                 tap.listeners.remove(self._receive)
             if self._passed:  # After an answer to which nothing follows, WireGuard would begin a handshake itself.
                 self._send(self._initiator.seal(b""))
-        return self._passed
+        return Outcome(self._passed, self._controlled)
 
     def _bind(self) -> None:
         for turn in islice(_turns, PORTS_TRIED_MAX):
@@ -112,6 +115,8 @@ class Attempt:
     def _note(self, token: bytes) -> None:
         if token in self._waiting:
             self._passed.add(self._waiting.pop(token))
+        elif (check := self._waiting.get(control_token(token))) is not None:
+            self._controlled.add(check)
         if self._passed and not self._waiting:
             self._is_complete.set()
 

@@ -1,144 +1,202 @@
-"""Turns single attempts into results, and the results of all probers into a verdict about this gateway.
+"""Turns the blame of the moment into one gateway's faults and disputes, which last until their step passes.
 
+Results vanish whenever a lease lapses or a prober restarts, and that repairs nothing. So the judge remembers.
 Nothing here has a socket or a clock. docs/health.md has the rules and their reasons.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from raftstore.status import ProbeResult, ProbeStep
-from raftstore.wireguard.probe.notice import OF_HOLDER, Check, Notice, Result, Results
+from raftstore.wireguard.probe.blame import Blame, Probe, Survey, blame_for, blames, failed_probes
+from raftstore.wireguard.probe.notice import OF_HOLDER, Check, Result
 
-MISSES = 4  # After so many failed attempts in a row a check has failed.
+SETTLE_S = 7.0  # Within this time after a change in the network, each prober has reported a new attempt.
+REMEMBER_S = 300.0  # A failed step is forgotten when nobody has measured it for this long.
 
-_WORST_FIRST: tuple[ProbeResult, ...] = ("fails", "closed", "passes", "unknown")
-_FROM_OUTSIDE = (Check.HANDSHAKE, Check.VIRTUAL_IP)
-
-
-class Streaks:
-    """Counts the failed attempts of each check at one address of one process."""
-
-    def __init__(self) -> None:
-        self._misses: dict[Check, int] = {}
-        self._passed: set[Check] = set()  # before the misses began
-
-    def note(self, handshake: Check, tried: Collection[Check], passed: Collection[Check]) -> None:
-        """Count an attempt. Without its handshake it tells nothing about the checks in `tried`."""
-        self._count(handshake, handshake in passed)
-        if handshake in passed:
-            for check in tried:
-                self._count(check, check in passed)
-        known = {handshake, *tried} if self._misses[handshake] < MISSES else {handshake}
-        self._misses = {check: misses for check, misses in self._misses.items() if check in known}
-        self._passed &= known
-
-    def _count(self, check: Check, has_passed: bool) -> None:
-        self._misses[check] = 0 if has_passed else min(MISSES, self._misses.get(check, 0) + 1)
-        if has_passed:
-            self._passed.add(check)
-
-    @property
-    def is_unsure(self) -> bool:
-        """Whether a check has missed, but not often enough."""
-        return any(0 < misses < MISSES for misses in self._misses.values())
-
-    @property
-    def misses_handshake(self) -> bool:
-        """Whether the last attempt has not reached the gateway at its own address."""
-        return self._misses.get(Check.HANDSHAKE, 0) > 0
-
-    def results(self, has_worked: Collection[Check]) -> Results:
-        """Return what is known."""
-        found = {}
-        for check, misses in self._misses.items():
-            if misses == MISSES:
-                found[check] = Result.REGRESSES if check in has_worked else Result.FAILS
-            elif check in self._passed:
-                found[check] = Result.WAVERS if misses or self.misses_handshake else Result.PASSES
-        return found
+_WORST_FIRST: tuple[ProbeResult, ...] = ("fails", "disputed", "closed", "passes", "unknown")
+_HANDSHAKES = (Check.HANDSHAKE, Check.VIRTUAL_IP)
 
 
-class Failure(NamedTuple):
-    """A check that counts against this gateway."""
+class Record(NamedTuple):
+    """How long a failure has been known."""
 
-    check: Check
-    prober: str  # the node that has found it
-    is_mutual: bool = False  # whether that one fails its handshake, so that the fault may be there
+    since_s: float
+    confirmed_s: float
+
+    def is_settled(self, now_s: float) -> bool:
+        """Return whether all other results have had time to catch up with this one."""
+        return now_s - self.since_s >= SETTLE_S
+
+    def has_expired(self, now_s: float) -> bool:
+        """Return whether it has gone unconfirmed for too long."""
+        return now_s - self.confirmed_s >= REMEMBER_S
+
+
+class Charge(NamedTuple):
+    """A failed check for which this gateway is blamed."""
+
+    probe: Probe
+    record: Record
+    is_fault: bool  # Otherwise the blame has yet to last for `SETTLE_S`.
+    is_shared: bool = False  # whether a later holder of the virtual IP has failed the check too
+
+
+class Moment(NamedTuple):
+    """The input of one judgement."""
+
+    now_s: float
+    survey: Survey
+    blames: Mapping[Probe, Blame]  # of all failed probes
+    old_disputes: Collection[Probe]  # those that have settled
+
+    def is_certain(self, probe: Probe) -> bool:
+        """Return whether a failed probe is its target's fault without a wait.
+
+        When the cause of an old dispute is fixed, one side passes first. The other is then blamed for a stale result.
+        """
+        return self.blames[probe] is Blame.CERTAIN and probe not in self.old_disputes
 
 
 class Judge:
-    """Judges one process by comparison. `asked` are the checks of which the operator has said that they must pass."""
+    """Judges one process. `asked` are the checks of which the operator has said that they must pass."""
 
     def __init__(self, node_id: str, asked: Collection[Check]) -> None:
         self._node_id = node_id
         self._asked = asked
-        self._found: dict[Check, ProbeResult] = {}
+        self._moment = Moment(0.0, Survey({}), {}, ())
+        self._charges: dict[Check, Charge] = {}
+        self._disputes: dict[Probe, Record] = {}
         self.has_worked: set[Check] = set()  # at any gateway, since this process began
-        self.failures: dict[Check, Failure] = {}
-        self.just_passed: frozenset[Check] = frozenset()  # by the last attempt of some prober
-        self.is_unreachable = False  # whether it fails its handshake, so that it cannot judge the others' forwarding
 
-    def judge(
-        self, notices: Mapping[str, Notice], names: Mapping[str, str], *, is_heard: bool, is_unsure: bool
-    ) -> None:
-        """Judge anew. `notices` are those of all live gateways, with this one, and `names` those of their processes.
+    def judge(self, survey: Survey, now_s: float) -> None:
+        """Update the faults and disputes from the newest reports."""
+        self.has_worked |= {probe.check for probe in survey.results if survey.has_passed(probe)}
+        failed = failed_probes(survey, self.has_worked.union(self._asked))
+        old_disputes = {probe for probe, record in self._disputes.items() if record.is_settled(now_s)}
+        self._moment = moment = Moment(now_s, survey, blames(survey, failed), old_disputes)
 
-        While this gateway's own probes are unsure, it takes up no new failure. They may be about to show that the
-        prober is at fault, or that the others have the same trouble.
-        """
-        seen = {node_id: _seen_of(names[node_id], notices) for node_id in notices}
-        passing = {node_id: _with(results.values(), Result.PASSES, Result.WAVERS) for node_id, results in seen.items()}
-        failing = {
-            node_id: _with(results.values(), Result.FAILS, Result.REGRESSES) for node_id, results in seen.items()
-        }
-        self.has_worked.update(*passing.values())
-        unreachable = {node_id for node_id in seen if Check.HANDSHAKE in failing[node_id] - passing[node_id]}
-        own = seen.get(self._node_id, {})
-        self.is_unreachable = self._node_id in unreachable
-        self.just_passed = frozenset(_with(own.values(), Result.PASSES))
+        charges = {check: _next_charge(self._node_id, check, self._charges.get(check), moment) for check in Check}
+        self._charges = {check: charge for check, charge in charges.items() if charge is not None}
 
-        passes = passing.get(self._node_id, set())
-        holders_pass = {check for node_id in notices if notices[node_id].is_holder for check in passing[node_id]}
-        is_holder = self._node_id in notices and notices[self._node_id].is_holder
-        self._found = dict.fromkeys(passes if is_holder else passes - OF_HOLDER, "passes")
-        # A former holder is not probed for these. Without this, the address would come back to it, and leave again.
-        failures = {c: failure for c, failure in self.failures.items() if c in OF_HOLDER and c not in holders_pass}
-        for check in Check:
-            if check in passes or (check in OF_HOLDER and not is_holder):
-                continue
-            probers = [prober for prober, results in own.items() if results.get(check, Result.UNKNOWN).has_failed]
-            probers.sort(key=lambda prober: prober in unreachable)
-            if not probers or (probers[0] in unreachable and _needs_sound_prober(check, is_heard=is_heard)):
-                continue
-            if not self._must_pass(check, (own[prober][check] for prober in probers)):
-                self._found[check] = "closed"
-            elif check in self.failures or not is_unsure:
-                failures[check] = Failure(check, probers[0], probers[0] in unreachable)
-        self.failures = {check: failures[check] for check in Check if check in failures}
-        self._found |= dict.fromkeys(failures, "fails")
+        faults = {probe.check for probe in self.faults}
+        own = [probe for probe in (*self._disputes, *failed) if self._node_id in (probe.prober, probe.target)]
+        unexplained = [probe for probe in own if probe.target != self._node_id or probe.check not in faults]
+        disputes = {probe: _next_dispute(probe, self._disputes.get(probe), moment) for probe in unexplained}
+        self._disputes = {probe: record for probe, record in disputes.items() if record is not None}
 
-    def _must_pass(self, check: Check, results: Iterable[Result]) -> bool:
-        return check in self.has_worked or check in self._asked or Result.REGRESSES in results
+    @property
+    def faults(self) -> list[Probe]:
+        """The failed probes that are this gateway's own fault, in the order of their steps."""
+        return [charge.probe for charge in self._charges.values() if charge.is_fault]
+
+    @property
+    def settled_faults(self) -> frozenset[Check]:
+        """The faults to admit to the others. An earlier admission would silence evidence that is still to come."""
+        now_s = self._moment.now_s
+        return frozenset(
+            c for c, charge in self._charges.items() if charge.is_fault and charge.record.is_settled(now_s)
+        )
+
+    @property
+    def disputes(self) -> list[Probe]:
+        """The failed probes by or of this gateway for which nobody is blamed, in the order of their steps."""
+        return [probe for check in Check for probe in sorted(p for p in self._disputes if p.check is check)]
+
+    def has_just_passed(self, check: Check) -> bool:
+        """Return whether the last attempt of some prober has passed this check here."""
+        return Result.PASSES in self._moment.survey.results_at(self._node_id, check)
 
     def steps(self) -> dict[ProbeStep, ProbeResult]:
         """Return the worst result of each step. Those that only a holder has are left out unless they are known."""
         found: dict[ProbeStep, list[ProbeResult]] = {}
         for check in Check:
-            if check in self._found or check not in OF_HOLDER:
-                found.setdefault(check.step, []).append(self._found.get(check, "unknown"))
+            result = self._result(check)
+            if result != "unknown" or check not in OF_HOLDER:
+                found.setdefault(check.step, []).append(result)
         return {step: min(results, key=_WORST_FIRST.index) for step, results in found.items()}
 
+    def _result(self, check: Check) -> ProbeResult:
+        if any(probe.check is check for probe in self.faults):
+            return "fails"
+        if self._moment.survey.passes(self._node_id, check):
+            return "passes"
+        if any((probe.target, probe.check) == (self._node_id, check) for probe in self._disputes):
+            return "disputed"
+        return "closed" if _is_closed(self._node_id, check, self._moment) else "unknown"
 
-def _seen_of(name: str, notices: Mapping[str, Notice]) -> dict[str, Results]:
-    return {prober: notice.results[name] for prober, notice in notices.items() if name in notice.results}
+
+def _is_closed(target: str, check: Check, moment: Moment) -> bool:
+    """Return whether a check fails and nobody expects it to pass. A failed handshake hides the virtual IP's result."""
+    counted = {probe.check for probe in moment.blames if probe.target == target}
+    is_hidden = check is Check.VIRTUAL_IP and Check.HANDSHAKE in counted
+    return moment.survey.fails(target, check) and check not in counted and not is_hidden
 
 
-def _with(of_probers: Iterable[Results], *wanted: Result) -> set[Check]:
-    return {check for results in of_probers for check, result in results.items() if result in wanted}
+def _next_charge(target: str, check: Check, previous: Charge | None, moment: Moment) -> Charge | None:
+    if moment.survey.passes(target, check) or _is_closed(target, check, moment):
+        return None
+    failed = sorted(probe for probe in moment.blames if (probe.target, probe.check) == (target, check))
+    if accusing := [probe for probe in failed if moment.blames[probe]]:
+        return _charged(accusing, previous, moment)
+    if previous is None or not previous.is_fault:
+        return None
+    if failed and not previous.record.is_settled(moment.now_s):  # The other results have caught up, and disagree.
+        return None
+    if check in OF_HOLDER and target not in moment.survey.holders:
+        return _of_previous_holder(previous, moment)
+    # A prober that has become faulty since can raise no new charge, but its control still confirms an old one.
+    if any(blame_for(probe, moment.survey, moment.blames, silenced=()) for probe in failed):
+        return _confirmed(previous, moment.now_s)
+    return None if previous.record.has_expired(moment.now_s) else previous
 
 
-def _needs_sound_prober(check: Check, *, is_heard: bool) -> bool:
-    """A forwarded datagram must reach the prober's own port. Clients that are heard prove the way from outside."""
-    return check.step == "forwarding" or (is_heard and check in _FROM_OUTSIDE)
+def _charged(accusing: list[Probe], previous: Charge | None, moment: Moment) -> Charge:
+    record = Record(moment.now_s if previous is None else previous.record.since_s, moment.now_s)
+    was_fault = previous is not None and previous.is_fault
+    is_fault = was_fault or record.is_settled(moment.now_s) or any(map(moment.is_certain, accusing))
+    return Charge(accusing[0], record, is_fault)
+
+
+def _confirmed(charge: Charge, now_s: float) -> Charge:
+    return charge._replace(record=charge.record._replace(confirmed_s=now_s))
+
+
+def _of_previous_holder(charge: Charge, moment: Moment) -> Charge | None:
+    """Nobody probes a previous holder for this check, so the current holder's result has to stand in.
+
+    If that fails too, the cause is common, and ends for both at once. If the charge ended sooner, the virtual IP would
+    move back and forth.
+    """
+    survey = moment.survey
+    check = charge.probe.check
+    if any(survey.fails(holder, check) for holder in survey.holders):
+        return _confirmed(charge, moment.now_s)._replace(is_shared=True)
+    if charge.is_shared and any(survey.passes(holder, check) for holder in survey.holders):
+        return None
+    return None if charge.record.has_expired(moment.now_s) else charge
+
+
+def _next_dispute(probe: Probe, previous: Record | None, moment: Moment) -> Record | None:
+    survey = moment.survey
+    if (probe.target, probe.check) in survey.admitted:
+        return None
+    if probe in moment.blames:
+        since_s = moment.now_s if previous is None else previous.since_s
+        return None if _is_explained(probe, moment) else Record(since_s, moment.now_s)
+    if previous is None or probe in survey.results or previous.has_expired(moment.now_s):
+        return None
+    if probe.check in OF_HOLDER and any(survey.passes(holder, probe.check) for holder in survey.holders):
+        return None
+    # A gateway that dies misses its handshakes until its lease ends. That is no dispute to remember.
+    is_brief = not previous.is_settled(previous.confirmed_s)
+    return None if is_brief and probe.check in _HANDSHAKES else previous
+
+
+def _is_explained(probe: Probe, moment: Moment) -> bool:
+    """Return whether a failed probe is known to be the fault of one side. An earlier release always takes the blame."""
+    survey = moment.survey
+    is_probers_fault = probe.prober in survey.faulty and survey.passes(probe.target, probe.check)
+    return moment.is_certain(probe) or is_probers_fault or probe.target in survey.earlier

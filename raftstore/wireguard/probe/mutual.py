@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from ipaddress import ip_address, ip_network
 from typing import Any, NamedTuple
 
-from raftstore.config import Address as Place
 from raftstore.config import WireguardTable
 from raftstore.config.tables import FLOATING
 from raftstore.gateway.checks import Fault
@@ -26,11 +25,16 @@ from raftstore.wireguard.kernel.firewall.model import Packet
 from raftstore.wireguard.kernel.probe_peer import Admission
 from raftstore.wireguard.kernel.state import has_link
 from raftstore.wireguard.probe.attempt import Plan
-from raftstore.wireguard.probe.judging import Failure, Judge
-from raftstore.wireguard.probe.notice import NAME_LENGTH, Address, Check, Notice, of_version, read_notice
+from raftstore.wireguard.probe.blame import Probe, Survey
+from raftstore.wireguard.probe.control import send_control
+from raftstore.wireguard.probe.judging import Judge
+from raftstore.wireguard.probe.notice import NAME_LENGTH, Address, Check, Notice, Result, of_version, read_notice
 from raftstore.wireguard.probe.prober import Prober, Target
+from raftstore.wireguard.probe.sentences import Sentences
+from raftstore.wireguard.probe.tap import Transit
 
 PROBED_MAX = 4  # Of more gateways, each one probes so many that follow it in the order of their ids.
+WAVERING_POLL_S = 0.2  # How often the reports are read while a probe of this gateway is about to fail.
 WAY_IN = ("handshake", "virtual_ip", "tunnel")  # the steps that a client proves by being heard
 
 _TUNNEL = {4: Check.TUNNEL_4, 6: Check.TUNNEL_6}
@@ -50,7 +54,6 @@ class ProbeContext(NamedTuple):
     store: GatewayApi
     is_holder: Callable[[], bool]  # whether it holds the virtual IP, and has announced it
     is_gate_open: Callable[[], bool]
-    is_heard: Callable[[], bool]
     has_own_fault: Callable[[], bool]  # whether a check other than the probes fails
     hurry_report: Callable[[], None]
 
@@ -81,7 +84,7 @@ class MutualProbes:
         self._health_host = ip_address(settings.health_address) if is_floating and settings.health_address else None
         self._tunnel_addresses = [ip_address(text) for text in settings.tunnel_addresses]
         self._judge = Judge(self._node_id, asked=[Check.RETURN_PATH])
-        self._prober = Prober(settings, self._cluster_time_ns, self._hurry)
+        self._prober = Prober(settings, self._cluster_time_ns, self._hurry, self._send_control)
         self._has_news = asyncio.Event()
         self._clock_offset_ns = 0
         self._has_opened = False  # whether the gate has been open in this process
@@ -89,6 +92,8 @@ class MutualProbes:
         self._admitting: asyncio.Future[Any] | None = None
         self._notice: Notice | None = None
         self._fellows: dict[str, Fellow] = {}
+        self._last_notices: dict[str, Notice] = {}  # of each gateway, also while it is away
+        self._doubters: set[str] = set()  # the probers whose last attempt here has missed a check
         self.faults: tuple[Fault, ...] = ()  # the failed steps that are this gateway's own fault
         self.disputes: tuple[str, ...] = ()  # warnings about failed steps that either gateway may have caused
         self.notice_text = ""  # for the gateway's report
@@ -102,7 +107,7 @@ class MutualProbes:
                 self._has_news.clear()
                 self._follow()
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(COMPARE_S):
+                    async with asyncio.timeout(WAVERING_POLL_S if self._doubters else COMPARE_S):
                         await self._has_news.wait()
         finally:
             self._prober.close()
@@ -173,6 +178,14 @@ class MutualProbes:
             await self._do(self._path.admit_probes, wanted)
             self._hurry()
 
+    def _send_control(self, transit: Transit) -> None:
+        """Accompany only what the probe's filter lets pass. Otherwise a late admission would look like a fault."""
+        admitted = self._path.probe_peer.admitted
+        if admitted is None or transit.source not in admitted.addresses or transit.destination not in admitted.probers:
+            return
+        if source := of_version(self._path.places.inner, transit.destination.version):
+            send_control(transit.token, source, transit.destination, self._settings.port)
+
     def _tunnel_host(self, inner: Sequence[Address], version: int) -> Address | None:
         """Return the address at which a gateway is pinged through its tunnel."""
         return of_version((*self._tunnel_addresses, *inner), version)
@@ -187,8 +200,16 @@ class MutualProbes:
         else:
             is_changing = peer.admitted is None and peer.wanted is not None
             addresses = self._notice.probe_addresses if is_changing and self._notice else peer.addresses
-            results = self._prober.results(self._judge.has_worked)
-            self._notice = Notice(places.outer, places.inner, addresses, self._context.is_holder(), results)
+            self._notice = Notice(
+                places.outer,
+                places.inner,
+                addresses,
+                is_holder=self._context.is_holder(),
+                results=self._prober.results(self._judge.has_worked),
+                controlled=self._prober.controlled(),
+                faults=self._judge.settled_faults,
+                has_other_fault=self._context.has_own_fault(),
+            )
         text = "" if self._notice is None else self._notice.encode()
         if text != self.notice_text:
             self.notice_text = text
@@ -214,7 +235,7 @@ class MutualProbes:
         for own in notice.probe_addresses:
             if (host := self._tunnel_host(notice.inner, own.version)) is not None:
                 yield _TUNNEL[own.version], (own, host)
-            if (host := of_version(self._path.places.inner, own.version)) and not self._judge.is_unreachable:
+            if host := of_version(self._path.places.inner, own.version):
                 yield _FORWARDING[own.version], (own, host)
             if notice.is_holder and self._health_host is not None and self._health_host.version == own.version:
                 yield Check.RETURN_PATH, (own, self._health_host)
@@ -224,48 +245,35 @@ class MutualProbes:
         everybody = dict(self._fellows)
         if self._notice is not None:
             everybody[self._node_id] = Fellow(_name_in(self._store.report.published()), self._notice)
-        self._judge.judge(
-            {node_id: fellow.notice for node_id, fellow in everybody.items()},
-            {node_id: fellow.name for node_id, fellow in everybody.items()},
-            is_heard=self._context.is_heard(),
-            is_unsure=self._prober.is_unsure,
-        )
+        notices = {node_id: fellow.notice for node_id, fellow in everybody.items()}
+        self._last_notices |= notices
+        survey = Survey.of(notices, {node_id: fellow.name for node_id, fellow in everybody.items()})
+        self._probe_back(survey)
+        self._judge.judge(survey, time.monotonic())
+
         self.faults = tuple(
-            Fault(self._sentence(failure), is_way_in=failure.check.step in WAY_IN)
-            for failure in self._judge.failures.values()
+            Fault(self._sentences(probe.target).fault(probe), is_way_in=probe.check.step in WAY_IN)
+            for probe in self._judge.faults
         )
+        first_of_each: dict[tuple[str, str], Probe] = {}  # Each step builds on those before it.
+        for probe in self._judge.disputes:
+            first_of_each.setdefault((probe.prober, probe.target), probe)
+        self.disputes = tuple(self._sentences(probe.target).dispute(probe) for probe in first_of_each.values())
         self.status = {"probed": self._judge.steps()}
 
-    def _sentence(self, failure: Failure) -> str:
-        check = failure.check
-        what, remedy = self._what_and_remedy(failure)
-        step = check.step.replace("_", " ").replace("ip", "IP") + (f" (IPv{check.version})" if check.version else "")
-        doubt = f"; the fault may also be at {failure.prober}, which fails its handshake" if failure.is_mutual else ""
-        if self.explanation and check.step in ("forwarding", "return_path"):
-            remedy = self.explanation
-        return f"the probe from {failure.prober} fails at the step {step}: {what}{doubt}; {remedy}"
+    def _probe_back(self, survey: Survey) -> None:
+        """Probe a gateway at once when it begins to miss this one. A fault of its own then shows before it accuses."""
+        wavering = (probe for probe, result in survey.results.items() if result is Result.WAVERS)
+        doubters = {probe.prober for probe in wavering if probe.target == self._node_id}
+        for node_id in doubters - self._doubters:
+            self._prober.hurry(node_id)
+        self._doubters = doubters
 
-    def _what_and_remedy(self, failure: Failure) -> tuple[str, str]:
-        settings = self._settings
-        version = failure.check.version
-        own = of_version(self._path.probe_peer.addresses, version) or "the clients' range"
-        match failure.check.step:
-            case "handshake":
-                place = Place(str(self._path.places.outer), settings.port)
-                remedy = "let the network and the firewall pass that UDP port, and compare the gateways' ports and keys"
-                return f"no initiation for {place} is answered", remedy
-            case "tunnel":
-                host = self._tunnel_host(self._path.places.inner, version)
-                return f"{host} answers no ping from {own}", f"let the firewall accept pings on {settings.device}"
-            case "forwarding":
-                remedy = "look at its firewall and routes, and whether the network checks its source addresses"
-                return f"a datagram from {own} through the tunnel does not reach {failure.prober}", remedy
-            case "virtual_ip":
-                remedy = "look whether the network brings that address here, and whether a filter drops its port"
-                return f"no initiation for {Place(settings.address, settings.port)} is answered here", remedy
-            case "return_path":
-                remedy = "let clients ping it, and give it a route back to them or set wireguard.masquerade"
-                return f"{settings.health_address} answers no ping through the tunnel", remedy
+    def _sentences(self, target: str) -> Sentences:
+        notice = self._last_notices[target]
+        pinged = (*self._tunnel_addresses, *notice.inner)
+        explanation = self.explanation if target == self._node_id else ""
+        return Sentences(self._settings, notice.outer, pinged, notice.probe_addresses, notice.is_holder, explanation)
 
     def passed_packets(self) -> list[Packet]:
         """Return the kinds of packets that this machine's firewall has let pass at the last attempts."""
@@ -273,7 +281,7 @@ class MutualProbes:
 
     def _passed_packets(self) -> Iterator[Packet]:
         settings = self._settings
-        passed = self._judge.just_passed
+        passed = set(filter(self._judge.has_just_passed, Check))
         for notice in (fellow.notice for fellow in self._fellows.values()):
             for check, host in ((Check.HANDSHAKE, self._path.places.outer), (Check.VIRTUAL_IP, self._virtual_ip)):
                 if check in passed and host is not None and host.version == notice.outer.version:

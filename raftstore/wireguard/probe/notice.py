@@ -1,12 +1,13 @@
 """What a gateway tells the others about probes: where to probe it, and what its own probes of them have found.
 
-The notice is a field of its report, so it is short. It changes only when a result does.
+The notice is a field of its report, so it is short. It changes only when a result does. Each release ignores the
+fields and the letters that a later one has appended.
 """
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address
@@ -17,6 +18,8 @@ Address = IPv4Address | IPv6Address
 
 NAME_LENGTH = 6  # So many digits of a process's random name stand for it in the notices of others.
 PARSED_MAX = 64
+
+_FAULTY = "faulty"
 
 
 class Check(enum.Enum):
@@ -36,6 +39,7 @@ class Check(enum.Enum):
 
 
 OF_HOLDER = frozenset({Check.VIRTUAL_IP, Check.RETURN_PATH})  # Only the holder of the virtual IP can pass these.
+FORWARDING = frozenset({Check.FORWARDING_4, Check.FORWARDING_6})
 
 
 class Result(enum.Enum):
@@ -70,21 +74,40 @@ class Notice:
     probe_addresses: tuple[Address, ...] = ()  # that a prober may use in its tunnel
     is_holder: bool = False  # whether it has announced the virtual IP
     results: Mapping[str, Results] = field(default_factory=dict)  # by the names of processes
+    controlled: Mapping[str, frozenset[Check]] = field(default_factory=dict)  # failed, but their control has arrived
+    faults: frozenset[Check] = frozenset()  # the failed checks that it knows to be its own fault
+    has_other_fault: bool = False  # whether a check other than the probes fails there
+    has_controls: bool = True  # An earlier release sends no control datagrams, and lacks the three fields above.
 
     def encode(self) -> str:
         """Return the text for the report."""
         found = (f"{name}{_letters(results)}" for name, results in sorted(self.results.items()))
         places = (str(self.outer), _words(self.inner), _words(self.probe_addresses))
-        return ";".join((*places, "holder" if self.is_holder else "", " ".join(found)))
+        fields = [*places, "holder" if self.is_holder else "", " ".join(found)]
+        if self.has_controls:
+            controlled = (f"{name}{_digits(checks)}" for name, checks in sorted(self.controlled.items()))
+            fields += [" ".join(controlled), _digits(self.faults), _FAULTY if self.has_other_fault else ""]
+        return ";".join(fields)
 
 
 @lru_cache(maxsize=PARSED_MAX)
 def read_notice(text: str) -> Notice | None:
     """Return None for a gateway that has no notice, or one that this release cannot read. It is not probed."""
     try:
-        outer, inner, probe_addresses, role, found, *_ = text.split(";")
+        outer, inner, probe_addresses, role, found, *later = text.split(";")
         results = {word[:NAME_LENGTH]: _results(word[NAME_LENGTH:]) for word in found.split()}
-        return Notice(_address(outer), _addresses(inner), _addresses(probe_addresses), role == "holder", results)
+        controlled, faults, health, *_ = later or ("", "", "")
+        return Notice(
+            _address(outer),
+            _addresses(inner),
+            _addresses(probe_addresses),
+            is_holder=role == "holder",
+            results=results,
+            controlled={word[:NAME_LENGTH]: _checks(word[NAME_LENGTH:]) for word in controlled.split()},
+            faults=_checks(faults),
+            has_other_fault=health == _FAULTY,
+            has_controls=bool(later),
+        )
     except ValueError:
         return None
 
@@ -101,6 +124,14 @@ def _letters(results: Results) -> str:
 def _results(letters: str) -> Results:
     found = zip(Check, map(Result, letters), strict=False)  # A later release may have more checks.
     return {check: result for check, result in found if result is not Result.UNKNOWN}
+
+
+def _digits(checks: Collection[Check]) -> str:
+    return "".join(str(number) for number, check in enumerate(Check) if check in checks)
+
+
+def _checks(digits: str) -> frozenset[Check]:
+    return frozenset(check for number, check in enumerate(Check) if str(number) in digits)
 
 
 def _words(addresses: Iterable[Address]) -> str:

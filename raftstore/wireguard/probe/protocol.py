@@ -1,12 +1,12 @@
 """The initiator's side of the WireGuard protocol, without sockets, clocks or threads.
 
 The caller sends what `initiation` and `seal` return, and gives each datagram that arrives to `receive`. It also keeps
-the timers, which bear the names that they have in the WireGuard paper:
+WireGuard's timers:
 
 - The gateway uses a new session only after the first transport message in it. `seal(b"")` is a keepalive.
-- The gateway refuses a session after `REJECT_AFTER_TIME_S`. Begin a new one by `REKEY_AFTER_TIME_S`.
-- After a packet from the gateway, send something within `KEEPALIVE_TIMEOUT_S`. Otherwise the gateway takes the session
-  for lost and sends initiations for 90 s. An `Initiator` never answers those.
+- The gateway refuses a session after 180 s. Begin a new one after 120 s.
+- After a packet from the gateway, send something within 10 s. Otherwise the gateway considers the session lost and
+  sends initiations for 90 s. An `Initiator` never answers those.
 - The gateway ignores an initiation that follows the same client's last one within 20 ms.
 
 `primitives.py` says where the cryptography comes from.
@@ -32,9 +32,6 @@ from raftstore.wireguard.probe.primitives import (
     xaead_open,
 )
 
-REKEY_AFTER_TIME_S = 120  # At this age of a session, its initiator should begin a new one.
-REJECT_AFTER_TIME_S = 180  # WireGuard refuses an older session.
-KEEPALIVE_TIMEOUT_S = 10  # WireGuard expects a sign of life so soon after it has sent a packet.
 COOKIE_REFRESH_TIME_S = 120  # An older cookie is not used.
 REPLAY_WINDOW = 2048  # messages
 

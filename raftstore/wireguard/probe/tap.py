@@ -3,6 +3,8 @@
 An ordinary socket would not do. The firewall may drop a datagram from the clients' range, and the kernel drops an
 answer from the virtual IP, because that is an address of this machine too. Neither tells anything about the other
 gateway. A filter in the kernel keeps all other packets away from this process.
+
+The tap also sees the datagrams of other probers come out of this gateway's tunnel, before the firewall can drop them.
 """
 
 from __future__ import annotations
@@ -11,9 +13,11 @@ import asyncio
 import contextlib
 import socket
 from collections.abc import Callable, Iterable, Iterator
+from ipaddress import ip_address
+from typing import NamedTuple
 
 from raftstore.system.classic_bpf import Bytes, Rule, compile_rules, filter_socket
-from raftstore.wireguard.kernel.probe_peer import LAYOUTS
+from raftstore.wireguard.kernel.probe_peer import LAYOUTS, MAGIC, Layout
 from raftstore.wireguard.probe.notice import Address
 
 PACKET_BYTES_MAX = 512  # No answer to a probe is longer.
@@ -25,12 +29,22 @@ _PACKET_IGNORE_OUTGOING = 23
 _UDP_HEADER_BYTES = 8
 
 
-class Tap:
-    """Gives the payload of each such UDP packet to all `listeners`. Use it in the event loop."""
+class Transit(NamedTuple):
+    """A prober's datagram that has come out of the tunnel, and that this gateway should forward."""
 
-    def __init__(self, port: int) -> None:
+    source: Address
+    destination: Address
+    token: bytes
+
+
+class Tap:
+    """Gives the payload of each reply to all `listeners`. Use it in the event loop."""
+
+    def __init__(self, port: int, tunnel: str, on_transit: Callable[[Transit], object]) -> None:
         self.listeners: set[Callable[[bytes], None]] = set()
         self._port = port
+        self._tunnel = tunnel
+        self._on_transit = on_transit
         self._senders: frozenset[Address] = frozenset()
         self._socket = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK, _ALL_PROTOCOLS)
         with contextlib.ExitStack() as opened:
@@ -61,17 +75,26 @@ class Tap:
     def _read(self) -> None:
         for _ in range(READS_MAX):
             try:
-                packet = self._socket.recv(PACKET_BYTES_MAX)
+                packet, (device, *_) = self._socket.recvfrom(PACKET_BYTES_MAX)
             except OSError:  # There is no more.
                 return
             if (layout := LAYOUTS.get(int.from_bytes(packet[:1]) >> 4)) is None:  # It has come before the filter.
                 continue
             header = layout.body
             length = int.from_bytes(packet[header + 4 : header + 6])  # Ethernet pads a short packet.
-            for listener in list(self.listeners):
-                listener(packet[header + _UDP_HEADER_BYTES : header + length])
+            payload = packet[header + _UDP_HEADER_BYTES : header + length]
+            if device == self._tunnel and payload.startswith(MAGIC):
+                self._on_transit(Transit(*_ends(packet, layout), payload.removeprefix(MAGIC)))
+            else:
+                for listener in list(self.listeners):
+                    listener(payload)
 
     def close(self) -> None:
         """Hear no more."""
         self._loop.remove_reader(self._socket)
         self._socket.close()
+
+
+def _ends(packet: bytes, layout: Layout) -> tuple[Address, Address]:
+    """Return the source and the destination. In both IP versions they end the header."""
+    return ip_address(packet[layout.source : layout.destination]), ip_address(packet[layout.destination : layout.body])

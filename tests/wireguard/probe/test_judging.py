@@ -1,127 +1,216 @@
-"""The rules by which results become a verdict, without a network."""
+"""How faults and disputes begin, last and end. The judges exchange real notices, without a network or a clock."""
 
-import random
+from dataclasses import replace
 from ipaddress import ip_address
+from itertools import product
 
 import pytest
 
-from raftstore.wireguard.probe.judging import MISSES, Judge, Streaks
-from raftstore.wireguard.probe.notice import Check, Notice, Result, read_notice
+from raftstore.wireguard.probe.blame import Survey
+from raftstore.wireguard.probe.judging import REMEMBER_S, SETTLE_S, Judge
+from raftstore.wireguard.probe.notice import NAME_LENGTH, Check, Notice, Result, read_notice
 
-HANDSHAKE, FORWARDING, VIRTUAL_IP = Check.HANDSHAKE, Check.FORWARDING_4, Check.VIRTUAL_IP
 PLACE = ip_address("10.0.0.1")
 
 
-def judge(of, holder="", *, is_heard=False, is_unsure=False, **found):
-    """Each keyword is a prober, with what it has found: "b++?-" names a gateway, and has a letter for each check."""
-    notices = {}
-    for prober, text in found.items():
-        results = " ".join(word[0] * 6 + word[1:] for word in text.split())
-        notices[prober] = read_notice(f"{PLACE};;;{'holder' if prober == holder else ''};{results}")
-    of.judge(notices, {name: name * 6 for name in found}, is_heard=is_heard, is_unsure=is_unsure)
-    return {step: result for step, result in of.steps().items() if result not in ("passes", "unknown")}
+class Gateways:
+    """Each has a judge, and a letter for its name."""
+
+    def __init__(self, nodes):
+        self.judges = {}
+        self.holder = "a"
+        self.faulty = ""  # those at which a check other than the probes fails
+        self.earlier = ""
+        self.now_s = 0
+        for node in nodes:
+            self.restart(node)
+
+    def restart(self, node):
+        self.judges[node] = Judge(node, asked=[Check.RETURN_PATH])
+
+    def see(self, for_s=0, **found):
+        """Return the faults and the disputes of each gateway, after these results have stood for so long.
+
+        Each keyword is a live prober. "b++?!" names its target, and has a letter for each check. Besides the letters of
+        a notice there is "c", for a check that fails although its control arrives.
+        """
+        for step in range(int(for_s) + 1):
+            self.now_s += bool(step)
+            notices = {node: read_notice(self._notice(node, text).encode()) for node, text in found.items()}
+            survey = Survey.of(notices, {node: node * NAME_LENGTH for node in found})
+            for node, judge in self.judges.items():
+                judge.judge(survey if node in found else Survey({}), self.now_s)
+        faults = {node: [probe.check.step for probe in judge.faults] for node, judge in self.judges.items()}
+        disputing = "".join(node for node, judge in self.judges.items() if judge.disputes)
+        return {node: " ".join(steps) for node, steps in faults.items() if steps}, disputing
+
+    def _notice(self, node, text):
+        notice = Notice(PLACE, is_holder=node == self.holder, faults=self.judges[node].settled_faults)
+        for word in text.split():
+            letters = dict(zip(Check, word[1:], strict=False))
+            name = word[0] * NAME_LENGTH
+            notice.results[name] = {check: Result(letter.replace("c", "!")) for check, letter in letters.items()}
+            notice.controlled[name] = {check for check, letter in letters.items() if letter == "c"}
+        return replace(notice, has_other_fault=node in self.faulty, has_controls=node not in self.earlier)
+
+    def steps(self, node):
+        return {step: found for step, found in self.judges[node].steps().items() if found not in ("passes", "unknown")}
+
+
+CALM = ({}, "")
+DISPUTE = ({}, "ab")
+A_FORWARDS_NOTHING = ({"a": "forwarding"}, "")
 
 
 @pytest.fixture
-def a():
-    return Judge("a", asked=[Check.RETURN_PATH])
+def two():
+    return Gateways("ab")
 
 
-def test_a_gateway_that_nobody_probes_is_unknown(a):
-    assert judge(a, a="b++?+", b="") == {} and not a.failures
-    assert a.steps() == {"handshake": "unknown", "tunnel": "unknown", "forwarding": "unknown"}
+@pytest.fixture
+def three():
+    return Gateways("abc")
 
 
-def test_a_step_that_only_others_pass_fails(a):
-    assert judge(a, a="b++?+", b="a++?-") == {"forwarding": "fails"}
-    assert a.failures[FORWARDING].prober == "b"
-    assert judge(a, a="b++?+", b="a++?+") == {} and not a.failures
+def test_a_gateway_that_nobody_probes_is_unknown(two):
+    assert two.see(a="b++?+", b="") == CALM
+    assert two.judges["a"].steps() == {"handshake": "unknown", "tunnel": "unknown", "forwarding": "unknown"}
 
 
-def test_a_step_that_nobody_passes_may_be_meant(a):
-    assert judge(a, a="b++?-", b="a++?-") == {"forwarding": "closed"} and not a.failures
+def test_a_failure_with_a_control_is_a_fault_at_once(two):
+    assert two.see(a="b++?+", b="a++?c") == A_FORWARDS_NOTHING
+    assert two.steps("a") == {"forwarding": "fails"} and two.judges["a"].faults[0].prober == "b"
+    assert two.see(a="b++?+", b="a++?+") == CALM
 
 
-def test_it_is_not_meant_if_it_has_worked(a):
-    judge(a, a="b++?+", b="")
-    assert judge(a, a="b++?-", b="a++?-") == {"forwarding": "fails"}
+def test_a_failure_without_a_control_is_a_dispute_at_both(two):
+    assert two.see(2 * REMEMBER_S, a="b++?+", b="a++?!") == DISPUTE
+    assert two.steps("a") == {"forwarding": "disputed"} and two.steps("b") == {}
+    assert two.see(a="b++?+", b="a++?+") == CALM
 
 
-def test_a_restart_does_not_hide_what_the_prober_remembers(a):
-    assert judge(a, a="b-", b="a!") == {"handshake": "fails"}
-    assert judge(a, a="b-", b="a-") == {"handshake": "closed"}, "When all have restarted, it may be meant."
+def test_a_step_that_nobody_passes_may_be_intended(two):
+    assert two.see(SETTLE_S, a="b++?-", b="a++?-") == CALM and two.steps("a") == {"forwarding": "closed"}
 
 
-def test_a_step_that_the_operator_has_asked_for_fails_everywhere(a):
-    assert judge(a, "a", a="b++?+", b="a++?+?+-") == {"return_path": "fails"}
+def test_it_is_not_intended_if_it_has_worked(two):
+    two.see(a="b++?+", b="")
+    assert two.see(a="b++?-", b="a++?-") == DISPUTE
 
 
-def test_each_ip_version_is_compared_by_itself(a):
-    assert judge(a, a="b++++-", b="a++++-") == {"forwarding": "closed"}
-    assert judge(a, a="b+++++", b="a++++-") == {"forwarding": "fails"}
+def test_a_step_counts_as_closed_once_all_have_restarted(two):
+    assert two.see(SETTLE_S, a="b!", b="a!") == DISPUTE
+    two.restart("a")
+    assert two.see(SETTLE_S, a="b-", b="a!") == DISPUTE
+    two.restart("b")
+    assert two.see(a="b-", b="a-") == CALM and two.steps("a") == {"handshake": "closed"}
 
 
-def test_one_prober_that_gets_through_is_enough(a):
-    assert judge(a, a="b- c++?+", b="a- c-", c="a++?+ b-") == {}
+def test_a_step_that_the_operator_has_asked_for_is_never_closed(two):
+    assert two.see(a="b++?+", b="a++?+?+-") == ({"a": "return_path"}, "")
 
 
-def test_a_prober_whose_port_is_closed_cannot_judge_forwarding(a):
-    assert judge(a, a="b!", b="a++?!") == {}
+def test_each_ip_version_is_compared_by_itself(two):
+    assert two.see(a="b++++-", b="a++++-") == CALM
+    assert two.see(a="b+++++", b="a++++c") == A_FORWARDS_NOTHING
 
 
-def test_clients_decide_between_two_gateways_that_do_not_reach_each_other(a):
-    assert judge(a, "a", a="b!", b="a!????!", is_heard=True) == {}
-    assert judge(a, "a", a="b!", b="a!????!") == {"handshake": "fails", "virtual_ip": "fails"}
-    assert a.failures[HANDSHAKE].is_mutual
+def test_a_control_from_another_attempt_counts_only_if_it_lasts(two):
+    assert two.see(SETTLE_S - 1, a="b++?+", b="a!????!") == DISPUTE
+    assert two.see(2, a="b++?+", b="a!????!") == ({"a": "handshake"}, "")
 
 
-def test_no_new_failure_counts_while_the_own_probes_are_unsure(a):
-    assert judge(a, a="b~~?~", b="a++?!", is_unsure=True) == {}
-    assert judge(a, a="b++?+", b="a++?!") == {"forwarding": "fails"}
-    assert judge(a, a="b~~?~", b="a++?!", is_unsure=True) == {"forwarding": "fails"}
+def test_a_broken_link_blames_nobody_when_it_begins_or_ends(two):
+    assert two.see(2, a="b++?+", b="a!") == DISPUTE
+    assert two.see(60, a="b!", b="a!") == DISPUTE
+    assert two.see(SETTLE_S - 1, a="b++?+", b="a!") == DISPUTE
+    assert two.see(a="b++?+", b="a++?+") == CALM
 
 
-def test_the_virtual_ip_does_not_come_back_to_a_holder_that_has_failed(a):
-    assert judge(a, "a", a="b++?+", b="a++?+?!") == {"virtual_ip": "fails"}
-    assert judge(a, "b", a="b++?+", b="a++?+") == {"virtual_ip": "fails"}
-    assert judge(a, "b", a="b++?+?!", b="a++?+") == {"virtual_ip": "fails"}
-    assert judge(a, "b", a="b++?+?+", b="a++?+") == {} and "virtual_ip" not in a.steps()
+def test_a_rule_at_both_gateways_blames_nobody_when_it_begins_or_ends(two):
+    assert two.see(2, a="b++?~", b="a++?c") == DISPUTE
+    assert two.see(60, a="b++?c", b="a++?c") == DISPUTE
+    assert two.see(SETTLE_S - 1, a="b++?+", b="a++?c") == DISPUTE
+    assert two.see(2, a="b++?+", b="a++?c") == A_FORWARDS_NOTHING
 
 
-def test_a_check_fails_after_several_misses_and_passes_at_once():
-    streaks = Streaks()
-    streaks.note(HANDSHAKE, [FORWARDING], {HANDSHAKE, FORWARDING})
-    for _ in range(MISSES - 1):
-        streaks.note(HANDSHAKE, [FORWARDING], {HANDSHAKE})
-        assert streaks.is_unsure and streaks.results(())[FORWARDING] is Result.WAVERS
-    streaks.note(HANDSHAKE, [FORWARDING], {HANDSHAKE})
-    assert not streaks.is_unsure and streaks.results(()) == {HANDSHAKE: Result.PASSES, FORWARDING: Result.FAILS}
-    assert streaks.results([FORWARDING])[FORWARDING] is Result.REGRESSES
-    streaks.note(HANDSHAKE, [FORWARDING], {HANDSHAKE, FORWARDING})
-    assert set(streaks.results(()).values()) == {Result.PASSES}
+def test_a_new_fault_is_withdrawn_if_the_prober_turns_out_to_have_one(two):
+    assert two.see(2, a="b++?+", b="a++?c") == A_FORWARDS_NOTHING
+    two.faulty = "b"
+    assert two.see(60, a="b++?+", b="a++?c") == DISPUTE
 
 
-def test_without_a_handshake_the_other_steps_are_unknown():
-    streaks = Streaks()
-    streaks.note(HANDSHAKE, [FORWARDING], {HANDSHAKE})
-    for _ in range(MISSES):
-        streaks.note(HANDSHAKE, [FORWARDING], set())
-    assert streaks.results(()) == {HANDSHAKE: Result.FAILS} and not streaks.is_unsure
+def test_an_old_fault_stays_if_the_prober_gets_one(two):
+    two.see(SETTLE_S, a="b++?+", b="a++?c")
+    two.faulty = "b"
+    assert two.see(2 * REMEMBER_S, a="b++?+", b="a++?c") == A_FORWARDS_NOTHING
 
 
-def test_a_notice_is_read_as_it_was_written():
-    both = (PLACE, ip_address("fd00::1"))
-    notice = Notice(PLACE, both, both, True, {"0a1b2c": {HANDSHAKE: Result.PASSES, VIRTUAL_IP: Result.REGRESSES}})
-    assert read_notice(notice.encode()) == notice
-    assert read_notice(notice.encode() + "+-;a later field") == notice
-    assert read_notice("") is None
+def test_a_gateway_with_an_old_fault_accuses_nobody(two):
+    two.see(SETTLE_S, a="b++?+", b="a++?c")
+    assert two.see(60, a="b++?c", b="a++?c") == ({"a": "forwarding"}, "ab")
 
 
-def test_no_damaged_notice_raises():
-    chance = random.Random(1)
-    text = Notice(PLACE, (PLACE,), (PLACE,), True, {"0a1b2c": {HANDSHAKE: Result.PASSES}}).encode()
-    found = []
-    for _ in range(500):
-        place = chance.randrange(len(text))
-        found.append(read_notice(text[:place] + chance.choice(" ;:%.+-?!~x\0ü") + text[place + chance.randrange(3) :]))
-    assert {type(notice) for notice in found} == {Notice, type(None)}
+def test_two_probers_that_pass_each_other_blame_the_third(three):
+    assert three.see(SETTLE_S + 1, a="b! c!", b="a! c++?+", c="a! b++?+") == ({"a": "handshake"}, "")
+
+
+def test_one_prober_that_gets_through_leaves_a_dispute_between_the_others(three):
+    assert three.see(60, a="b! c++?+", b="a! c++?+", c="a++?+ b++?+") == DISPUTE
+
+
+@pytest.mark.parametrize(("failure", "expected"), [("a++?c", A_FORWARDS_NOTHING), ("a++?!", DISPUTE)])
+@pytest.mark.parametrize("gap", [{"a": ""}, {"b": ""}, {}, {"a": "b++?+", "b": "a++"}])
+def test_a_failed_step_outlasts_a_gap_in_the_results_but_not_for_ever(two, failure, expected, gap):
+    assert two.see(a="b++?+", b=failure) == expected
+    assert two.see(REMEMBER_S - 1, **gap) == expected
+    assert two.see(1, **gap) == CALM
+
+
+def test_a_fault_outlasts_the_restart_of_the_prober_and_a_link_that_breaks(two):
+    two.see(a="b++?+", b="a++?c")
+    two.restart("b")
+    assert two.see(SETTLE_S, a="", b="a++") == A_FORWARDS_NOTHING
+    assert two.see(60, a="b!", b="a!") == ({"a": "forwarding"}, "ab")
+
+
+def test_a_gateway_that_has_died_leaves_no_dispute(two):
+    assert two.see(2, a="b!", b="a++?+") == DISPUTE
+    assert two.see(a="") == CALM
+    two.see(SETTLE_S, a="b!", b="a!")
+    assert two.see(60, a="") == DISPUTE
+
+
+def test_a_previous_holder_keeps_its_fault_so_that_the_virtual_ip_stays_away(two):
+    assert two.see(SETTLE_S + 1, a="b++?+", b="a++?+?!") == ({"a": "virtual_ip"}, "")
+    two.holder = "b"
+    assert two.see(REMEMBER_S - 1, a="b++?+?+", b="a++?+") == ({"a": "virtual_ip"}, "")
+    assert two.see(1, a="b++?+?+", b="a++?+") == CALM and "virtual_ip" not in two.judges["a"].steps()
+
+
+def test_a_cause_that_two_holders_share_ends_for_both(two):
+    two.see(SETTLE_S, a="b++?+", b="a++?+?+-")
+    two.holder = "b"
+    assert two.see(2 * REMEMBER_S, a="b++?+?+-", b="a++?+") == ({"a": "return_path"}, "ab")
+    assert two.see(a="b++?+?++", b="a++?+") == CALM
+
+
+def test_a_prober_of_an_earlier_release_needs_no_control(two):
+    two.earlier = "b"
+    assert two.see(a="b++?+", b="a++?!")[0] == {"a": "forwarding"}
+    assert two.see(a="b++?+", b="a++?+") == CALM
+    assert two.see(a="b!", b="a++?!")[0] == {}, "Its port is closed, so its own datagram cannot reach it."
+    assert two.see(a="b!", b="a!")[0] == {"a": "handshake"}, "It blames itself too, so the two stay equal."
+
+
+def test_no_steady_results_make_the_verdicts_flap():
+    """Each state follows each other one. The verdicts must settle, and no failure may go unreported."""
+    words = ["", "!", "++?+", "++?!", "++?c"]
+    states = [{"a": "b" + of_b, "b": "a" + of_a} for of_a, of_b in product(words, repeat=2)]
+    for before, after in product(states, repeat=2):
+        two = Gateways("ab")
+        two.see(SETTLE_S, **before)
+        faults, disputing = two.see(SETTLE_S + 2, **after)
+        assert [two.see(1, **after) for _ in range(2)] == [(faults, disputing)] * 2, (before, after)
+        for target, *letters in after.values():
+            assert not {"!", "c"} & set(letters) or target in faults or disputing == "ab", (before, after)

@@ -73,18 +73,69 @@ def wait_for_alarm(net, name, step):
     return " ".join(said.split())
 
 
-def test_faults_in_the_network_show_at_the_standby_alone(net):
+def wait_for_dispute(net, prober, target, step):
+    """Both gateways must warn of it."""
+    sentence = f"the probe from {prober} to {target} fails at the step {step}"
+    net.wait_for_steps(target, **{step: "disputed"})
+    for name in (prober, target):
+        net.wait(lambda name=name: sentence in str(net.told(name).get("warnings")))
+
+
+def connect_client(net, holder):
+    """Its keepalives make it heard for the rest of the test."""
+    assert net.command("wireguard", "add", "alice", "--public-key", net.key).exit_code == 0
+    net.wait(lambda: "alice" in net.told(holder)["clients"])
+    net.connect()
+    net.wait(lambda: net.told(holder)["client_counts"]["connected"])
+
+
+def wait_for_holder(net, name):
+    net.wait(lambda: net.told(name).get("address", {}).get("state") == "announced")
+
+
+def test_a_source_check_in_the_network_is_the_fault_of_the_standby_alone(net):
     holder, standby = net.holder_and_standby()
-    faults = {
-        "handshake": f'oifname "{standby}" udp dport {PORT} drop',
-        "forwarding": f'iifname "{standby}" ip saddr != {own_address(standby)} drop',
-    }
-    for step, rule in faults.items():
-        net.filter_in_switch(rule)
-        assert f"the probe from {holder} fails at the step {step}" in wait_for_alarm(net, standby, step)
-        net.filter_in_switch()
-        net.wait_until_proven()
-    assert [line for line in net.alarms() if f"{holder} is unhealthy" in line] == []
+    net.filter_in_switch(f'iifname "{standby}" ip saddr != {own_address(standby)} drop')
+    assert f"the probe from {holder} fails at the step forwarding" in wait_for_alarm(net, standby, "forwarding")
+    net.filter_in_switch()
+    net.wait_until_proven()
+    assert f"{holder} is unhealthy" not in net.nodes.log(holder)
+
+
+def test_a_holder_that_forwards_nothing_loses_the_clients_that_it_hears_and_stays_unhealthy(net):
+    broken, other = net.holder_and_standby()
+    connect_client(net, broken)
+    firewall(net, broken, "forward", "policy drop")
+    wait_for_holder(net, other)
+    assert f"`raftstore wireguard move --address --to {other}`" in net.nodes.log(broken)
+
+    net.nodes.freeze(broken)
+    net.wait_for_steps(other, handshake="unknown")  # The lease has lapsed, so all results are gone.
+    net.nodes.thaw(broken)
+    net.wait_for_steps(other, handshake="passes")
+    assert net.told(broken)["probed"]["forwarding"] == "fails"
+    assert "is healthy again" not in net.nodes.log(broken).partition("fails at the step forwarding")[2]
+
+    firewall(net, broken, "forward", "policy accept")
+    net.wait_until_proven()
+
+
+def test_a_broken_standby_lowers_no_rank_but_its_own_and_returns_the_virtual_ip(network):
+    net = network()
+    net.start(**KEYS | {"health_address": SERVERS[4]})
+    net.wait_until_proven()
+    holder, standby = net.holder_and_standby()
+    net.filter_in_switch(f'oifname "{standby}" ip protocol udp drop')
+    sh(net.router, f"ip route add blackhole {own_address(standby)}")  # So its own pings of health_address fail too.
+    wait_for_dispute(net, standby, holder, "handshake")
+    net.wait(lambda: net.told(standby)["fitness"] == "doubtful")
+
+    net.nodes.freeze(holder)
+    wait_for_holder(net, standby)
+    net.nodes.thaw(holder)
+    net.wait(lambda: net.told(standby).get("address", {}).get("state") != "announced")
+    wait_for_holder(net, holder)
+    assert "is unhealthy: the probe" not in net.nodes.log(holder)
 
 
 def test_a_rule_that_cannot_be_read_is_found_although_the_probes_were_established(net):
@@ -94,11 +145,11 @@ def test_a_rule_that_cannot_be_read_is_found_although_the_probes_were_establishe
 
 
 def test_another_port_or_key_fails_the_handshake(net):
-    _, standby = net.holder_and_standby()
+    holder, standby = net.holder_and_standby()
     (other_key := net.nodes.directory / "other.key").write_text(new_key())
     for keys in ({"port": PORT + 1}, {"key": str(other_key)}):
         net.restart(standby, **keys)
-        wait_for_alarm(net, standby, "handshake")
+        wait_for_dispute(net, holder, standby, "handshake")
         net.restart(standby)
         net.wait_until_proven()
 
@@ -114,13 +165,14 @@ def test_a_standby_probes_the_virtual_ip_although_it_has_that_address(network, a
     )
     net.wait(lambda: "fails at the step virtual IP" in net.nodes.log(holder))
     net.wait_for_steps(standby, virtual_ip="passes")  # No client is heard, so the address has moved.
-    net.wait_until_proven()
+    assert net.told(holder)["probed"]["virtual_ip"] == "fails"  # Otherwise it could come back.
 
 
 def test_the_return_path_is_asked_for_by_health_address(network):
     net = network()
     net.start(**KEYS | {"masquerade": False, "health_address": SERVERS[4]})
     net.wait(lambda: "fails at the step return path" in net.command("status").output)
+    net.wait(lambda: any(net.told(name)["probed"].get("return_path") == "disputed" for name in net.machines))
     sh(net.router, "ip route add 10.8.0.0/24 dev eth0")
     net.wait_until_proven()
 
@@ -157,7 +209,7 @@ def test_a_step_that_fails_everywhere_is_no_alarm_until_it_has_worked(network):
     firewall(net, "vpn-1", "forward")
     wait_for_alarm(net, "vpn-2", "forwarding")
     firewall(net, "vpn-1", "forward", 'meta mark 0 oifname "eth0" drop')
-    wait_for_alarm(net, "vpn-1", "forwarding")
+    wait_for_dispute(net, "vpn-2", "vpn-1", "forwarding")  # A prober with a fault accuses nobody.
 
 
 def test_a_gateway_without_probes_is_unknown_and_has_no_peer_for_them(net):
@@ -226,7 +278,7 @@ def test_lost_packets_raise_no_alarm(network):
 
     def has_lasted():
         assert net.alarms() == []
-        assert all("fails" not in net.told(name)["probed"].values() for name in (holder, standby))
+        assert all({"fails", "disputed"}.isdisjoint(net.told(name)["probed"].values()) for name in (holder, standby))
         return time.monotonic() > end_s
 
     wait_until(has_lasted, within_s=2 * LOSSY_S, poll_s=1.0)

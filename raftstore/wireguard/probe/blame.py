@@ -1,0 +1,171 @@
+"""Decides whose fault a failed probe is. These are pure functions of what all gateways report at one moment.
+
+A probe involves two machines and the network between them, so its failure alone blames nobody. The target is to blame
+only if a control rules out the other two:
+
+| failed step | control | blame |
+|---|---|---|
+| forwarding | the target's plain datagram arrives (`control.py`) | certain |
+| tunnel, return path | the handshake of the same attempt, which took the same path | certain |
+| virtual IP | the same prober's handshake at the target's own address | likely |
+| handshake | the target's probe of the prober passes, so UDP flows both ways and the prober works | likely |
+| any | a second prober agrees, and the two pass each other | likely |
+
+A control from another attempt can be some seconds old. That is why it makes the blame only likely, and `judging.py`
+waits to see whether it lasts.
+
+**Why two gateways cannot silence each other in turn.** A prober with a fault accuses nobody. `blames` finds the
+suspects in a first pass, and silences them in a second one. The second pass never feeds back into the first.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from raftstore.wireguard.probe.notice import FORWARDING, OF_HOLDER, Check, Notice, Result
+
+
+class Probe(NamedTuple):
+    """One check of one gateway by another. Both are node ids."""
+
+    prober: str
+    target: str
+    check: Check
+
+
+class Blame(enum.IntEnum):
+    """How sure it is that a failed probe is its target's own fault."""
+
+    DISPUTED = 0
+    LIKELY = 1
+    CERTAIN = 2
+
+
+@dataclass(frozen=True)
+class Survey:
+    """What all gateways report at one moment. A probe without a result is unknown."""
+
+    results: Mapping[Probe, Result]
+    controlled: Collection[Probe] = ()  # These fail although their control datagram arrives.
+    faulty: Collection[str] = ()  # the gateways that admit a fault of their own
+    admitted: Collection[tuple[str, Check]] = ()  # those of these faults that probes have found
+    earlier: Collection[str] = ()  # the gateways of a release without controls
+    holders: Collection[str] = ()
+
+    @classmethod
+    def of(cls, notices: Mapping[str, Notice], names: Mapping[str, str]) -> Survey:
+        """Combine the notices of all live gateways. `names` are those of their processes. Both go by node id."""
+        results = {}
+        controlled = set()
+        for prober, notice in notices.items():
+            for target, name in names.items():
+                for check, result in notice.results.get(name, {}).items():
+                    if check not in OF_HOLDER or notices[target].is_holder:
+                        results[Probe(prober, target, check)] = result
+                controlled |= {Probe(prober, target, check) for check in notice.controlled.get(name, ())}
+        return cls(
+            results,
+            controlled,
+            faulty={node_id for node_id, notice in notices.items() if notice.faults or notice.has_other_fault},
+            admitted={(node_id, check) for node_id, notice in notices.items() for check in notice.faults},
+            earlier={node_id for node_id, notice in notices.items() if not notice.has_controls},
+            holders={node_id for node_id, notice in notices.items() if notice.is_holder},
+        )
+
+    def has_passed(self, probe: Probe) -> bool:
+        """Return whether this probe counts as passed."""
+        return self.results.get(probe, Result.UNKNOWN).has_passed
+
+    def results_at(self, target: str, check: Check) -> list[Result]:
+        """Return what the probers of a gateway have found for one check."""
+        return [result for probe, result in self.results.items() if (probe.target, probe.check) == (target, check)]
+
+    def passes(self, target: str, check: Check) -> bool:
+        """Return whether any prober gets through. One is enough to show that the target works."""
+        return any(result.has_passed for result in self.results_at(target, check))
+
+    def fails(self, target: str, check: Check) -> bool:
+        """Return whether some prober has a result, and none gets through."""
+        return bool(self.results_at(target, check)) and not self.passes(target, check)
+
+
+def failed_probes(survey: Survey, required: Collection[Check]) -> list[Probe]:
+    """Return the probes that fail and should pass. Any other step that fails is closed, which may be intended."""
+    regressed = {probe.check for probe, result in survey.results.items() if result is Result.REGRESSES}
+    expected = regressed.union(required)
+    failed = [probe for probe, result in survey.results.items() if result.has_failed and probe.check in expected]
+    # Where the handshake fails at a gateway's own address, a failure at the virtual IP adds nothing.
+    return [p for p in failed if p.check is not Check.VIRTUAL_IP or p._replace(check=Check.HANDSHAKE) not in failed]
+
+
+def blames(survey: Survey, failed: Collection[Probe]) -> dict[Probe, Blame]:
+    """Return the blame for each failed probe."""
+    suspects = {probe.target for probe in failed if blame_for(probe, survey, failed, silenced=survey.faulty)}
+    silenced = suspects.union(survey.faulty)
+    return {probe: blame_for(probe, survey, failed, silenced=silenced) for probe in failed}
+
+
+def blame_for(probe: Probe, survey: Survey, failed: Collection[Probe], *, silenced: Collection[str]) -> Blame:
+    """Return the blame for one failed probe, if the gateways in `silenced` accuse nobody."""
+    if survey.passes(probe.target, probe.check):
+        return Blame.DISPUTED
+    if probe.prober in survey.earlier:
+        return _blame_by_earlier_release(probe, survey)
+    if probe.prober in silenced:
+        return Blame.DISPUTED
+    if _has_own_control(probe, survey):
+        return _certain_unless_wavering(probe.prober, survey)
+    if _has_other_control(probe, survey, failed) or _is_seconded(probe, survey, failed, silenced):
+        return Blame.LIKELY
+    return Blame.DISPUTED
+
+
+def _blame_by_earlier_release(probe: Probe, survey: Survey) -> Blame:
+    """Apply that release's rule, which blames the target unless the prober cannot receive its own datagram.
+
+    Such a gateway takes the blame for each failed probe of it. If the newer one did not, it would win every dispute.
+    """
+    if probe.check in FORWARDING and survey.fails(probe.prober, Check.HANDSHAKE):
+        return Blame.DISPUTED
+    return _certain_unless_wavering(probe.prober, survey)
+
+
+def _certain_unless_wavering(prober: str, survey: Survey) -> Blame:
+    """A prober that has begun to miss a check itself may be about to show a fault of its own."""
+    is_wavering = any(probe.target == prober and result is Result.WAVERS for probe, result in survey.results.items())
+    return Blame.LIKELY if is_wavering else Blame.CERTAIN
+
+
+def _has_own_control(probe: Probe, survey: Survey) -> bool:
+    """Return whether a control has passed in the very attempts that have failed."""
+    if probe.check in FORWARDING:
+        return probe in survey.controlled
+    return probe.check.step in ("tunnel", "return_path")  # These count only after a handshake.
+
+
+def _has_other_control(probe: Probe, survey: Survey, failed: Collection[Probe]) -> bool:
+    """Return whether another probe between the same two gateways serves as a control."""
+    if probe.check is Check.VIRTUAL_IP:
+        return survey.has_passed(probe._replace(check=Check.HANDSHAKE))
+    if probe.check is Check.HANDSHAKE:
+        # The handshake alone would not do. A prober that may send nothing but replies passes it, but not forwarding.
+        reverse = Probe(probe.target, probe.prober, Check.HANDSHAKE)
+        fails_any = any((other.prober, other.target) == (probe.target, probe.prober) for other in failed)
+        return survey.has_passed(reverse) and not fails_any
+    return False
+
+
+def _is_seconded(probe: Probe, survey: Survey, failed: Collection[Probe], silenced: Collection[str]) -> bool:
+    agreeing = {other.prober for other in failed if (other.target, other.check) == (probe.target, probe.check)}
+    check = Check.HANDSHAKE if probe.check in OF_HOLDER else probe.check
+    seconders = agreeing - {probe.prober, *silenced}
+    return any(_pass_each_other(probe.prober, seconder, check, survey) for seconder in seconders)
+
+
+def _pass_each_other(one: str, other: str, check: Check, survey: Survey) -> bool:
+    """Among more than five gateways, only one of the two may probe the other."""
+    measured = [probe for probe in (Probe(one, other, check), Probe(other, one, check)) if probe in survey.results]
+    return bool(measured) and all(map(survey.has_passed, measured))

@@ -1,0 +1,67 @@
+"""Describes a failed probe to the operator: the step, what was observed, and what to do."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from raftstore.config import Address as Place
+from raftstore.config import WireguardTable
+from raftstore.wireguard.probe.blame import Probe
+from raftstore.wireguard.probe.notice import FORWARDING, Address, Check, of_version
+
+
+class Sentences(NamedTuple):
+    """Describes the failed probes of one target."""
+
+    settings: WireguardTable
+    outer: Address
+    pinged: Sequence[Address]  # the first of each IP version is pinged through the tunnel
+    probe_addresses: Sequence[Address]
+    is_holder: bool
+    explanation: str = ""  # what an inspection has found that may be the cause
+
+    def fault(self, probe: Probe) -> str:
+        """Describe a failure that is the target's own fault."""
+        observed, remedy = self._observed_and_remedy(probe)
+        failure = f"the probe from {probe.prober} fails at the step {_step(probe.check)}: {observed}"
+        return f"{failure}; {remedy}{self._quick_remedy(probe)}"
+
+    def dispute(self, probe: Probe) -> str:
+        """Describe a failure for which nobody is blamed."""
+        observed, remedy = self._observed_and_remedy(probe)
+        failure = f"the probe from {probe.prober} to {probe.target} fails at the step {_step(probe.check)}: {observed}"
+        doubt = "either gateway or the network between them may be at fault"
+        return f"{failure}; {doubt}; at {probe.target}, {remedy}{self._quick_remedy(probe)}"
+
+    def _quick_remedy(self, probe: Probe) -> str:
+        if not self.is_holder or probe.check not in FORWARDING:
+            return ""
+        return f"; if clients are cut off, run `raftstore wireguard move --address --to {probe.prober}`"
+
+    def _observed_and_remedy(self, probe: Probe) -> tuple[str, str]:
+        settings = self.settings
+        version = probe.check.version
+        source = of_version(self.probe_addresses, version) or "the clients' range"
+        match probe.check.step:
+            case "handshake":
+                remedy = "let the network and the firewall pass that UDP port, and compare the gateways' ports and keys"
+                return f"no initiation for {Place(str(self.outer), settings.port)} is answered", remedy
+            case "tunnel":
+                remedy = f"let the firewall accept pings on {settings.device}"
+                return f"{of_version(self.pinged, version)} answers no ping from {source}", remedy
+            case "forwarding":
+                remedy = "check the firewall and the routes, and whether the network filters source addresses"
+                observed = f"a datagram from {source} through the tunnel does not reach {probe.prober}"
+                return observed, self.explanation or remedy
+            case "virtual_ip":
+                remedy = "check that the network delivers that address to its holder, and that no filter drops its port"
+                return f"no initiation for {Place(settings.address, settings.port)} is answered", remedy
+            case "return_path":
+                remedy = "let clients ping it, and give it a route back to them or set wireguard.masquerade"
+                return f"{settings.health_address} answers no ping through the tunnel", self.explanation or remedy
+
+
+def _step(check: Check) -> str:
+    name = check.step.replace("_", " ").replace("ip", "IP")
+    return f"{name} (IPv{check.version})" if check.version else name

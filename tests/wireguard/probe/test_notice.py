@@ -1,0 +1,37 @@
+"""The text in which gateways exchange the results of their probes."""
+
+import random
+from dataclasses import replace
+from ipaddress import ip_address
+
+from raftstore.wireguard.probe.notice import FORWARDING, Check, Notice, Result, read_notice
+
+PLACE = ip_address("10.0.0.1")
+BOTH = (PLACE, ip_address("fd00::1"))
+RESULTS = {"0a1b2c": {Check.HANDSHAKE: Result.PASSES, Check.FORWARDING_4: Result.REGRESSES}}
+NOTICE = Notice(PLACE, BOTH, BOTH, True, RESULTS, {"0a1b2c": FORWARDING}, frozenset({Check.RETURN_PATH}), True)
+OF_EARLIER_RELEASE = "10.0.0.1;10.0.0.1 fd00::1;10.0.0.1 fd00::1;holder;0a1b2c+??!???"
+
+
+def test_a_notice_is_read_as_it_was_written():
+    for notice in (NOTICE, Notice(PLACE)):
+        assert read_notice(notice.encode()) == notice
+        assert read_notice(notice.encode() + ";a later field") == notice
+    assert read_notice(NOTICE.encode().replace("!???", "!???+-")) == NOTICE
+    assert read_notice("") is None
+
+
+def test_a_notice_only_appends_fields_to_that_of_an_earlier_release():
+    assert NOTICE.encode().startswith(OF_EARLIER_RELEASE + ";")
+    earlier = replace(NOTICE, controlled={}, faults=frozenset(), has_other_fault=False, has_controls=False)
+    assert read_notice(OF_EARLIER_RELEASE) == earlier
+
+
+def test_no_damaged_notice_raises():
+    chance = random.Random(1)
+    text = NOTICE.encode()
+    found = []
+    for _ in range(500):
+        place = chance.randrange(len(text))
+        found.append(read_notice(text[:place] + chance.choice(" ;:%.+-?!~x\0ü") + text[place + chance.randrange(3) :]))
+    assert {type(notice) for notice in found} == {Notice, type(None)}
