@@ -10,8 +10,9 @@ from raftstore.gateway import evidence
 from raftstore.gateway.evidence import ClientEvidence
 from raftstore.gateway.health import DATA_PATH, DataPathHealth, GatewayHealth, Trouble
 from raftstore.gateway.lifecycle import Lifecycle
+from raftstore.gateway.modes.announcement import Announcement
 from raftstore.gateway.modes.balanced import Balanced
-from raftstore.gateway.modes.floating import Announcement, Floating
+from raftstore.gateway.modes.floating import Floating
 from raftstore.gateway.reconciler import Reconciler
 from raftstore.store.gateway_api import Fitness
 

@@ -13,8 +13,9 @@ from raftstore.gateway.engine import Engine
 from raftstore.gateway.health import GatewayHealth
 from raftstore.gateway.installed import InstalledClients
 from raftstore.gateway.modes import balanced, floating
+from raftstore.gateway.modes.announcement import Announcement, Schedule
 from raftstore.gateway.modes.balanced import Balanced
-from raftstore.gateway.modes.floating import Announcement, Floating
+from raftstore.gateway.modes.floating import Floating
 from raftstore.gateway.reconciler import Reconciler
 from raftstore.gateway.standby import WarmStandby
 from raftstore.gateway_names import ADDRESS
@@ -233,7 +234,7 @@ _OF_FLOATING: dict[str, Defect] = {
     "announced-only-once": Defect(
         "Rule 4: An address that a late request has taken away does not come back.",
         "unserved or liveness",
-        attribute(floating.Schedule, "pauses_s", lambda _: lambda self: (10**6,)),
+        attribute(Schedule, "pauses_s", lambda _: lambda self: (10**6,)),
     ),
     "unannounced-address-stays": Defect(
         "Rule 5: A holder keeps an address that it cannot announce.",

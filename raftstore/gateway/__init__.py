@@ -22,6 +22,7 @@ Both reach their node only through `raftstore/store/gateway_api.py`, and consist
 | `api.py` | The public class. It holds no logic. |
 | `data_path.py` | All that the engine asks of a data path. |
 | `engine.py` | Puts the parts together, and finds the clients that must leave before the deadline may move. |
+| `traffic.py` | What a data path measures of the answers that its clients get. |
 | `decision.py` | What to do next for one client, as a function of typed values. |
 | `reconciler.py` | Gathers these values and takes the steps. **Read here why no two gateways serve one client.** |
 | `client_table.py` | The clients in the shared table, and from when on each may be served here. |

@@ -14,7 +14,7 @@ class Fault(NamedTuple):
 
     why: str
     rank: Fitness = Fitness.DOUBTFUL
-    is_way_in: bool = False  # whether the check covers only the path from the clients into the tunnel
+    is_way_in: bool = False  # whether it is a failed probe of the path from the clients into the tunnel
 
 
 class Check:

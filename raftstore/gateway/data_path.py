@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
 
 from raftstore.gate import Gate
 from raftstore.gateway.checks import Fault
 from raftstore.gateway.loops import Work
+from raftstore.gateway.traffic import Traffic
 from raftstore.status import GatewayStatus
 from raftstore.store.gateway_api import Fitness, PeerInfo
 from raftstore.types import Session
@@ -21,14 +22,6 @@ from raftstore.types import Session
 if TYPE_CHECKING:
     from raftstore.gateway.api import Gateway
     from raftstore.gateway.standby import WarmPath
-
-
-class Traffic(NamedTuple):
-    """Whether clients get answers, as of one reading of the data path's counters. Times are `SystemClock`'s."""
-
-    read_ns: int
-    answered_ns: int  # the last reading that showed data for a client who could receive it, or 0
-    asking: Collection[str]  # the clients that keep asking and get nothing
 
 
 class DataPath(ABC):

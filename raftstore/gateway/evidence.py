@@ -13,6 +13,8 @@ the mark `UNANSWERED` in its binding first. Silence moves no session that has ar
 such clients only warns. The mark goes when the client is heard. It is in the cluster's log, so it outlasts restarts. If
 all clients follow a session of the mode, such as the virtual IP, that one bears the mark for them all.
 
+**In a mode that tries other gateways by itself, silence lowers no rank.** Silent clients then count as asking.
+
 **A gateway without clients learns nothing more from them.** So it stays doubtful for `CUT_OFF_NS`, unless it hears a
 client, or another of its troubles ends that would explain the silence, or the next gateway meets the same silence.
 """
@@ -26,6 +28,7 @@ from raftstore.gateway.deadline import GateDeadline
 from raftstore.gateway.installed import DialledEndpoint, InstalledClient, InstalledClients
 from raftstore.gateway.modes.mode import Mode
 from raftstore.gateway.sessions import GatewaySessions
+from raftstore.gateway.traffic import ASKING_NS
 from raftstore.gateway_names import has_no_answer
 from raftstore.system.clock import SystemClock
 from raftstore.types import Session
@@ -57,6 +60,7 @@ class ClientEvidence:
         self._silent: dict[str, int] = {}  # the clients that owe an answer, with the times of their initiations
         self._stuck: Collection[str] = ()
         self._polled_ns = 0
+        self.asking: Collection[str] = ()  # the silent clients that were awake a moment ago. Any thread may read it.
         self._silence: str | None = None  # what the last review has found
         self._cut_off: str | None = None  # the silence because of which the gateway is doubtful
         self._cut_off_ns = 0  # when that was last found
@@ -82,7 +86,7 @@ class ClientEvidence:
         self._excused_ns = SystemClock.now_ns()
         self._silence = self._cut_off = None
         self._silent = {}
-        self._stuck = ()
+        self._stuck = self.asking = ()
 
     def note_poll(self, begun_ns: int) -> None:
         """See which clients have answered their handshake initiations, by a poll of the data path that began then."""
@@ -105,6 +109,8 @@ class ClientEvidence:
         """Judge the last poll. This reads sessions, and never waits."""
         due_ns = self._polled_ns - SILENT_NS - self._mode.detour_ns
         overdue = [session_id for session_id, at_ns in self._silent.items() if at_ns <= due_ns]
+        recent = await self._read(s for s in overdue if self._silent[s] > due_ns - ASKING_NS)
+        self.asking = [session.session_id for session in recent if not has_no_answer(session.last_binding)]
         if len(self._stuck) >= STUCK_CLIENTS:
             self._silence = "its clients repeat their handshake initiations, and none gets its response"
             may_move = await self._count_movable(self._stuck) >= STUCK_CLIENTS
@@ -114,7 +120,9 @@ class ClientEvidence:
         else:
             self._silence, may_move = None, False
         now_ns = SystemClock.now_ns()
-        if may_move:
+        if self._mode.tries_others():
+            self._cut_off = None
+        elif may_move:
             self._cut_off, self._cut_off_ns = self._silence, now_ns
         elif now_ns > self._cut_off_ns + CUT_OFF_NS or await self._is_silent_elsewhere():
             self._cut_off = None

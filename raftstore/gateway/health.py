@@ -28,7 +28,8 @@ from raftstore.gateway.evidence import ClientEvidence
 from raftstore.gateway.installed import InstalledClients
 from raftstore.gateway.lifecycle import Lifecycle
 from raftstore.gateway.loops import COMPARE_S, Loops
-from raftstore.gateway.modes.mode import Mode
+from raftstore.gateway.modes.mode import Mode, Standing
+from raftstore.gateway.traffic import Traffic
 from raftstore.routing import Placement
 from raftstore.status import GatewayStatus
 from raftstore.store.gateway_api import Fitness, GatewayApi, PeerInfo
@@ -301,6 +302,29 @@ class DataPathHealth(GatewayHealth):
         if (why := self.why_give_up()) is not None:
             self._lifecycle.give_up(why)
         return has_changed
+
+    def traffic(self) -> Traffic | None:
+        """Return whether clients get answers, or None if that is not measured. Any thread may ask."""
+        traffic = self._data_path.traffic()
+        return traffic and traffic._replace(asking={*traffic.asking, *self.evidence.asking})
+
+    def standing(self) -> Standing:
+        """Return what the checks, the probes and the clients say about this gateway."""
+        trouble = self.trouble
+        is_disputed = self._data_path.is_disputed()
+        return Standing(
+            has_own_fault=trouble is not None and trouble.serves <= Fitness.DOUBTFUL,
+            is_disputed=is_disputed,
+            fails_probe=is_disputed or any(fault.is_way_in for fault in self._data_path.faults()),
+            traffic=self.traffic(),
+        )
+
+    def status(self) -> GatewayStatus:
+        """Add whether clients get answers. Any thread may ask."""
+        traffic = self.traffic()
+        if traffic is None or self._why_unchangeable() is not None:  # The counters would be out of date.
+            return super().status()
+        return {**super().status(), "traffic": traffic.status()}
 
     def why_give_up(self) -> str | None:
         """Return why only the end of this node's lease can bring its clients to a fitter gateway, or None."""

@@ -60,6 +60,11 @@ class Lifecycle:
         why = self.resignation
         return why and f"the gateway has given up its lease, goes on voting and keeps trying: {why}"
 
+    @property
+    def is_ending(self) -> bool:
+        """Whether the gateway is about to stop. Unlike `is_stopping`, this includes the drain before that."""
+        return self._ending is not None
+
     async def stop(self, *, drain: bool) -> None:
         """Stop the gateway and its node. With `drain` the clients move to other gateways first."""
         if self._ending is None:

@@ -127,6 +127,9 @@ class Reconciler:
         else:
             work.add_done_callback(_forgive)
             await asyncio.shield(work)
+        is_ordered = not self._sessions.is_moving(session_id) and not self._lifecycle.is_ending
+        if is_ordered and session_id in self._mode.own_entries:
+            await self._mode.note_order(session)
 
     def _log_last_release(self, session_id: str, work: asyncio.Task[None]) -> None:
         error = None if work.cancelled() else work.exception()
@@ -408,7 +411,7 @@ class Reconciler:
                 self._health.evidence.note_mark(session)
                 await node.reattach(session_id, expected_version=version, binding=step.binding)
             case Action.MIGRATE:
-                await node.migrate(session_id, expected_version=version, to=step.to)
+                await self._sessions.move(session, step.to)
             case Action.RECORD_ENDPOINT:
                 await node.reattach(session_id, expected_version=version, binding=step.binding)
             case Action.RENEW:

@@ -27,6 +27,7 @@ class GatewaySessions:
         self._store = store
         self._node = store.node
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._moving: set[str] = set()
 
     @property
     def renew_margin_ms(self) -> int:
@@ -55,6 +56,23 @@ class GatewaySessions:
         """Return whether somebody holds the session's lock, or waits for it."""
         return session_id in self._locks
 
+    async def move(self, session: Session, to: str) -> None:
+        """Hand a session to another gateway, because this one has decided so."""
+        self._moving.add(session.session_id)
+        try:
+            await self._store.upkeep.migrate(session.session_id, expected_version=session.state_version, to=to)
+        finally:
+            self._moving.discard(session.session_id)
+
+    def is_moving(self, session_id: str) -> bool:
+        """Return whether a call of `move` is under way for this session."""
+        return session_id in self._moving
+
+    async def set_value(self, session: Session, value: bytes) -> Session:
+        """Replace the value of a session of this node."""
+        node = self._store.upkeep
+        return await node.set_value(session.session_id, expected_version=session.state_version, value=value)
+
     async def pass_on(self, session: Session) -> bool:
         """Move a session that cannot be served here to a gateway that has not tried it. Returns False if none is left.
 
@@ -73,7 +91,7 @@ class GatewaySessions:
             return False
         binding = binding._replace(transport_id=names)
         marked = await node.reattach(session_id, expected_version=session.state_version, binding=binding)
-        await node.migrate(session_id, expected_version=marked.state_version, to=to)
+        await self.move(marked, to)
         return True
 
     async def forget_refusals(self, session: Session) -> None:

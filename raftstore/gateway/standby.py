@@ -196,7 +196,7 @@ class WarmStandby:
             return
         if not self._node.owns(self._anchor):
             await self._update_some()
-        elif not self._is_inheriting() or self._mode.expects_answers():
+        elif not self._is_inheriting() or self._mode.may_serve():
             await self._switch()
 
     def _may_stand_by(self) -> bool:
@@ -308,7 +308,7 @@ class WarmStandby:
         return ours
 
     def _may_serve(self) -> bool:
-        return self._health.is_reported() and self._mode.expects_answers()
+        return self._health.is_reported() and self._mode.may_serve()
 
     def _may_stay(self, session_id: str) -> bool:
         return self._has_present_entry(session_id) and self._table.is_settled(session_id)

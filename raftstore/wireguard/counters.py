@@ -27,7 +27,7 @@ STUCK_INITIATIONS = 3  # Packet loss seldom spoils two handshakes in a row.
 INITIATIONS_APART_NS = 3 * 10**9  # What looks like initiations and comes more often is data that fills the MTU.
 
 
-class Traffic(NamedTuple):
+class Senders(NamedTuple):
     """What one look has found."""
 
     is_heard: bool  # whether a client that is not stuck has sent more than an initiation since the last look
@@ -70,7 +70,12 @@ class CounterWatch:
         self._senders: dict[str, _Sender] = {}
         self.needs_each_second = False  # whether all senders may be stuck
 
-    def look(self, peers: Mapping[str, Peer], now_ns: int) -> Traffic:
+    def initiations(self, session_id: str) -> int:
+        """Return how many initiations a client has sent in a row without completing a handshake."""
+        sender = self._senders.get(session_id)
+        return 0 if sender is None else sender.initiations
+
+    def look(self, peers: Mapping[str, Peer], now_ns: int) -> Senders:
         """Return what these peers have done since the last look. The keys are the ids of their sessions."""
         former, self._peers = self._peers, peers
         senders = {s: one for s, one in self._senders.items() if s in peers and now_ns < one.sent_ns + HEARD_NS}
@@ -85,7 +90,7 @@ class CounterWatch:
                 is_heard |= peer.last_handshake > 0 and count != INITIATION_BYTES and not sender.is_stuck
         are_suspect = all(now_ns < sender.suspect_until_ns for sender in senders.values())
         self.needs_each_second = len(senders) >= STUCK_CLIENTS and are_suspect
-        return Traffic(is_heard, list(senders) if all(sender.is_stuck for sender in senders.values()) else [])
+        return Senders(is_heard, list(senders) if all(sender.is_stuck for sender in senders.values()) else [])
 
 
 def _growth(before: Peer | None, peer: Peer) -> int:

@@ -28,11 +28,13 @@ from raftstore.gateway.health import DATA_PATH, REPORT
 from raftstore.gateway.installed import FixedEndpoints
 from raftstore.gateway.loops import COMPARE_S, Work
 from raftstore.gateway.standby import WarmPath
+from raftstore.gateway.traffic import Traffic
 from raftstore.status import GatewayStatus
 from raftstore.store.gateway_api import Fitness, Node, PeerInfo
 from raftstore.system.clock import SystemClock
 from raftstore.system.programs import CommandError
 from raftstore.types import Session, Table
+from raftstore.wireguard.answers import AnswerWatch
 from raftstore.wireguard.calling import Calling
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
 from raftstore.wireguard.comparison import Comparison
@@ -106,6 +108,8 @@ class WireguardGateway(Gateway, DataPath):
         self._of_direct_clients: list[str] = []  # warnings
         self._dialler = Dialler(settings.address)
         self._counters = CounterWatch()
+        self._answers = AnswerWatch(self._counters.initiations)
+        self._sweeps = 0  # how many the peer watch had made when the counters were last compared
         self._way_out = WayOut(settings, lambda: self.clients, self._engine.sessions.get)
         self._health_address = HealthAddress(settings.health_address)
         self._fellows = FellowWatch(self._engine.store)
@@ -278,10 +282,14 @@ class WireguardGateway(Gateway, DataPath):
         self._endpoints = FixedEndpoints({s: peer.endpoint if peer.is_connected else None for s, peer in found.items()})
         self._polled = peers
         self._note_direct_clients(peers, session_ids)
-        traffic = self._counters.look(found, SystemClock.now_ns())
-        if traffic.is_heard:
+        now_ns = SystemClock.now_ns()
+        senders = self._counters.look(found, now_ns)
+        if senders.is_heard:
             self._engine.health.note_heard()
-        self._engine.health.evidence.note_stuck(traffic.stuck)
+        self._engine.health.evidence.note_stuck(senders.stuck)
+        if self._sweeps != self._path.watch.sweeps:  # Between two sweeps only endpoints change.
+            self._sweeps = self._path.watch.sweeps
+            self._answers.read(found, now_ns)
 
     def _note_direct_clients(self, peers: Mapping[str, Peer], session_ids: Mapping[str, str]) -> None:
         """A client that the gateway dials does follow a failover, because the successor dials it too."""
@@ -419,6 +427,10 @@ class WireguardGateway(Gateway, DataPath):
         await poll()
         if self._restorer.check.is_unsure:
             await poll()
+
+    def traffic(self) -> Traffic:
+        """Return what WireGuard's byte counters show."""
+        return self._answers.traffic
 
     async def is_gated(self, gate: Gate) -> bool:
         """Ask the devices only if the kernel has notified a change, or a while has passed."""

@@ -66,6 +66,18 @@ def test_a_failed_probe_takes_clients_only_from_a_gateway_that_hears_none(monkey
     asyncio.run(main())
 
 
+def test_a_client_that_is_heard_does_not_excuse_a_failed_forwarding_probe():
+    async def main():
+        async with gateways(3) as paths:
+            first = paths[0]
+            name = await fail_probe_while_heard(paths)
+            first.trouble = Fault("its probe fails at forwarding")
+            await until(lambda: carrier(paths, name) in paths[1:])
+            assert first.engine.health.evidence.is_heard()
+
+    asyncio.run(main())
+
+
 def test_answers_from_the_time_when_the_probe_began_to_fail_move_no_client_later():
     async def main():
         async with gateways(3) as paths:

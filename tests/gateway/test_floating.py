@@ -9,9 +9,10 @@ from itertools import islice
 
 import pytest
 
-from raftstore import Unavailable, local_cluster
+from raftstore import local_cluster
 from raftstore.gateway.checks import Fault
-from raftstore.gateway.modes import floating
+from raftstore.gateway.modes import announcement, floating
+from raftstore.gateway.modes.choice import Memory
 from raftstore.gateway.modes.floating import Floating
 from raftstore.gateway_names import ADDRESS
 from raftstore.manage.causes import Condition
@@ -20,6 +21,7 @@ from raftstore.manage.verdict import verdict
 from raftstore.testing.waiting import until
 from tests.support.data_path import (
     POLL_S,
+    REFUSALS,
     TIMING,
     DataPath,
     carrier,
@@ -28,6 +30,7 @@ from tests.support.data_path import (
     drain,
     gateways,
     serve,
+    until_session,
 )
 
 NAMES = [f"c{i}" for i in range(8)]
@@ -56,13 +59,13 @@ class Cloud:
                 raise OSError("the cloud refuses")
             self.at = node_id
 
-        return Floating(context, announce, floating.USUAL_SCHEDULE)
+        return Floating(context, announce, announcement.USUAL_SCHEDULE)
 
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch):
     monkeypatch.setattr("raftstore.store.gateway_api.WELL_FOR_MS", 0)
-    monkeypatch.setattr(floating, "RETRY_PAUSES_S", (0.05,))
+    monkeypatch.setattr(announcement, "RETRY_PAUSES_S", (0.05,))
 
 
 @contextlib.asynccontextmanager
@@ -91,8 +94,8 @@ async def move_address(giver, taker):
         version = (await giver.node.get(ADDRESS)).state_version
         return await giver.node.migrate(ADDRESS, expected_version=version, to=taker.node.node_id)
 
-    # A busy machine can cause an election.
-    await until(migrated, "the address is handed over", poll_s=POLL_S, forgiven=(Unavailable,))
+    # A busy machine can cause an election, and the holder may just be storing its memory.
+    await until(migrated, "the address is handed over", poll_s=POLL_S, forgiven=REFUSALS)
 
 
 def test_the_clients_follow_the_address_as_soon_as_it_is_announced():
@@ -162,13 +165,15 @@ def test_an_address_that_nobody_can_announce_goes_round_and_no_client_leaves_its
             assert holder(cloud, paths) is first
             [working] = [path for path in others if path.node.node_id != cloud.asked[-1]]
             cloud.failing.remove(working.node.node_id)
-            monkeypatch.setattr(floating, "NEW_ROUND_NS", 10**8)
+            monkeypatch.setattr(announcement, "NEW_ROUND_NS", 10**8)
             await until(lambda: holder(cloud, paths) is working)
 
     asyncio.run(main())
 
 
 def test_a_doubtful_gateway_gets_and_keeps_the_address_that_no_healthy_one_can_announce(monkeypatch):
+    monkeypatch.setattr(floating, "HEARING_NS", 0)
+
     async def main():
         async with site() as (cloud, paths):
             first, second, doubtful = paths
@@ -182,14 +187,44 @@ def test_a_doubtful_gateway_gets_and_keeps_the_address_that_no_healthy_one_can_a
             assert asked == [path.node.node_id for path in (second, first, doubtful)]
 
             cloud.failing = set()
-            monkeypatch.setattr(floating, "NEW_ROUND_NS", 0)
+            monkeypatch.setattr(announcement, "NEW_ROUND_NS", 0)
             await until(lambda: holder(cloud, paths) in (first, second))
 
     asyncio.run(main())
 
 
+def test_the_last_announcer_serves_its_clients_again_although_no_announcement_succeeds():
+    async def main():
+        async with site() as (cloud, paths):
+            first, *others = paths
+            await until_session(first, ADDRESS, lambda session: Memory.decode(session.value).announcer)
+            cloud.failing = {path.node.node_id for path in paths}
+            cut_off(paths, first)
+            await until(lambda: any(path.node.owns(ADDRESS) for path in others))
+            cut_off(paths)
+            await until(lambda: first.node.owns(ADDRESS) and all(map(first.node.owns, NAMES)))
+            await until(lambda: holder(cloud, paths) is first)
+            await until(lambda: "cannot be announced again" in str(first.node.status()["warnings"]))
+
+    asyncio.run(main())
+
+
+def test_a_holder_that_nobody_can_relieve_serves_in_case_its_failed_request_took_effect():
+    async def main():
+        async with site() as (cloud, paths):
+            lost, *others = paths
+            await until_session(lost, ADDRESS, lambda session: Memory.decode(session.value).announcer)
+            cloud.failing = {path.node.node_id for path in others}
+            cut_off(paths, lost)
+            await until(lambda: any(path.node.owns(ADDRESS) and path.kernel.keys() == set(NAMES) for path in others))
+            await until(lambda: "cannot announce it: the cloud refuses" in verdict(views(others)).sentence)
+            cut_off(paths)
+
+    asyncio.run(main())
+
+
 def test_an_announcement_that_hangs_is_cancelled_and_the_address_is_passed_on(monkeypatch, caplog):
-    monkeypatch.setattr(floating, "USUAL_SCHEDULE", floating.Schedule(timeout_s=0.2))
+    monkeypatch.setattr(announcement, "USUAL_SCHEDULE", announcement.Schedule(timeout_s=0.2))
 
     async def main():
         async with site() as (cloud, paths):
@@ -204,7 +239,7 @@ def test_an_announcement_that_hangs_is_cancelled_and_the_address_is_passed_on(mo
 
 
 def test_an_address_that_was_stolen_comes_back_and_a_failed_repetition_only_warns(monkeypatch):
-    monkeypatch.setattr(floating, "USUAL_SCHEDULE", floating.Schedule(every_s=0.05))
+    monkeypatch.setattr(announcement, "USUAL_SCHEDULE", announcement.Schedule(every_s=0.05))
 
     async def main():
         async with site() as (cloud, paths):
@@ -224,11 +259,11 @@ def test_an_address_that_was_stolen_comes_back_and_a_failed_repetition_only_warn
 
 @pytest.mark.parametrize(("every_s", "pauses_s"), [(600, [5, 10, 15, 600, 600]), (8, [5, 8, 8, 8, 8]), (0, [])])
 def test_the_first_repetitions_come_soon_unless_there_are_none(every_s, pauses_s):
-    assert list(islice(floating.Schedule(every_s=every_s).pauses_s(), 5)) == pauses_s
+    assert list(islice(announcement.Schedule(every_s=every_s).pauses_s(), 5)) == pauses_s
 
 
 def test_no_attempt_begins_between_the_loss_of_the_address_and_the_cancellation(monkeypatch):
-    monkeypatch.setattr(floating, "GUARD_S", 0)
+    monkeypatch.setattr(announcement, "GUARD_S", 0)
     attempts, looks = [], []
 
     async def announce(epoch):
@@ -239,7 +274,9 @@ def test_no_attempt_begins_between_the_loss_of_the_address_and_the_cancellation(
         return not attempts
 
     async def main():
-        repeating = floating.Announcement("vpn-1", 7, announce, floating.Schedule(every_s=1e-9), is_held, lambda: None)
+        repeating = announcement.Announcement(
+            "vpn-1", 7, announce, announcement.Schedule(every_s=1e-9), is_held, lambda: None
+        )
         await until(lambda: len(looks) > 5)
         repeating.cancel()
         assert attempts == [7]

@@ -12,6 +12,12 @@
    If none is left, it goes on trying, and begins a new round after a while. A less fit gateway that succeeds keeps the
    address for as long. A repetition that fails moves nothing, because packets still arrive. After an outage in which
    the address has kept its epoch, the next announcement counts as a repetition.
+6. **A holder serves the packets that reach it, even without an announcement.** If its own was the last to succeed,
+   the network still delivers to it, so it need not wait. If it cannot announce the address and nobody is left to try,
+   it serves all clients but those of that last gateway, in case a failed request has taken effect.
+7. **The clients' traffic has the last word** on which gateway holds the address (`choice.py`).
+
+The last two need protocol level 4.
 
 **Why no two gateways announce the address.** It is announced only while `owns(ADDRESS)` is true, and the node stops
 that before another one can get the session. What was sent before may arrive late, as may the request of a program whose
@@ -20,49 +26,34 @@ node hangs. Then packets go to a gateway that serves nobody, until rule 4 brings
 
 from __future__ import annotations
 
-import asyncio
-import logging
-import time
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
-from itertools import chain, repeat
+from collections.abc import Collection, Sequence
+from enum import Enum, auto
 from types import MappingProxyType
-from typing import NamedTuple
 
 from raftstore.config.tables import FLOATING
 from raftstore.gateway.loops import GUARD_S
+from raftstore.gateway.modes.announcement import USUAL_SCHEDULE, Announce, Announcement, Schedule
+from raftstore.gateway.modes.chooser import Chooser
 from raftstore.gateway.modes.mode import NETWORK_LEAVES_S, FetchingMode, ModeContext
+from raftstore.gateway.sessions import refusers_of
 from raftstore.gateway_names import ADDRESS, NOWHERE
 from raftstore.routing import Placement
-from raftstore.status import AddressState, AddressStatus, GatewayStatus
+from raftstore.status import GatewayStatus
 from raftstore.store.gateway_api import Steering
 from raftstore.system.clock import SystemClock
 from raftstore.types import Binding, Session
 
 ANNOUNCE_TRIES = 2  # After so many failures the address goes to another gateway.
-NEW_ROUND_NS = 60 * 10**9  # for how long the last gateway tries, before the others are asked again
-RETRY_PAUSES_S = (1.0, 2.0, 5.0)  # after failures in a row. The last one is repeated.
-FIRST_PAUSES_S = (5.0, 10.0, 15.0)  # at most, before the first repetitions
-
-log = logging.getLogger("raftstore.gateway")
-
-# Gets the epoch, and returns when packets for the virtual IP come to this machine. If it is cancelled, it must end all
-# that it has begun, as far as it can.
-Announce = Callable[[int], Awaitable[None]]
+HEARING_NS = 10 * 10**9  # The last announcer passes the address on only if it hears no client within this time.
+CHOOSE_EVERY_NS = 500 * 10**6
 
 
-class Schedule(NamedTuple):
-    """How long an announcement may take before it is cancelled and has failed, and how often it is repeated."""
+class Unannounced(Enum):
+    """What a holder does for clients while its announcement has not succeeded."""
 
-    timeout_s: float = 30.0
-    every_s: float = 30.0  # With 0 it is not repeated.
-
-    def pauses_s(self) -> Iterable[float]:
-        """Return the pause before each repetition."""
-        first = (min(pause_s, self.every_s) for pause_s in FIRST_PAUSES_S)
-        return chain(first, repeat(self.every_s)) if self.every_s else ()
-
-
-USUAL_SCHEDULE = Schedule()
+    WAITS = auto()
+    IS_REACHED = auto()  # It was the last to announce the address, and serves as if it had succeeded again.
+    IS_STRANDED = auto()  # It keeps failing, and no other gateway is left to try.
 
 
 class Floating(FetchingMode):
@@ -78,6 +69,9 @@ class Floating(FetchingMode):
         self._is_carried = False  # from `carry_own` until `release_own`
         self._announcement: Announcement | None = None
         self._last_announcement: Announcement | None = None  # also after it was cancelled
+        self._chooser = Chooser(context)
+        self._choose_at_ns = 0
+        self._unannounced = Unannounced.WAITS  # what this gateway does until its current announcement succeeds
 
     def steering(self) -> Steering:
         """Let all sessions follow the address."""
@@ -106,6 +100,13 @@ class Floating(FetchingMode):
         announcement = self._present_announcement()
         return announcement is not None and announcement.has_succeeded
 
+    def _is_unannounced(self, state: Unannounced) -> bool:
+        return self._unannounced is state and self._present_announcement() is not None
+
+    async def note_order(self, session: Session) -> None:
+        """Let the next holder become the home of the address."""
+        await self._chooser.note_order(session)
+
     def carry_own(self, session_id: str) -> None:
         """Begin to announce the address."""
         self._is_carried = True
@@ -126,6 +127,8 @@ class Floating(FetchingMode):
             self._announcement.cancel()
             self._announcement = None
         if self._announcement is None and epoch is not None:
+            self._unannounced = Unannounced.WAITS
+            self._choose_at_ns = 0
             self._announcement = Announcement(
                 self._context.node_id,
                 epoch,
@@ -139,29 +142,63 @@ class Floating(FetchingMode):
             self._last_announcement = self._announcement
 
     async def _look_after_address(self) -> None:
-        """Pass the address on if it cannot be announced here, and forget who has refused it when that is over."""
+        """Pass the address on if it cannot be announced here, or if `choice.py` says so."""
         self._follow_ownership()
-        context = self._context
         announcement = self._present_announcement()
-        if announcement is None or (session := await context.get(ADDRESS)) is None:
+        if announcement is None or (session := await self._context.get(ADDRESS)) is None:
             return
-        is_round_over = SystemClock.now_ns() > announcement.begun_ns + NEW_ROUND_NS
+        self._chooser.read(session)
         if announcement.has_succeeded:
-            if is_round_over or context.takes_clients():  # Otherwise it would go straight back to a fitter one.
-                await context.forget_refusals(session)
-        elif announcement.failures >= ANNOUNCE_TRIES:
-            is_passed_on = await context.pass_on(session)
-            if not is_passed_on and is_round_over:
-                await context.forget_refusals(session)
+            await self._look_after_announced(announcement, session)
+        else:
+            await self._look_after_unannounced(announcement, session)
+
+    async def _look_after_announced(self, announcement: Announcement, session: Session) -> None:
+        context, now_ns = self._context, SystemClock.now_ns()
+        refusers = refusers_of(session)
+        # A less fit gateway keeps the refusals for a round. Otherwise the address would go straight back.
+        if refusers and (announcement.is_round_over() or context.takes_clients()):
+            await context.forget_refusals(await self._chooser.note_refusals(session, refusers))
+        elif now_ns >= self._choose_at_ns:
+            self._choose_at_ns = now_ns + CHOOSE_EVERY_NS
+            await self._chooser.decide(session, announcement.succeeded_ns, without=refusers)
+
+    async def _look_after_unannounced(self, announcement: Announcement, session: Session) -> None:
+        context = self._context
+        announcer = self._chooser.announcer()
+        if announcer == context.node_id:
+            self._serve_unannounced(Unannounced.IS_REACHED)
+            is_listening = SystemClock.now_ns() < announcement.begun_ns + HEARING_NS
+            if is_listening or context.has_heard_since(announcement.begun_ns):
+                return
+        if announcement.failures < ANNOUNCE_TRIES or await context.pass_on(session):
+            return
+        if announcer and announcer != context.node_id:
+            self._serve_unannounced(Unannounced.IS_STRANDED)
+        if announcement.is_round_over():
+            await context.forget_refusals(session)
+
+    def _serve_unannounced(self, state: Unannounced) -> None:
+        if self._unannounced is not state:
+            self._unannounced = state
+            self._context.look_at_all()
 
     # --- the clients --------------------------------------------------------------------------------------------------
     def may_install(self, session_id: str) -> bool:
         """Let only the holder begin to serve clients."""
-        return self.why_forbidden() is None if session_id == ADDRESS else self.is_announced()
+        return self.why_forbidden() is None if session_id == ADDRESS else self.may_serve()
+
+    def may_serve(self) -> bool:
+        """Wait for the announcement, unless waiting cannot help."""
+        return self.expects_answers() or self._is_unannounced(Unannounced.IS_STRANDED)
+
+    def tries_others(self) -> bool:
+        """`choice.py` does, if the data path measures its traffic."""
+        return self._chooser.is_available() and self._context.standing().traffic is not None
 
     def expects_answers(self) -> bool:
         """Only the holder hears clients."""
-        return self.is_announced()
+        return self.is_announced() or self._is_unannounced(Unannounced.IS_REACHED)
 
     def creator(self, able: Placement, session_id: str) -> str | None:
         """Let new clients begin where the address is, or will be."""
@@ -174,109 +211,34 @@ class Floating(FetchingMode):
 
     def fetch_with(self, session: Session) -> Binding | None:
         """Fetch every client while the address is here, even if this gateway is unhealthy. No other one hears it."""
-        if session.session_id == ADDRESS or not self.is_announced() or self._context.is_leaving():
+        if session.session_id == ADDRESS or not self.may_serve() or self._context.is_leaving():
             return None
+        if not self.expects_answers() and session.owner == self._chooser.announcer():
+            return None  # The network most likely still delivers to that gateway.
         return session.last_binding or NOWHERE
 
     # --- what operators are told --------------------------------------------------------------------------------------
     def why_not_serving(self) -> str | None:
         """Tell of an address that is this gateway's, and does not lead here."""
         announcement = self._present_announcement()
-        if announcement is None or announcement.has_succeeded or announcement.problem is None:
+        if announcement is None or self.expects_answers() or announcement.problem is None:
             return super().why_not_serving()
         return f"it holds the virtual IP, and cannot announce it: {announcement.problem}"
 
     def warnings(self) -> Sequence[str]:
         """Tell of a repetition that has failed."""
         announcement = self._present_announcement()
-        if announcement is None or not announcement.has_succeeded or announcement.problem is None:
+        if announcement is None or not self.expects_answers() or announcement.problem is None:
             return ()
         return [f"the virtual IP cannot be announced again, so the next move may fail too: {announcement.problem}"]
 
     def status(self) -> GatewayStatus:
         """Add the state of the address, if this gateway holds it."""
         announcement = self._present_announcement()
-        return super().status() if announcement is None else {**super().status(), "address": announcement.status()}
-
-
-class Announcement:
-    """The announcements of one gateway under one epoch. They begin at once, and go on until `cancel`.
-
-    An attempt begins only while `is_held` is true. After a pause of the process, it may be due before `cancel` does.
-    """
-
-    def __init__(
-        self,
-        node_id: str,
-        epoch: int,
-        announce: Announce,
-        schedule: Schedule,
-        is_held: Callable[[], bool],
-        on_success: Callable[[], None],
-    ) -> None:
-        self.epoch = epoch
-        self.begun_ns = SystemClock.now_ns()
-        self.announced_at: int | None = None  # the Unix time of the last success
-        self.failures = 0  # in a row
-        self.problem: str | None = None  # why the last attempt has failed
-        self._node_id = node_id
-        self._announce = announce
-        self._schedule = schedule
-        self._is_held = is_held
-        self._on_success = on_success
-        self._task = asyncio.get_running_loop().create_task(self._run())
-
-    @property
-    def has_succeeded(self) -> bool:
-        """Whether the network has been told at least once."""
-        return self.announced_at is not None
-
-    def continue_from(self, former: Announcement) -> None:
-        """Count a success from before an outage, if nobody else has held the address since."""
-        if former.epoch == self.epoch and former.has_succeeded:
-            self.announced_at = former.announced_at
-            self._on_success()
-
-    def cancel(self) -> None:
-        """Announce no more, and break off an attempt that is under way."""
-        self._task.cancel()
-
-    def status(self) -> AddressStatus:
-        """Return how far this has come."""
-        problem = self.problem
-        announced_at = self.announced_at
-        if announced_at is not None:
-            return AddressStatus(state="announced", epoch=self.epoch, announced_at=announced_at, problem=problem)
-        state: AddressState = "announcing" if problem is None else "failed"
-        return AddressStatus(state=state, epoch=self.epoch, announced_at=None, problem=problem)
-
-    async def _run(self) -> None:
-        for pause_s in chain(RETRY_PAUSES_S, repeat(RETRY_PAUSES_S[-1])):
-            if await self._try():
-                break
-            await asyncio.sleep(pause_s)
-        log.info("%s holds the virtual IP, and has announced it (epoch %d)", self._node_id, self.epoch)
-        self._on_success()
-        for pause_s in self._schedule.pauses_s():
-            await asyncio.sleep(pause_s)
-            await self._try()
-
-    async def _try(self) -> bool:
-        while not self._is_held():  # noqa: ASYNC110 - `cancel` comes as soon, unless the lease is back
-            await asyncio.sleep(GUARD_S)
-        timeout_s = self._schedule.timeout_s
-        deadline = asyncio.timeout(timeout_s)
-        try:
-            async with deadline:
-                await self._announce(self.epoch)
-        except Exception as found:  # Whatever it is, the address may be elsewhere.
-            problem = f"it did not end within {timeout_s:g} s" if deadline.expired() else str(found) or repr(found)
-            if problem != self.problem:
-                log.warning("%s cannot announce the virtual IP: %s", self._node_id, problem)
-            self.problem = problem
-            self.failures += 1
-            return False
-        self.problem = None
-        self.failures = 0
-        self.announced_at = int(time.time())
-        return True
+        if announcement is None:
+            return super().status()
+        address = announcement.status()
+        if (memory := self._chooser.memory) is not None:
+            address["home"] = memory.home or None
+            address["tried"] = list(memory.tried[:-1] if memory.is_trial else memory.tried)
+        return {**super().status(), "address": address}

@@ -19,10 +19,11 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from types import MappingProxyType
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 from raftstore.config.tables import SHARED
 from raftstore.gateway.loops import Work
+from raftstore.gateway.traffic import Traffic
 from raftstore.members import ClusterMap, why_level_too_low
 from raftstore.routing import Placement
 from raftstore.status import GatewayStatus
@@ -31,6 +32,15 @@ from raftstore.types import Binding, Session
 
 MODES_LEVEL = 2  # A gateway that speaks only protocol level 1 would end the sessions of a mode, and insist on clients.
 NETWORK_LEAVES_S = 30.0  # how long a drain waits for clients to be fetched
+
+
+class Standing(NamedTuple):
+    """What the checks, the probes and the clients say about this gateway. `Situation` in `choice.py` explains each."""
+
+    has_own_fault: bool
+    is_disputed: bool
+    fails_probe: bool
+    traffic: Traffic | None  # None if the data path does not measure it
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +57,8 @@ class ModeContext:
     owner_of: Callable[[str], str | None]
     get: Callable[[str], Awaitable[Session | None]]
     cluster_map: Callable[[], ClusterMap | None]
+    cluster_time_ms: Callable[[], int]
+    healthy_others: Callable[[], Sequence[str]]  # as `GatewayApi.healthy_others`
     lease_ns: Callable[[], int]  # how long the longest lease lasts
 
     # This gateway
@@ -55,14 +67,18 @@ class ModeContext:
     is_installed: Callable[[str], bool]
     is_heard: Callable[[str], bool]  # whether the client is installed, and has sent something here
     takes_clients: Callable[[], bool]  # whether it is healthy, or none is known to be fitter
+    standing: Callable[[], Standing]
+    has_heard_since: Callable[[int], bool]  # whether any client was heard after that time of `SystemClock`
     is_leaving: Callable[[], bool]  # whether it is drained or stops, so that the network is about to leave it
 
     # What the mode has seen
     note_heard: Callable[[], None]  # A real client has reached this gateway.
 
-    # Wishes. The last two are ordinary operations, as in `GatewaySessions`.
+    # Wishes. The last four are ordinary operations, as in `GatewaySessions`.
     look_at: Callable[[str], None]  # The reconciler asks the mode about this client now, and not in its next round.
     look_at_all: Callable[[], None]
+    move: Callable[[Session, str], Awaitable[None]]
+    set_value: Callable[[Session, bytes], Awaitable[Session]]
     pass_on: Callable[[Session], Awaitable[bool]]
     forget_refusals: Callable[[Session], Awaitable[None]]
 
@@ -109,6 +125,9 @@ class Mode:
         """Return those for which `carry_own` was called last."""
         return ()
 
+    async def note_order(self, session: Session) -> None:
+        """Handle an operator's move or drain of one of them. It has been released, and leaves when this returns."""
+
     # --- what the gateway asks about clients --------------------------------------------------------------------------
     def see(self, session: Session) -> None:
         """Take note of a client's session. This happens once in each sweep of the reconciler."""
@@ -123,6 +142,14 @@ class Mode:
     def install_with(self, session_id: str) -> Binding | None:
         """Take note that a client is put into the data path. Returns its endpoint, if the mode knows a newer one."""
         return None
+
+    def may_serve(self) -> bool:
+        """Return whether this gateway should begin to serve the clients that it owns now."""
+        return True
+
+    def tries_others(self) -> bool:
+        """Return whether the mode itself tries other gateways when clients are silent. Then that lowers no rank."""
+        return False
 
     def expects_answers(self) -> bool:
         """Return whether the answers to this gateway's handshake initiations can arrive here now."""

@@ -75,6 +75,7 @@ class PeerWatch:
         self._tap: MessageTap | None = None
         self._peers: Mapping[str, Peer] = {}  # Others read it, so it is replaced and never changed.
         self._moved: dict[str, Peer] = {}  # what the tap has told since then
+        self.sweeps = 0  # how often the counters were read. Any thread may ask.
         self._swept_s = 0.0
         self._swept_revision: int | None = None  # of the device, or None if the next look must be a sweep
         self._has_news = False
@@ -124,6 +125,7 @@ class PeerWatch:
         self.read()
         self._swept_revision = None  # If this fails, so does the next look.
         former, self._peers = self._peers, self._read_peers()
+        self.sweeps += 1
         self._swept_s = time.monotonic()
         self._swept_revision = self._device.revision
         self._moved = {}

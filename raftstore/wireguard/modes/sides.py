@@ -14,8 +14,9 @@ from typing import ClassVar
 from raftstore.config import WireguardTable
 from raftstore.config.tables import BALANCED, FLOATING
 from raftstore.errors import InvalidArgument
+from raftstore.gateway.modes.announcement import USUAL_SCHEDULE, Schedule
 from raftstore.gateway.modes.balanced import Balanced, Heard
-from raftstore.gateway.modes.floating import USUAL_SCHEDULE, Floating, Schedule
+from raftstore.gateway.modes.floating import Floating
 from raftstore.gateway.modes.mode import Mode, ModeContext
 from raftstore.wireguard.kernel.data_path import KernelPath, OuterAddress
 from raftstore.wireguard.kernel.device import Batches

@@ -1,0 +1,191 @@
+"""Decides from reports alone whether the virtual IP should leave its holder. Nothing here has a socket or a clock.
+
+Checks and probes cannot see every fault, and cannot always say whose it is. What clients get is the final test:
+
+- **A trial.** If clients ask and get nothing, each other healthy gateway is tried once, provided that several clients
+  are affected or a probe fails. Then the address rests, until an answer comes or a check changes.
+- **The return.** The address goes back to its *home*, where clients were last served, unless its new holder proves
+  itself by answering a client. While a probe of the holder is disputed, an answer proves it only in a trial, because a
+  broken gateway may still answer for itself, for example with a resolver.
+
+A holder with a fault of its own gives the address to a fitter gateway, as in every mode (`health.py`).
+
+A choice is only a wish. The address moves by an ordinary hand-over, so a wrong choice cannot make two holders.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import orjson
+
+CHOICE_LEVEL = 4  # A gateway of an earlier release would neither keep the memory nor return the address.
+SEVERAL_CLIENTS = 2
+PROOF_MS = 10_000  # how long a new holder has to answer a client
+IDLE_TRIAL_MS = 40_000  # how long a trial waits for clients that asked before it, and have not asked again yet
+QUIET_MS = 8_000  # If any client got an answer within this time, the trouble of the others is their own.
+TRIED_MAX = 4  # gateways in one round of trials, including the first. The memory has no room for more.
+REFUSAL_MS = 300_000  # for how long the address does not return to a home that has failed to announce it
+CALM_MS = 3_600_000  # After so long without a move of its kind, a back-off starts from its shortest pause again.
+ROUND_PAUSES_MS = (60_000, 120_000, 240_000, 480_000, 900_000)  # between rounds of trials. The last one repeats.
+RETURN_PAUSES_MS = (30_000, 60_000, 120_000, 300_000)  # likewise between returns
+
+
+class Backoff(NamedTuple):
+    """How often a kind of move has happened lately, and when it did last."""
+
+    moves: int = 0
+    last_ms: int = 0
+
+    def is_over(self, now_ms: int, pauses_ms: Sequence[int]) -> bool:
+        """Return whether the next move is allowed. The clock of a restored cluster may be behind."""
+        return not self.moves or not 0 <= now_ms - self.last_ms < pauses_ms[min(self.moves, len(pauses_ms)) - 1]
+
+    def after_move(self, now_ms: int) -> Backoff:
+        """Count a move."""
+        return Backoff(self.moves + 1 if now_ms < self.last_ms + CALM_MS else 1, now_ms)
+
+
+class Memory(NamedTuple):
+    """What one holder hands down to the next, as the value of the address's session. Times are cluster time."""
+
+    home: str = ""  # Without one, the next gateway that announces the address becomes it.
+    announcer: str = ""  # the last gateway whose announcement succeeded, so the network still delivers there
+    tried: tuple[str, ...] = ()  # since the last answer, beginning with the gateway at which the clients asked first
+    is_trial: bool = False  # whether the last of them has yet to show what it can do
+    checks: int = 0  # a checksum of what the checks said when the address came to rest, or 0
+    home_refused_ms: int = 0  # when the home last failed to announce the address, or 0
+    rounds: Backoff = Backoff()
+    returns: Backoff = Backoff()
+
+    def encode(self) -> bytes:
+        """Return the session's value. A later release may append fields."""
+        *simple, rounds, returns = self
+        return orjson.dumps([*simple, *rounds, *returns])
+
+    @classmethod
+    def decode(cls, value: bytes | None) -> Memory:
+        """Return the memory in a session's value. Any other value counts as an empty memory."""
+        try:
+            fields = orjson.loads(value or b"")
+        except ValueError:
+            return cls()
+        match fields:
+            case [str(home), str(announcer), list(tried), bool(is_trial), *numbers] if len(numbers) >= _NUMBERS:
+                numbers = numbers[:_NUMBERS]
+                if all(type(name) is str for name in tried) and all(type(number) is int for number in numbers):
+                    checks, refused_ms, rounds, round_ms, returns, return_ms = numbers
+                    backoffs = Backoff(rounds, round_ms), Backoff(returns, return_ms)
+                    return cls(home, announcer, tuple(tried), is_trial, checks, refused_ms, *backoffs)
+        return cls()
+
+    def after_order(self) -> Memory:
+        """Return the memory for a move that an operator has ordered. Its target becomes the home."""
+        return Memory(announcer=self.announcer, rounds=self.rounds)
+
+
+_NUMBERS = 6  # at the end of an encoded memory
+
+
+class Situation(NamedTuple):
+    """What the holder knows, once it has announced the address."""
+
+    now_ms: int
+    holder: str
+    healthy: Sequence[str]  # the other gateways that hold a lease, are not drained and have no fault of their own
+    has_own_fault: bool  # whether the holder has one that its clients do not excuse
+    is_disputed: bool  # whether a probe between the holder and another gateway fails, and either may be the cause
+    fails_probe: bool  # whether any probe of the holder fails, disputed or not
+    has_answered: bool  # whether it has sent data to a client since its announcement
+    quiet_ms: int  # how long its counters have shown no answer, counted from the announcement at the earliest
+    asking: int  # how many clients keep asking and get nothing
+
+
+class Choice(NamedTuple):
+    """What to remember, and where the address goes after that."""
+
+    memory: Memory
+    to: str | None = None
+    why: str = ""
+
+
+def choose(situation: Situation, memory: Memory) -> Choice:
+    """Return the next step for the address."""
+    holder = situation.holder
+    memory = memory._replace(announcer=holder, home=memory.home or holder)
+    if memory.is_trial and memory.tried[-1:] != (holder,):  # The gateway on trial has lost the address.
+        memory = memory._replace(is_trial=False)
+
+    if situation.has_answered and situation.quiet_ms < QUIET_MS:
+        home = holder if _can_prove_itself(situation, memory) else memory.home
+        memory = memory._replace(home=home, tried=(), is_trial=False, checks=0)
+
+    if _is_starving(situation) and (memory.home == holder or memory.tried or not _may_return(situation, memory)):
+        memory = _reopen_if_checks_changed(situation, memory)
+        if (trial := _next_trial(situation, memory)) is not None:
+            return trial
+
+    if memory.home != holder and _has_failed_to_prove_itself(situation, memory):
+        if (back := _return_home(situation, memory)) is not None:
+            return back
+        memory = memory._replace(is_trial=False)
+    return Choice(memory)
+
+
+def _is_starving(situation: Situation) -> bool:
+    """One client may simply be talking to a dead host."""
+    needed = 1 if situation.fails_probe else SEVERAL_CLIENTS
+    return situation.quiet_ms >= QUIET_MS and situation.asking >= needed
+
+
+def _can_prove_itself(situation: Situation, memory: Memory) -> bool:
+    return not situation.has_own_fault and (memory.is_trial or not situation.is_disputed)
+
+
+def _has_failed_to_prove_itself(situation: Situation, memory: Memory) -> bool:
+    """A holder whose answers would prove nothing need not be waited for."""
+    if not _can_prove_itself(situation, memory) or _is_starving(situation):
+        return True
+    return situation.quiet_ms >= (IDLE_TRIAL_MS if memory.is_trial and not situation.asking else PROOF_MS)
+
+
+def _reopen_if_checks_changed(situation: Situation, memory: Memory) -> Memory:
+    """The checks are compared only while the address rests, because each move changes what they cover."""
+    if not memory.tried or memory.is_trial:
+        return memory
+    said = situation.holder, sorted(situation.healthy), situation.has_own_fault, situation.fails_probe
+    checks = zlib.crc32(orjson.dumps(said)) or 1
+    return memory._replace(checks=checks) if memory.checks in (0, checks) else memory._replace(tried=(), checks=0)
+
+
+def _next_trial(situation: Situation, memory: Memory) -> Choice | None:
+    tried = memory.tried or (situation.holder,)
+    untried = [node_id for node_id in situation.healthy if node_id not in tried and node_id != memory.home]
+    if not untried or len(tried) >= TRIED_MAX:
+        return None
+    if not memory.tried:
+        if not memory.rounds.is_over(situation.now_ms, ROUND_PAUSES_MS):
+            return None
+        memory = memory._replace(rounds=memory.rounds.after_move(situation.now_ms))
+    memory = memory._replace(tried=(*tried, untried[0]), is_trial=True, checks=0)
+    return Choice(memory, untried[0], "clients ask here and get nothing")
+
+
+def _may_return(situation: Situation, memory: Memory) -> bool:
+    has_just_refused = memory.home_refused_ms > 0 and 0 <= situation.now_ms - memory.home_refused_ms < REFUSAL_MS
+    return memory.home in situation.healthy and not has_just_refused
+
+
+def _return_home(situation: Situation, memory: Memory) -> Choice | None:
+    """The back-off protects clients that are served from a home that keeps failing. It holds up nobody who asks."""
+    if not _may_return(situation, memory):
+        return None
+    if not memory.is_trial:  # The end of a trial is limited by the back-off of the rounds.
+        is_urgent = situation.asking > 0 and situation.quiet_ms >= QUIET_MS
+        if not is_urgent and not memory.returns.is_over(situation.now_ms, RETURN_PAUSES_MS):
+            return None
+        memory = memory._replace(returns=memory.returns.after_move(situation.now_ms))
+    why = "clients were last served there, and this gateway has not proved that it can serve them"
+    return Choice(memory._replace(is_trial=False, checks=0), memory.home, why)

@@ -1,0 +1,104 @@
+"""Gathers what `choice.py` needs at the holder of the virtual IP, stores the memory, and makes the moves."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Collection
+
+from raftstore.errors import RaftstoreError
+from raftstore.gateway.modes.choice import CHOICE_LEVEL, Memory, Situation, choose
+from raftstore.gateway.modes.mode import ModeContext, Standing
+from raftstore.types import Session
+
+ORDER_NOTED_S = 1.0  # how long an operator's move waits for the memory to be stored
+
+log = logging.getLogger("raftstore.gateway")
+
+
+class Chooser:
+    """Call the methods in the event loop. Each `session` is that of the address, which this gateway owns."""
+
+    def __init__(self, context: ModeContext) -> None:
+        self._context = context
+        self.memory: Memory | None = None  # as it was last read, or None below `CHOICE_LEVEL`. Any thread may read it.
+
+    def is_available(self) -> bool:
+        """Return whether the cluster's protocol level allows the memory."""
+        cluster_map = self._context.cluster_map()
+        return cluster_map is not None and cluster_map.level >= CHOICE_LEVEL
+
+    def read(self, session: Session) -> None:
+        """Bring `memory` up to date."""
+        self.memory = Memory.decode(session.value) if self.is_available() else None
+
+    def announcer(self) -> str:
+        """Return the last gateway whose announcement has succeeded, or "" if that is not known."""
+        return "" if self.memory is None else self.memory.announcer
+
+    async def note_refusals(self, session: Session, refusers: Collection[str]) -> Session:
+        """Remember if the home is among these gateways, which have failed to announce the address."""
+        memory = self.memory
+        if memory is None or memory.home not in refusers:
+            return session
+        return await self._store(session, memory._replace(home_refused_ms=self._context.cluster_time_ms()))
+
+    async def note_order(self, session: Session) -> None:
+        """Forget the home, because an operator moves the address. The move goes on if this fails."""
+        if not self.is_available():
+            return
+        try:
+            async with asyncio.timeout(ORDER_NOTED_S):
+                await self._store(session, Memory.decode(session.value).after_order())
+        except (RaftstoreError, TimeoutError) as error:
+            log.warning("%s could not record the move, so the virtual IP may return: %r", self._context.node_id, error)
+
+    async def decide(self, session: Session, announced_ns: int, *, without: Collection[str]) -> None:
+        """Take the next step for an address that was announced here at this time. It goes to nobody in `without`."""
+        context, previous = self._context, self.memory
+        if previous is None:
+            return
+        situation = self._situation(context.standing(), announced_ns, without)
+        if situation is None:  # What is not measured is unknown, so the address is at home wherever it is.
+            await self._store(session, Memory(home=context.node_id, announcer=context.node_id))
+            return
+        memory, to, why = choose(situation, previous)
+        session = await self._store(session, memory)
+        if to is None:
+            return
+        log.warning("%s moves the virtual IP to %s, because %s", context.node_id, to, why)
+        try:
+            await context.move(session, to)
+        except RaftstoreError:
+            await self._take_back(session, previous._replace(announcer=context.node_id))
+            raise
+
+    async def _take_back(self, stored: Session, previous: Memory) -> None:
+        """A move that was refused counts neither as a trial nor towards a back-off."""
+        session = await self._context.get(stored.session_id)
+        if session is not None and session.epoch == stored.epoch and session.owner == self._context.node_id:
+            with contextlib.suppress(RaftstoreError):
+                await self._store(session, previous)
+
+    def _situation(self, standing: Standing, announced_ns: int, without: Collection[str]) -> Situation | None:
+        traffic = standing.traffic
+        if traffic is None:
+            return None
+        return Situation(
+            now_ms=self._context.cluster_time_ms(),
+            holder=self._context.node_id,
+            healthy=[node_id for node_id in self._context.healthy_others() if node_id not in without],
+            has_own_fault=standing.has_own_fault,
+            is_disputed=standing.is_disputed,
+            fails_probe=standing.fails_probe,
+            has_answered=traffic.answered_ns > announced_ns,
+            quiet_ms=max(0, traffic.read_ns - max(traffic.answered_ns, announced_ns)) // 10**6,
+            asking=len(traffic.asking),
+        )
+
+    async def _store(self, session: Session, memory: Memory) -> Session:
+        if memory != Memory.decode(session.value):
+            session = await self._context.set_value(session, memory.encode())
+        self.memory = memory
+        return session

@@ -1,0 +1,257 @@
+"""The choice of the holder, tried against every small combination of faults, and against the cases around them.
+
+Time passes in whole seconds. Gateway "a" holds the address at first. A plain server is "a" alone, with the same faults.
+"""
+
+from dataclasses import dataclass, field
+from itertools import pairwise, product
+from typing import NamedTuple
+
+import pytest
+
+from raftstore.gateway.checks import Fault
+from raftstore.gateway.health import Trouble
+from raftstore.gateway.modes import choice
+from raftstore.gateway.modes.choice import Backoff, Memory, Situation, choose
+from raftstore.ops import ID_CHARS_MAX, SESSION_VALUE_BYTES_MAX
+from raftstore.store.gateway_api import Fitness
+
+FAULT_AT, PAUSE_AT, END = 10, 40, 300
+NOTICED_S = 8  # by a check, a probe, or the counters
+SILENT_S = range(20, 60)  # For so long after it was last served, a client that is not heard counts as asking.
+LOST_MAX_S = 60
+
+
+class Defect(NamedTuple):
+    """What is wrong with one gateway, and what shows it."""
+
+    hears: bool = True
+    forwards: bool = True
+    shown_by: str = "nothing"  # or "own", "way-in" or "dispute"
+
+    @property
+    def serves(self):
+        return self.hears and self.forwards
+
+
+SOUND = Defect()
+DEFECTS = [
+    *(Defect(hears=False, shown_by=shown_by) for shown_by in ("nothing", "own", "way-in", "dispute")),
+    *(Defect(forwards=False, shown_by=shown_by) for shown_by in ("nothing", "own", "dispute")),
+    *(Defect(shown_by=shown_by) for shown_by in ("own", "way-in", "dispute")),  # false alarms
+]
+CLIENTS = {
+    "several": lambda now: 5,
+    "one": lambda now: 1,
+    "one comes late": lambda now: int(now >= 120),
+    "one leaves and returns": lambda now: int(not 30 <= now < 150),
+    "idle": lambda now: 0,
+}
+
+
+@dataclass
+class Run:
+    """A cluster whose holder follows `choose`, and hands the address to a fitter gateway as `health.py` does."""
+
+    names: str
+    defects: dict
+    clients: object
+    has_resolver: bool = False  # whether a gateway that forwards nothing still answers
+    pauses: object = ()  # when the home loses its lease for a second
+    servers_answer: object = lambda now: True
+    end: int = END
+    holder: str = "a"
+    memory: Memory = field(default_factory=Memory)
+    moves: list = field(default_factory=list)  # those that no lost lease has forced
+    lost: int = 0
+    lost_plain: int = 0
+    is_served_at_end: bool = False
+    since: int = 0
+    answered_at: int = -END
+    served_at: int = -END
+    heard_at: int = -END
+    asked_for: int = 0
+
+    def defect(self, name, now):
+        return self.defects.get(name, SOUND) if now >= FAULT_AT else SOUND
+
+    def rank(self, name, now):
+        shown_by = self.defect(name, now - NOTICED_S).shown_by
+        if shown_by not in ("own", "way-in"):
+            return Fitness.HEALTHY
+        is_heard = name == self.holder and now < self.heard_at + 30
+        return Trouble.of(Fault("", is_way_in=shown_by == "way-in"), is_heard=is_heard).serves
+
+    def move(self, to, now):
+        self.holder, self.since, self.asked_for, self.heard_at = to, now, 0, -END
+
+    def play(self):
+        for now in range(self.end):
+            if now in self.pauses and self.holder == "a":
+                self.move(max(self.names[1:], key=lambda name: self.rank(name, now)), now)
+            self.pass_packets(now)
+            if (to := self.decide(now)) is not None:
+                self.moves.append((now, to))
+                self.move(to, now)
+        return self
+
+    def pass_packets(self, now):
+        held, is_active = self.defect(self.holder, now), self.clients(now) > 0
+        is_served = is_active and held.serves and self.servers_answer(now)
+        if is_active and held.hears:
+            self.heard_at = now
+        if is_served or (is_active and held.hears and self.has_resolver):
+            self.answered_at = self.served_at = now
+        self.asked_for = self.asked_for + 1 if is_active and held.hears and self.answered_at < now else 0
+        self.lost += is_active and not is_served
+        self.lost_plain += is_active and not (self.defect("a", now).serves and self.servers_answer(now))
+        self.is_served_at_end = is_served or not is_active
+
+    def decide(self, now):
+        others = [name for name in self.names if name != self.holder and not (name == "a" and now in self.pauses)]
+        healthy = [name for name in others if self.rank(name, now) is Fitness.HEALTHY]
+        has_own_fault = self.rank(self.holder, now) <= Fitness.DOUBTFUL
+        shown = {name: self.defect(name, now - NOTICED_S).shown_by for name in self.names}
+        is_disputed = "dispute" in shown.values()
+        is_silent = not self.defect(self.holder, now).hears and now - self.served_at in SILENT_S
+        situation = Situation(
+            now_ms=(now + 1) * 1_000,
+            holder=self.holder,
+            healthy=healthy,
+            has_own_fault=has_own_fault,
+            is_disputed=is_disputed,
+            fails_probe=is_disputed or shown[self.holder] == "way-in",
+            has_answered=self.answered_at > self.since,
+            quiet_ms=(now - max(self.answered_at, self.since)) * 1_000,
+            asking=self.clients(now) if self.asked_for >= NOTICED_S or is_silent else 0,
+        )
+        self.memory, to, _ = choose(situation, self.memory)
+        assert to is None or to in healthy
+        return to or (healthy[0] if has_own_fault and healthy else None)
+
+
+def cases(names, faults):
+    """Yield a finished run for each way in which exactly so many gateways have a defect."""
+    for defects in product([SOUND, *DEFECTS], repeat=len(names)):
+        if sum(defect != SOUND for defect in defects) == faults:
+            for clients, has_resolver, pauses in product(CLIENTS.values(), (False, True), ((), (PAUSE_AT,))):
+                yield Run(names, dict(zip(names, defects, strict=True)), clients, has_resolver, pauses).play()
+
+
+@pytest.fixture(scope="module", params=["ab", "abc"])
+def single_faults(request):
+    return list(cases(request.param, 1))
+
+
+def test_no_fault_that_a_check_can_see_leaves_clients_worse_off_than_with_a_plain_server(single_faults):
+    seen = [run for run in single_faults if any(defect.shown_by != "nothing" for defect in run.defects.values())]
+    assert seen
+    assert [run for run in seen if run.lost > max(run.lost_plain, LOST_MAX_S)] == []
+
+
+def test_a_fault_that_nothing_shows_is_worse_than_a_plain_server_only_if_the_standby_seems_to_answer(single_faults):
+    worse = [run for run in single_faults if run.lost > max(run.lost_plain, LOST_MAX_S)]
+    assert all(run.pauses and run.has_resolver and not run.defects[run.holder].forwards for run in worse)
+
+
+def test_a_fault_of_a_standby_alone_moves_nothing(single_faults):
+    quiet = [run for run in single_faults if run.defects["a"] == SOUND and not run.pauses]
+    assert quiet
+    assert [run for run in quiet if run.moves] == []
+
+
+def test_a_false_alarm_of_a_probe_takes_no_client_from_its_gateway(single_faults):
+    alarms = Defect(shown_by="way-in"), Defect(shown_by="dispute")
+    runs = [run for run in single_faults if run.defects["a"] in alarms and not run.pauses]
+    assert [run for run in runs if run.clients is CLIENTS["several"] and run.moves] == []
+
+
+def test_several_clients_leave_a_broken_holder_unless_it_seems_to_answer(single_faults):
+    runs = [run for run in single_faults if run.clients is CLIENTS["several"] and not run.has_resolver]
+    assert [run for run in runs if run.lost > LOST_MAX_S] == []
+
+
+def test_a_holder_with_a_failed_check_loses_its_clients_at_once_even_if_it_hears_and_answers_them():
+    run = Run("ab", {"a": Defect(forwards=False, shown_by="own")}, CLIENTS["one"], has_resolver=True).play()
+    assert run.moves == [(FAULT_AT + NOTICED_S, "b")]
+
+
+@pytest.mark.parametrize("names", ["ab", pytest.param("abc", marks=pytest.mark.slow)])
+def test_the_address_comes_to_rest_whatever_two_gateways_have(names):
+    for run in cases(names, 2):
+        assert len(run.moves) <= 2 * len(names) + 1, run
+        assert all(at < END - 90 for at, _ in run.moves), run
+
+
+@pytest.mark.parametrize("names", ["ab", "abc", "abcdef"])
+def test_an_outage_of_the_servers_tries_each_gateway_once_and_then_rests_at_home(names):
+    run = Run(names, {}, CLIENTS["several"], servers_answer=lambda now: now < FAULT_AT, end=3_000).play()
+    assert [to for _, to in run.moves] == [*names[1 : choice.TRIED_MAX], "a"]
+    assert run.memory.tried == tuple(names[: choice.TRIED_MAX])
+
+
+def test_one_client_that_talks_to_a_dead_host_moves_nothing():
+    assert Run("ab", {}, CLIENTS["one"], servers_answer=lambda now: False).play().moves == []
+
+
+def test_one_way_traffic_with_an_answer_now_and_then_causes_fewer_and_fewer_trials():
+    run = Run("ab", {}, CLIENTS["several"], servers_answer=lambda now: now % 30 == 0, end=3_600).play()
+    assert 0 < len([at for at, to in run.moves if to == "b"]) <= 8
+
+
+def test_a_home_in_a_crash_loop_gets_the_address_back_less_and_less_often():
+    run = Run("ab", {}, CLIENTS["idle"], pauses=range(10, 1_000, 5), end=1_000).play()
+    times = [at for at, _ in run.moves]
+    gaps = [later - earlier for earlier, later in pairwise(times)]
+    assert [gap // 10 * 10 for gap in gaps] == [30, 60, 120, 300, 300]
+
+
+def test_the_back_off_keeps_no_client_at_a_broken_standby():
+    run = Run("ab", {"b": Defect(forwards=False)}, CLIENTS["one"], pauses=range(20, END, 40)).play()
+    assert len(run.moves) == len(run.pauses)
+    assert run.lost <= len(run.pauses) * (choice.PROOF_MS // 1_000 + 2)
+
+
+STARVING = Situation(10**6, "a", ["b"], False, False, False, False, quiet_ms=60_000, asking=5)
+RESTING = choose(STARVING, Memory("a", "a", tried=("a", "b"))).memory
+
+
+@pytest.mark.parametrize(
+    ("change", "to"), [({}, None), ({"asking": 9}, None), ({"fails_probe": True}, "b"), ({"healthy": ["b", "c"]}, "b")]
+)
+def test_only_a_changed_check_ends_the_rest(change, to):
+    assert choose(STARVING._replace(**change), RESTING).to == to
+
+
+def test_an_answer_ends_the_rest():
+    answered = choose(STARVING._replace(has_answered=True, quiet_ms=0), RESTING).memory
+    assert choose(STARVING, answered).to == "b"
+
+
+def test_a_trial_waits_longer_for_clients_that_have_not_asked_again():
+    on_trial = STARVING._replace(holder="b", healthy=["a"], quiet_ms=choice.PROOF_MS)
+    memory = choose(STARVING, Memory("a")).memory
+    assert choose(on_trial._replace(asking=1), memory).to == "a"
+    assert choose(on_trial._replace(asking=0), memory).to is None
+    assert choose(on_trial._replace(asking=0, quiet_ms=choice.IDLE_TRIAL_MS), memory).to == "a"
+
+
+def test_the_address_does_not_return_to_a_home_that_has_just_failed_to_announce_it():
+    away = STARVING._replace(holder="b", healthy=["a"])
+    assert choose(away, Memory("a", home_refused_ms=away.now_ms - 1)).to is None
+    assert choose(away, Memory("a", home_refused_ms=away.now_ms - choice.REFUSAL_MS)).to == "a"
+
+
+def test_the_largest_memory_fits_into_a_session():
+    name, backoff = "n" * ID_CHARS_MAX, Backoff(999, 2**48)
+    memory = Memory(name, name, (name,) * choice.TRIED_MAX, False, 2**32, 2**48, backoff, backoff)
+    assert len(memory.encode()) <= SESSION_VALUE_BYTES_MAX
+    assert Memory.decode(memory.encode()) == memory
+    assert Memory.decode(memory.encode()[:-1] + b',"later"]') == memory
+
+
+@pytest.mark.parametrize(
+    "value", [None, b"", b"\xff", b"{}", b"[]", b'["a","a",[1],true,0,0,0,0,0,0]', b'["a","a",[],true,0,0,-5,0,0,"0"]']
+)
+def test_a_foreign_value_is_an_empty_memory(value):
+    assert Memory.decode(value) == Memory()
