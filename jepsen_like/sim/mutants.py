@@ -11,6 +11,7 @@ from jepsen_like.sim.defects_attach import ATTACH_MUTANTS
 from jepsen_like.sim.defects_gateway import GATEWAY_MUTANTS
 from jepsen_like.sim.defects_health import HEALTH_MUTANTS, MODE_OF_HEALTH
 from jepsen_like.sim.defects_host import HOST_MUTANTS
+from jepsen_like.sim.defects_leadership import LEADERSHIP_MUTANTS
 from jepsen_like.sim.defects_members import MEMBER_MUTANTS
 from jepsen_like.sim.defects_modes import MODE_MUTANTS, MODE_OF
 from jepsen_like.sim.defects_node import NODE_MUTANTS
@@ -32,6 +33,7 @@ SUBJECTS: dict[str, dict[str, Defect]] = {
     "Service and hooks": SERVICE_MUTANTS,
     "The modes `floating` and `balanced`": MODE_MUTANTS,
     "Health": HEALTH_MUTANTS,
+    "Who leads": LEADERSHIP_MUTANTS,
     "Changes of the cluster map": MEMBER_MUTANTS,
     "Restored clusters": RESTORE_MUTANTS,
     "Elections, replication and reads": RAFT_MUTANTS,

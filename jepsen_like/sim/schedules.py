@@ -18,6 +18,7 @@ from jepsen_like.sim.kernel import Kernel, SimGateway
 from jepsen_like.sim.load import Known
 from jepsen_like.sim.process import Process
 from jepsen_like.sim.run import Options, Result, run_plan
+from jepsen_like.sim.schedules_leadership import LEADERSHIP_SCHEDULES
 from jepsen_like.sim.schedules_losses import LOSS_SCHEDULES
 from jepsen_like.sim.schedules_members import MEMBER_SCHEDULES
 from jepsen_like.sim.schedules_programs import PROGRAM_SCHEDULES
@@ -350,6 +351,7 @@ def vote_that_comes_a_term_late(run: ScriptedRun) -> None:
 GATEWAYS = replace(quiet_plan(), workload="gateway", takeover="auto")
 SHORT_GATEWAYS = replace(GATEWAYS, timing=SHORT.timing)
 SCHEDULES: dict[str, Schedule] = {
+    **LEADERSHIP_SCHEDULES,
     **LOSS_SCHEDULES,
     **MEMBER_SCHEDULES,
     **PROGRAM_SCHEDULES,

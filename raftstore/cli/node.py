@@ -114,7 +114,8 @@ def leader() -> None:
 def transfer(target: Target, to: str | None) -> None:
     """Let another node lead the cluster, for example before you stop the leader.
 
-    Without this command the others would first have to notice that the leader is gone.
+    Without this command the others would first have to notice that the leader is gone. In the mode floating, the
+    leadership returns to the gateway with the virtual IP after 30 seconds.
 
     \b
       raftstore leader transfer --to vpn-2

@@ -6,7 +6,8 @@ import textwrap
 from enum import StrEnum
 from typing import NamedTuple
 
-from raftstore.manage.views import DRAINING, NO_ANSWER, NO_MEMBER, SERVES, Row, Unanswered, View, Views, rows
+from raftstore.config.tables import FLOATING
+from raftstore.manage.views import DRAINING, NO_ANSWER, NO_MEMBER, SERVES, Row, Unanswered, View, Views, answers, rows
 from raftstore.status import ProbeResult, Status
 
 REASON_SHOWN = 60  # characters of a trouble. The remarks have all of it.
@@ -41,7 +42,28 @@ def takeovers(views: Views) -> dict[str, Takeover]:
     """Judge each gateway. A witness is none, nor is a node whose program uses sessions without a gateway."""
     if not any("clients" in view for view in views.values() if not isinstance(view, Unanswered)):
         return {}
-    return {row.node: _judge(row, views[row.node]) for row in rows(views) if _is_gateway(row, views[row.node])}
+    gateways = [row for row in rows(views) if _is_gateway(row, views[row.node])]
+    holder = _holder(views, gateways)
+    return {row.node: _judge(row, views[row.node], holder) for row in gateways}
+
+
+def _holder(views: Views, gateways: list[Row]) -> str | None:
+    """The gateway with the virtual IP, if there is one. If it does not answer, its sessions give it away."""
+    statuses = answers(views)
+    for name, status in statuses.items():
+        if "address" in status:
+            return name
+    if not any(status.get("mode") == FLOATING for status in statuses.values()):
+        return None
+    silent = [row for row in gateways if row.node not in statuses and row.sessions]
+    return max(silent, key=lambda row: row.sessions or 0).node if silent else None
+
+
+def _has_majority_without(status: Status, holder: str) -> bool:
+    """Whether this node is connected to a majority of the voters if the holder fails. Early releases list no voters."""
+    voters = set(status.get("voters", []))
+    reached = {status["node"], *(peer["node"] for peer in status["peers"] if peer["connected"])} - {holder}
+    return not voters or len(voters & reached) > len(voters) // 2
 
 
 def _is_gateway(row: Row, view: View) -> bool:
@@ -51,12 +73,14 @@ def _is_gateway(row: Row, view: View) -> bool:
     return "clients" in view
 
 
-def _judge(row: Row, view: View) -> Takeover:
+def _judge(row: Row, view: View, holder: str | None) -> Takeover:
     if isinstance(view, Unanswered):
         is_unknown = row.state in (SERVES, NO_ANSWER)
         return Takeover(Answer.UNKNOWN, "no answer") if is_unknown else Takeover(Answer.NO, row.state)
     if row.state == DRAINING or not view["quorum"]:
         return Takeover(Answer.NO, row.state)
+    if holder is not None and holder != row.node and not _has_majority_without(view, holder):
+        return Takeover(Answer.NO, f"no majority without {holder}")
     if failing := _steps(view, "fails"):
         return Takeover(Answer.NO, f"the probe fails at {failing[0]}")
     fitness = view.get("fitness")

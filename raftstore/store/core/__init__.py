@@ -10,6 +10,6 @@ them in this order:
 4. `replica.py`: what an entry means for this process once the cluster has committed it.
 5. `lease.py`: which sessions this node may act for, and until when.
 
-`agreement.py` finds nodes whose state is wrong. `membership.py` changes the members and the shared settings. The tests
-and the simulator run the same code as a real node.
+`agreement.py` finds nodes whose state is wrong. `membership.py` changes the members and the shared settings.
+`leadership.py` decides when a leader hands over. The tests and the simulator run the same code as a real node.
 """

@@ -33,6 +33,7 @@ from raftstore.members import LEVEL_MAX, LEVEL_MIN, ClusterMap, Hello, KnownMap,
 from raftstore.store.codec import MalformedMessage
 from raftstore.store.core.agreement import Agreement
 from raftstore.store.core.leader import LeaderDuties
+from raftstore.store.core.leadership import Leadership
 from raftstore.store.core.lease import ClusterClock, LeaseKeeper, Owned
 from raftstore.store.core.membership import Membership
 from raftstore.store.core.peer_exchange import Links, PeerExchange, ReadRequests, Waiter, is_node_message
@@ -143,6 +144,7 @@ class Core:
         self.lease = LeaseKeeper(self)
         self.short_lease = ShortLease(self, loop)
         self.leader = LeaderDuties(self)
+        self.leadership = Leadership(self)
         self.exchange = PeerExchange(self, links)
         self.membership = Membership(self)
         self.removed_by = self.membership.removed_by
@@ -397,6 +399,7 @@ class Core:
         self.lease.tick(has_quorum=may_have_lease, keeps_up=not stuck)
         self.short_lease.tick()
         self.leader.tick()
+        self.leadership.tick(now)
         self.membership.tick()
         if raft.has_quorum and self.lease.is_held:
             self.replica.detach_again()

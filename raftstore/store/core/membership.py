@@ -34,8 +34,6 @@ from raftstore.members import (
 from raftstore.members.revoked_names import beyond, why_not_listed
 from raftstore.store.converted import as_converted
 from raftstore.store.core.answer_times import why_too_short
-from raftstore.store.ownership.records import is_lost
-from raftstore.store.raft.seams import LEADER
 from raftstore.system.wording import counted
 
 if TYPE_CHECKING:
@@ -139,15 +137,15 @@ class Membership:
 
     # --- the leader ------------------------------------------------------------------------------------------
     def tick(self) -> None:
-        """Give or take a seat if it is time, and hand the leadership on if this node asks for no lease."""
+        """Give or take a seat if it is time."""
         self._stop_if_removed()
         raft = self._core.raft
         now = raft.journal.map
-        if raft.role != LEADER or now is None or not raft.takes_proposals:
+        if now is None or not raft.is_leader_ready:
             return
         self._warn_of_back_off()
         self._warn_of_level(now)
-        if any(raft.transfer_leadership(heir) for heir in self._heirs(now)):
+        if not raft.takes_proposals:
             return
         # A wrong leader could feed a new disk, and then both would outvote the one replica that is right.
         wanted = self.next_of_sticky() or next_seat_change(now, raft.caught_up() & self._core.agreement.agreeing)
@@ -352,22 +350,6 @@ class Membership:
         now = self._core.raft.journal.map
         if now is not None and peer_id in now.node_ids:  # So there are never many.
             self._removals[peer_id] = map_version
-
-    def _heirs(self, now: ClusterMap) -> list[str]:
-        """Return who should lead in place of this node, because only one that has joined can end expired sessions.
-
-        A witness never joins, and a node that withholds its lease may not have. While a node is asked to take over,
-        nobody can change anything. So only those are asked that can do it at once, and would not hand it back.
-        """
-        core = self._core
-        if not core.is_witness and core.lease.why_withheld is None:
-            return []
-        ready = {node_id for node_id, _ in core.raft.caught_up()}
-        owners = [member.node_id for member in now.members if member.votes and member.owns and member.node_id in ready]
-        if core.is_witness:
-            return owners
-        nodes = core.replica.machine.nodes
-        return [owner for owner in owners if not is_lost(nodes.get(owner), core.cluster_clock.now_ms())]
 
     def _stop_if_removed(self) -> None:
         """Stop for good if this node was removed from the cluster.

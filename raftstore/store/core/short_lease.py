@@ -310,6 +310,12 @@ class ShortLease:
             holder = message["node"].decode(errors="replace")
             self.early_ends.note(holder, peer_id, Said(peer.store_id, message["lease"]))
 
+    def has_withdrawn(self, voter: str, holder: str) -> bool:
+        """Return whether this node knows that the voter has withdrawn from the holder's current logged lease."""
+        record = self._core.replica.machine.nodes.get(holder)
+        said = self.early_ends.withdrawals.get(holder, {}).get(voter)
+        return record is not None and said is not None and 0 < record.lease_index <= said.number
+
     def delays_join(self, now_ns: int) -> bool:
         """Return whether this process should not join yet, because the lease of the former one is about to end early.
 

@@ -1,0 +1,48 @@
+"""A standby could take over only if it has a majority without the holder of the virtual IP."""
+
+import pytest
+
+from raftstore.manage.takeover import takeovers
+from raftstore.manage.views import Unanswered
+
+NODES = ("holder", "standby", "witness")
+GATEWAY = {"clients": {}, "fitness": "healthy", "mode": "floating"}
+ADDRESS = {"state": "announced", "epoch": 1, "announced_at": 1, "problem": None}
+LEASES = [{"node": "holder", "live": True, "sessions": 3}, {"node": "standby", "live": True, "sessions": 0}]
+
+
+def status_of(node, voters, cut):
+    peers = [{"node": other, "connected": {node, other} != cut} for other in NODES if other != node]
+    common = {"role": "follower", "quorum": True, "ready": True, "applied_index": 1, "lease_remaining_ms": 400}
+    return common | {"node": node, "voters": list(voters), "peers": peers, "nodes": LEASES}
+
+
+def views_with(voters=NODES, cut=()):
+    holder, standby, witness = (status_of(node, voters, set(cut)) for node in NODES)
+    return {
+        "holder": holder | GATEWAY | {"address": ADDRESS},
+        "standby": standby | GATEWAY,
+        "witness": witness | {"is_witness": True},
+    }
+
+
+@pytest.mark.parametrize(
+    ("voters", "cut", "cell"),
+    [
+        (NODES, (), "yes: not probed"),
+        (NODES, ("standby", "witness"), "no: no majority without holder"),
+        (NODES, ("holder", "witness"), "yes: not probed"),
+        (NODES, ("holder", "standby"), "yes: not probed"),
+        (("holder", "standby"), (), "no: no majority without holder"),
+        (("holder", "witness"), (), "no: no majority without holder"),
+        ((), ("standby", "witness"), "yes: not probed"),
+    ],
+)
+def test_the_standby_needs_a_majority_without_the_holder(voters, cut, cell):
+    found = takeovers(views_with(voters, cut))
+    assert (str(found["holder"]), str(found["standby"])) == ("yes: not probed", cell)
+
+
+def test_a_holder_whose_api_does_not_answer_is_known_by_its_sessions():
+    views = views_with(cut=("standby", "witness")) | {"holder": Unanswered("timeout")}
+    assert str(takeovers(views)["standby"]) == "no: no majority without holder"
