@@ -53,6 +53,7 @@ def lines_of(cluster):
         pytest.param(gateway(1, forwarding="unknown"), gateway(), False, id="one client and an unknown step"),
         pytest.param(gateway(1, forwarding="closed"), gateway(), True, id="one client and a closed step"),
         pytest.param(gateway(1, forwarding="fails"), gateway(), True, id="one client and a failed step"),
+        pytest.param(gateway(1, forwarding="disputed"), gateway(), True, id="one client and a disputed step"),
         pytest.param(gateway(1), gateway(forwarding="fails"), False, id="one client and a broken standby"),
         pytest.param(gateway(forwarding="closed"), gateway(), False, id="a closed step and no client"),
         pytest.param(gateway(2), UNMEASURED, False, id="an earlier release may be answering"),
