@@ -572,3 +572,28 @@ def test_an_address_that_was_passed_on_is_no_success(gateways, monkeypatch):
 
     result = move_address(gateways, monkeypatch, reports())
     assert (result.exit_code, "the cloud says no. Now vpn-3 has it" in result.stderr) == (1, True)
+
+
+def test_the_address_moves_although_its_holder_has_just_updated_the_session(gateways, monkeypatch):
+    holder = gateways.nodes["vpn-1"]
+    attempts = []
+
+    async def updated_first(op, session_id, arguments):
+        if op == "migrate":
+            attempts.append(arguments["expected_version"])
+            holder.sessions[ADDRESS] = holder.sessions[ADDRESS]._replace(state_version=7)
+
+    monkeypatch.setattr(holder, "_op", updated_first)
+    assert "vpn-2 holds the virtual IP" in move_address(gateways, monkeypatch, repeat(ANNOUNCED)).stdout
+    assert attempts == [1, 7]
+
+
+@pytest.mark.parametrize(("home", "is_reset"), [("vpn-2", True), ("vpn-1", False)])
+def test_a_move_to_the_holder_makes_it_the_home(gateways, monkeypatch, home, is_reset):
+    edit_table(gateways, 'mode = "floating"')
+    serve(gateways, ADDRESS)
+    holder = gateways.nodes["vpn-1"]
+    status = holder.status
+    monkeypatch.setattr(holder, "status", lambda: status() | {"address": ANNOUNCED | {"epoch": 1, "home": home}})
+    assert gateways.run("wireguard", "move", "--address", "--to", "vpn-1").exit_code == 0
+    assert any(call[0] == "set_value" for call in holder.calls) is is_reset

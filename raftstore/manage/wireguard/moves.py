@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
 
 from raftstore.client import Client
 from raftstore.config.tables import BALANCED, FLOATING
+from raftstore.errors import Rejected
 from raftstore.gateway_names import ADDRESS
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, reporting, silent
 from raftstore.manage.views import Unanswered
 from raftstore.manage.wireguard.clients import POLL_S, gateways_of, living_session, unknown_client
-from raftstore.types import Session
+from raftstore.types import Reason, Session
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
 
 # `wireguard move --address` waits so much longer than a gateway lets one announcement take. Then it tells the problem,
 # and the gateway goes on trying.
 ADDRESS_GRACE_S = 10.0
+ORDER_ATTEMPTS_MAX = 3  # A gateway may renew or update a session just when the order arrives.
 
 _WHY_CLIENTS_STAY = {
     FLOATING: "the gateway with the virtual IP serves all clients. Move them together with "
@@ -56,8 +60,8 @@ async def move_wireguard_client(cluster: Cluster, name: str, to: str, *, progres
 async def move_wireguard_address(cluster: Cluster, to: str, *, progress: Progress = silent) -> Session:
     """Let the gateway `to` hold the virtual IP, in the mode "floating". The clients follow by themselves.
 
-    Returns the session of the address when `to` has announced it. If `to` holds it already, this only waits for that.
-    RefusedError tells why it was not announced in time, and who holds it then.
+    Returns the session of the address when `to` has announced it. From then on `to` is the home of the address, also
+    if it held it already. RefusedError says why it was not announced in time, and who holds it then.
     """
     cluster.config.node(to)  # This raises ConfigError if there is no such node.
     if (mode := gateways_of(cluster).mode) != FLOATING:
@@ -71,6 +75,8 @@ async def move_wireguard_address(cluster: Cluster, to: str, *, progress: Progres
             raise RefusedError("no gateway holds the virtual IP now. `raftstore status` shows why.")
         if session.owner != to:
             await _migrate(cluster, client, session, to)
+        else:
+            await _make_home(cluster, session)
         async with reporting(progress, f"Waiting until {to} has announced the virtual IP."):
             return await _announced(cluster, client, to)
 
@@ -80,8 +86,31 @@ async def _migrate(cluster: Cluster, client: Client, session: Session, to: str) 
     if (now := await client.cluster_map()) and (member := now.member(to)) and not member.owns:
         raise RefusedError(f"{to} is a witness, which serves no clients. Name a gateway.")
     async with cluster.client(cluster.config.node(session.owner)) as owner:
-        version = session.state_version
-        return await owner.migrate(session.session_id, expected_version=version, to=to, timeout_ms=cluster.timeout_ms)
+        return await _order(owner, session, partial(owner.migrate, to=to, timeout_ms=cluster.timeout_ms))
+
+
+async def _make_home(cluster: Cluster, address: Session) -> None:
+    """Keep the virtual IP from returning to another gateway. A holder that finds no memory makes itself the home."""
+    holder = cluster.config.node(address.owner)
+    status = await cluster.status_of(holder)
+    held = None if isinstance(status, Unanswered) else status.get("address")
+    if held is not None and held.get("home") not in (None, address.owner):
+        async with cluster.client(holder) as owner:
+            await _order(owner, address, partial(owner.set_value, value=None, timeout_ms=cluster.timeout_ms))
+
+
+async def _order(owner: Client, session: Session, operation: Callable[..., Awaitable[Session]]) -> Session:
+    """Run an operation on a session, again if its version has changed while it stayed with its owner."""
+    version = session.state_version
+    for _ in range(ORDER_ATTEMPTS_MAX - 1):
+        try:
+            return await operation(session.session_id, expected_version=version)
+        except Rejected as refusal:
+            current = refusal.session
+            if refusal.reason is not Reason.VERSION_MISMATCH or current is None or current.epoch != session.epoch:
+                raise
+            version = current.state_version
+    return await operation(session.session_id, expected_version=version)
 
 
 async def _announced(cluster: Cluster, client: Client, holder: str) -> Session:
