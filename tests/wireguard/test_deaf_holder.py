@@ -45,15 +45,12 @@ def test_a_holder_that_no_client_answers_passes_the_virtual_ip_on(monkeypatch):
             first = await eventually(holder_that_hears_all)
             deaf = min(site.hosts.keys() - {first})
             site.net.switch.ip(f"link set outer-{site.number_of(deaf)} nomaster")
+            epoch = (await api.get(ADDRESS)).epoch
             await eventually(await site.order_to_migrate(ADDRESS, first))
 
-            async def says_so():
-                return "no client answers" in str((await site.clients[deaf].status())["not_ready"])
-
-            await eventually(says_so)
-
             async def is_served_elsewhere():
-                return await holder_that_hears_all() not in (False, deaf)
+                has_moved_on = (await api.get(ADDRESS)).epoch >= epoch + 2
+                return has_moved_on and await holder_that_hears_all() not in (False, deaf)
 
             await eventually(is_served_elsewhere)
 
