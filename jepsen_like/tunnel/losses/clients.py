@@ -47,7 +47,7 @@ class Habit:
 
     wakes_s: float = -math.inf  # since the start of the row
     is_late: bool = False  # whether it connects only when it wakes. Otherwise it sends keepalives until then.
-    also_sends_to: Target | None = None  # awake or not
+    also_sends_to: Target | None = None  # from the start of the row, awake or not
 
 
 class Client:
@@ -141,10 +141,11 @@ class Conversations:
     # --- the clients --------------------------------------------------------------------------------------------------
     def _send(self, client: Client, turn: int) -> None:
         habit = client.habit
-        is_awake = time.monotonic() - self.start_s >= habit.wakes_s
+        elapsed_s = time.monotonic() - self.start_s
+        is_awake = elapsed_s >= habit.wakes_s
         if is_awake or not (client.has_tunnel or habit.is_late):
             self._send_datagram(client, ECHO)
-        if habit.also_sends_to is not None:
+        if habit.also_sends_to is not None and elapsed_s >= 0:
             self._send_datagram(client, habit.also_sends_to)
         # A SYN that waited for the handshake would give TCP a round-trip time of seconds.
         if client.has_tunnel and not client.is_dialing:
