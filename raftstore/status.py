@@ -104,6 +104,7 @@ class AddressStatus(TypedDict):
     problem: str | None  #: Why the last attempt has failed.
     home: NotRequired[str | None]  #: The gateway that last served clients, where the address returns. From level 4 on.
     tried: NotRequired[list[str]]  #: The gateways that were tried in vain since the last answer. From level 4 on.
+    held_ms: NotRequired[int]  #: For how long this gateway has held it without interruption. From level 4 on.
 
 
 class TrafficStatus(TypedDict):

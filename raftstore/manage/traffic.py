@@ -12,6 +12,7 @@ from raftstore.manage.views import GONE, Views, answers, rows
 from raftstore.status import Status
 
 SEVERAL_CLIENTS = 2  # So many unanswered clients are an outage even if the probes pass. One may talk to a dead host.
+COUNTING_MS = 15_000  # A new holder of the virtual IP needs up to so long to count its unanswered clients.
 WHAT_TO_CHECK = "Check the servers, forwarding on the gateways, and the return path"
 
 
@@ -21,9 +22,16 @@ def about_unanswered_clients(views: Views) -> str:
     asked = {name: status for name, status in statuses.items() if _unanswered_at(status)}
     count = sum(map(_unanswered_at, asked.values()))
     suspects = [suspect for name, status in asked.items() for suspect in _steps_not_passed(name, status)]
-    if (count < SEVERAL_CLIENTS and not suspects) or _may_be_answering(views):
+    if _may_be_answering(views):
         return ""
-    who = "1 client sends requests and gets" if count == 1 else f"{count} clients send requests and get"
+    if count >= SEVERAL_CLIENTS:
+        who = f"{count} clients send requests and get"
+    elif suspects:
+        who = "1 client sends requests and gets"
+    elif any(map(_has_just_inherited_outage, statuses.values())):
+        who = "Clients have sent requests and got"
+    else:
+        return ""
     sentences = [f"{who} no answer from any gateway", *suspects[:1], about_trials(statuses), WHAT_TO_CHECK]
     return ". ".join(filter(None, sentences))
 
@@ -38,6 +46,14 @@ def about_trials(statuses: Mapping[str, Status]) -> str:
 
 def _unanswered_at(status: Status) -> int:
     return status["traffic"]["unanswered_clients"] if "traffic" in status else 0
+
+
+def _has_just_inherited_outage(status: Status) -> bool:
+    """Without this, each move in a round of trials would seem to end the outage for some seconds."""
+    if "address" not in status:
+        return False
+    address = status["address"]
+    return bool(address.get("tried")) and address.get("held_ms", COUNTING_MS) < COUNTING_MS
 
 
 def _steps_not_passed(node_id: str, status: Status) -> Iterator[str]:

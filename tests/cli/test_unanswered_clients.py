@@ -96,8 +96,18 @@ def test_the_verdict_names_a_closed_step(cluster):
     )
 
 
-def test_a_trial_is_a_remark_and_no_alarm(cluster):
-    arrange(cluster, gateway(), gateway() | holding(home="vpn-1", tried=["vpn-1"]))
+@pytest.mark.parametrize(
+    ("tried", "is_answering", "causes"),
+    [(["vpn-1"], False, ["clients_unanswered"]), (["vpn-1"], True, []), ([], False, [])],
+    ids=["a trial", "a successful trial", "an ordinary move"],
+)
+def test_an_outage_lasts_while_the_next_holder_begins_to_count(cluster, tried, is_answering, causes):
+    arrange(cluster, gateway(), gateway(is_answering=is_answering) | holding(tried=tried, held_ms=3_000))
+    assert causes_of(cluster) == causes
+
+
+def test_a_trial_is_only_a_remark_when_the_clients_have_stopped_asking(cluster):
+    arrange(cluster, gateway(), gateway() | holding(home="vpn-1", tried=["vpn-1"], held_ms=20_000))
     away, tried, verdict = lines_of(cluster)[-3:]
     assert away.startswith("The virtual IP is away from vpn-1, which served the clients last.")
     assert (tried, verdict) == ("The virtual IP was tried at vpn-1 without success.", "The cluster serves.")

@@ -90,6 +90,8 @@ def test_the_address_rests_at_home_when_no_gateway_answers():
             await until_memory(first, lambda memory: len(memory.tried) == 3 and memory.checks)
             await until(lambda: holder(cloud, paths) is first)
             await until(lambda: len(first.node.status()["address"]["tried"]) == 3)
+            held_ms = first.node.status()["address"]["held_ms"]
+            await until(lambda: first.node.status()["address"]["held_ms"] > held_ms)
             assert first.node.status()["traffic"] == {"is_answering": False, "unanswered_clients": len(NAMES)}
 
     asyncio.run(main())

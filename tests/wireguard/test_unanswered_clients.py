@@ -70,7 +70,7 @@ def test_two_unanswered_clients_are_an_outage_and_one_with_passing_probes_is_non
             asking = tasks.create_task(keep_asking(askers, stack.enter_context(udp(net.inside, INSIDE[0]))))
             health = await until_status("the outage shows", lambda h: h.verdict.sentence.startswith("2 clients send"))
             assert health.verdict.condition is Condition.DEGRADED and health.causes[0] == "clients_unanswered"
-            assert "does not pass the probe at forwarding" in health.verdict.sentence
+            await until_status("the trials are reported", lambda h: "was tried at vpn-" in h.verdict.sentence)
 
             for host in net.gateways:
                 host.run("nft", "delete table inet hidden")

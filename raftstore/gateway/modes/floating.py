@@ -241,4 +241,5 @@ class Floating(FetchingMode):
         if (memory := self._chooser.memory) is not None:
             address["home"] = memory.home or None
             address["tried"] = list(memory.tried[:-1] if memory.is_trial else memory.tried)
+            address["held_ms"] = (SystemClock.now_ns() - announcement.begun_ns) // 10**6
         return {**super().status(), "address": address}
