@@ -223,6 +223,14 @@ def test_only_a_changed_check_ends_the_rest(change, to):
     assert choose(STARVING._replace(**change), RESTING).to == to
 
 
+@pytest.mark.parametrize(
+    ("quiet_ms", "fails_probe", "to"), [(20_000, False, None), (choice.COSTLY_QUIET_MS, False, "b"), (8_000, True, "b")]
+)
+def test_a_trial_that_breaks_connections_lets_a_server_restart_unless_a_probe_fails(quiet_ms, fails_probe, to):
+    situation = STARVING._replace(is_move_costly=True, quiet_ms=quiet_ms, fails_probe=fails_probe)
+    assert choose(situation, Memory("a")).to == to
+
+
 def test_an_answer_ends_the_rest():
     answered = choose(STARVING._replace(has_answered=True, quiet_ms=0), RESTING).memory
     assert choose(STARVING, answered).to == "b"

@@ -13,6 +13,7 @@ from raftstore.gateway.modes.mode import ModeContext, Standing
 from raftstore.types import Session
 
 ORDER_NOTED_S = 1.0  # how long an operator's move waits for the memory to be stored
+HEARD_NS = 16 * 10**9  # A client that waits for an answer usually repeats itself within this time.
 
 log = logging.getLogger("raftstore.gateway")
 
@@ -20,8 +21,9 @@ log = logging.getLogger("raftstore.gateway")
 class Chooser:
     """Call the methods in the event loop. Each `session` is that of the address, which this gateway owns."""
 
-    def __init__(self, context: ModeContext) -> None:
+    def __init__(self, context: ModeContext, *, moves_break_connections: bool) -> None:
         self._context = context
+        self._moves_break_connections = moves_break_connections
         self.memory: Memory | None = None  # as it was last read, or None below `CHOICE_LEVEL`. Any thread may read it.
 
     def is_available(self) -> bool:
@@ -85,6 +87,7 @@ class Chooser:
         traffic = standing.traffic
         if traffic is None:
             return None
+        is_heard = self._context.has_heard_since(max(announced_ns, traffic.read_ns - HEARD_NS))
         return Situation(
             now_ms=self._context.cluster_time_ms(),
             holder=self._context.node_id,
@@ -95,6 +98,7 @@ class Chooser:
             has_answered=traffic.answered_ns > announced_ns,
             quiet_ms=max(0, traffic.read_ns - max(traffic.answered_ns, announced_ns)) // 10**6,
             asking=len(traffic.asking),
+            is_move_costly=self._moves_break_connections and is_heard,
         )
 
     async def _store(self, session: Session, memory: Memory) -> Session:

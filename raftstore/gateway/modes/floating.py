@@ -62,14 +62,21 @@ class Floating(FetchingMode):
     name = FLOATING
     own_entries = MappingProxyType({ADDRESS: b"the virtual IP"})
 
-    def __init__(self, context: ModeContext, announce: Announce, schedule: Schedule = USUAL_SCHEDULE) -> None:
+    def __init__(
+        self,
+        context: ModeContext,
+        announce: Announce,
+        schedule: Schedule = USUAL_SCHEDULE,
+        *,
+        moves_break_connections: bool = False,
+    ) -> None:
         super().__init__(context)
         self._announce = announce
         self._schedule = schedule
         self._is_carried = False  # from `carry_own` until `release_own`
         self._announcement: Announcement | None = None
         self._last_announcement: Announcement | None = None  # also after it was cancelled
-        self._chooser = Chooser(context)
+        self._chooser = Chooser(context, moves_break_connections=moves_break_connections)
         self._choose_at_ns = 0
         self._unannounced = Unannounced.WAITS  # what this gateway does until its current announcement succeeds
 

@@ -63,7 +63,9 @@ class FloatingSide(SharedSide):
 
     def make_rules(self, context: ModeContext) -> Mode:
         """Return the rules of the mode."""
-        self._rules = Floating(context, self._announce, self._schedule())
+        self._rules = Floating(
+            context, self._announce, self._schedule(), moves_break_connections=self._settings.masquerade
+        )
         return self._rules
 
     def _schedule(self) -> Schedule:
