@@ -204,7 +204,8 @@ def test_a_step_that_fails_everywhere_is_no_alarm_until_it_has_worked(network):
     net.start(**KEYS)
     for name in net.machines:
         net.wait_for_steps(name, handshake="passes", tunnel="passes", forwarding="closed")
-    assert net.command("status").exit_code == 0 and net.alarms() == []
+    net.wait(lambda: net.command("status").exit_code == 0)
+    assert net.alarms() == []
 
     firewall(net, "vpn-1", "forward")
     wait_for_alarm(net, "vpn-2", "forwarding")
@@ -216,6 +217,7 @@ def test_a_gateway_without_probes_is_unknown_and_has_no_peer_for_them(net):
     holder, standby = net.holder_and_standby()
     net.restart(standby, probe=False)
     net.wait_for_steps(holder, handshake="unknown")
+    net.wait(lambda: net.told(standby).get("fitness") == "healthy")
     net.wait(lambda: net.command("status").exit_code == 0)
     assert "probed" not in net.told(standby)
     machine = net.machines[standby]
