@@ -17,7 +17,8 @@ replaced. The files build on each other in this order:
 - With gateways, `kernel` and `hooks` are the data path, `plan_gateways` draws the kind of run, and `clients`, `crowd`
   and `visitors` are the callers. `gates`, `causes` and `attaches` check availability.
 - In the modes `floating` and `balanced`, `cloud` or `balancer` brings the packets of `tunnels` to one gateway. `modes`,
-  `mode_floating` and `mode_balanced` check the rules.
+  `mode_floating` and `mode_balanced` check the rules. `meter` measures the clients' traffic, and `choices` checks the
+  moves that follow from it.
 - `mutants` plants known defects, to show that the checks find them.
 - `run` carries out a plan and judges it. `schedules` are runs for the defects that random seeds do not find.
 """

@@ -4,7 +4,7 @@ Each audit event is judged at the instant at which the first node applies it.
 
 - A session is handed over only for an operator, for a client that has arrived elsewhere, in a drain, or because the
   kernel or the disk of its gateway has had a trouble, or its clients were silent (`evidence.py`). The mode `floating`
-  has one more cause for its address.
+  has further causes for its address.
 - Nobody gets a client that a gateway without a gate still serves. An operator stops that VPN before the order.
 - A session that was being moved to a lost node waits there like its neighbours.
 

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 from typing import Any
 
-from jepsen_like.sim.defects import Defect, attribute
+from jepsen_like.sim.defects import Defect, attribute, several
 from raftstore.config.tables import BALANCED, FLOATING, SHARED
 from raftstore.gateway import evidence
 from raftstore.gateway.evidence import ClientEvidence
 from raftstore.gateway.health import DATA_PATH, DataPathHealth, GatewayHealth, Trouble
 from raftstore.gateway.lifecycle import Lifecycle
+from raftstore.gateway.modes import choice
 from raftstore.gateway.modes.announcement import Announcement
 from raftstore.gateway.modes.balanced import Balanced
-from raftstore.gateway.modes.floating import Floating
+from raftstore.gateway.modes.chooser import Chooser
 from raftstore.gateway.reconciler import Reconciler
 from raftstore.store.gateway_api import Fitness
 
@@ -63,7 +64,30 @@ def _ranks_all_as_unable(original: Any) -> Any:
     )
 
 
+def _excuses_all(original: Any) -> Any:
+    """Each fault counts as one of the way in."""
+    return lambda fault, is_heard: original(fault._replace(is_way_in=True), is_heard=is_heard)
+
+
+def _blames_itself(original: Any) -> Any:
+    """A disputed probe counts as the gateway's own fault."""
+    disputed = Trouble("a probe is disputed", Fitness.DOUBTFUL)
+    return lambda self: original(self) or (disputed if self._data_path.is_disputed() else None)
+
+
+def _forgets_the_trials(original: Any) -> Any:
+    """Each trial is the first one of a round that need not wait."""
+    return lambda situation, memory: original(situation, memory._replace(home="", tried=(), rounds=choice.Backoff()))
+
+
+_FORGETS_THE_ANNOUNCER = attribute(Chooser, "announcer", lambda _: lambda self: "")
+
 _OF_SHARED: dict[str, Defect] = {
+    "heard-client-excuses-all": Defect(
+        "A gateway that forwards nothing keeps its clients, because it hears them.",
+        "unserved",
+        attribute(Trouble, "of", _excuses_all),
+    ),
     "silence-moves-again": Defect(
         "Silence moves clients that it has moved before.",
         "back_and_forth",
@@ -141,19 +165,59 @@ _OF_BALANCED: dict[str, Defect] = {
 }
 _OF_FLOATING: dict[str, Defect] = {
     "deaf-holder-is-healthy": Defect(
-        "The holder keeps the virtual IP, although no client answers.",
+        "A holder that measures no traffic keeps the virtual IP, although no client answers.",
         "unserved",
-        attribute(Floating, "expects_answers", lambda _: lambda self: False),
+        attribute(ClientEvidence, "why_cut_off", lambda _: lambda self: None),
     ),
     "mark-of-the-address-ignored": Defect(
-        "Silence moves the virtual IP again, although no client has answered since.",
+        "Without measured traffic, silence moves the virtual IP again, although no client has answered since.",
         "back_and_forth",
         attribute(ClientEvidence, "may_move", lambda _: lambda self, session: True),
     ),
     "outage-forgets-the-announcement": Defect(
         "After an outage the holder needs the cloud again before it takes a client.",
         "unserved",
-        attribute(Announcement, "continue_from", lambda _: lambda self, former: None),
+        several(attribute(Announcement, "continue_from", lambda _: lambda self, former: None), _FORGETS_THE_ANNOUNCER),
+    ),
+    "last-announcer-waits": Defect(
+        "Rule 6: The gateway to which the network still delivers serves nobody without a new announcement.",
+        "unserved",
+        _FORGETS_THE_ANNOUNCER,
+    ),
+    "dispute-lowers-the-rank": Defect(
+        "A gateway takes the blame for a probe that may fail because of the other one.",
+        "unhealthy",
+        attribute(DataPathHealth, "find_trouble", _blames_itself),
+    ),
+    "dispute-begins-a-trial": Defect(
+        "A fault of the standby moves the virtual IP, although clients get answers.",
+        "needless_move",
+        attribute(choice, "_is_starving", lambda _: lambda situation: situation.fails_probe),
+    ),
+    "nobody-is-tried": Defect(
+        "The holder keeps the virtual IP, although its clients ask and get nothing.",
+        "unserved",
+        attribute(choice, "_next_trial", lambda _: lambda situation, memory: None),
+    ),
+    "silent-clients-do-not-ask": Defect(
+        "Clients that answer no handshake initiation of a new holder begin no trial.",
+        "unserved",
+        attribute(DataPathHealth, "traffic", lambda _: lambda self: self._data_path.traffic()),
+    ),
+    "trials-never-rest": Defect(
+        "The virtual IP goes round and round while the servers are down.",
+        "back_and_forth",
+        attribute(choice, "_next_trial", _forgets_the_trials),
+    ),
+    "address-never-returns": Defect(
+        "A broken standby keeps the virtual IP after a short pause of the holder.",
+        "unserved",
+        attribute(choice, "_return_home", lambda _: lambda situation, memory: None),
+    ),
+    "any-answer-is-a-proof": Defect(
+        "A broken holder whose probe is disputed becomes the home, because its resolver answers.",
+        "unserved",
+        attribute(choice, "_can_prove_itself", lambda _: lambda situation, memory: True),
     ),
 }
 HEALTH_MUTANTS = _OF_SHARED | _OF_BALANCED | _OF_FLOATING

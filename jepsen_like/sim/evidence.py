@@ -1,7 +1,7 @@
 """Checks what gateways conclude from their clients and from probes, against what their kernels have really heard.
 
 - Silence is a cause for a trouble or a move only at a gateway that has heard nobody, with ten clients that it called.
-- While all clients are away, no session is handed over twice, unless somebody asks for it.
+- While all clients are away, no session is handed over twice, unless somebody asks for it or the mode explains it.
 - A gateway whose probe fails is at best doubtful.
 - A probe that fails without a reason costs a gateway that hears its clients neither these nor the balancer's check.
 
@@ -12,8 +12,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Any
 
 from jepsen_like.sim.kernel import Ailment
+from jepsen_like.sim.modes import ModeWatch
 from jepsen_like.sim.process import Process
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
@@ -44,8 +46,9 @@ class _Seen:
 class Evidence:
     """The judge. It looks from its creation until the run ends."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, mode: ModeWatch | None) -> None:
         self._world = world
+        self._mode = mode
         self._silent_ns = SILENT_IF_BALANCED_NS if world.plan.mode == BALANCED else SILENT_NS
         self._seen: dict[str, _Seen] = {}  # by the name of the process
         self._moves: dict[str, int] = {}  # the epoch under which each session has left, since all clients have
@@ -96,8 +99,11 @@ class Evidence:
             return
         for event in map(event_as_dict, events):
             is_own_idea = event["event"] == "Frozen" and event["asked_by"] is None and event["reason"] != "DRAIN"
-            if is_own_idea and process.node_id == event["owner"]:
+            if is_own_idea and process.node_id == event["owner"] and not self._is_explained(event):
                 session_id = event["session_id"]
                 if self._moves.setdefault(session_id, event["epoch"]) != event["epoch"]:
                     what = f"{process.name} hands {session_id} on at {world.scheduler.now}"
                     world.violation("back_and_forth", f"{what}, but silence has moved it before")
+
+    def _is_explained(self, event: dict[str, Any]) -> bool:
+        return self._mode is not None and self._mode.explains_move(event)

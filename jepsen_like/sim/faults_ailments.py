@@ -27,6 +27,7 @@ TRICKLE_MS = 400  # how often a client comes while a kernel is busy
 MOVE_AFTER_MS = 1_500  # A gateway that has heard a client since their arrival takes the silent ones for gone.
 MOVE_TRIES = 5  # A gateway may renew the session just when an operator moves it.
 MOVE_AGAIN_S = 0.2
+PAUSE_BEYOND_LEASE_MS = 2_000  # enough for an election and a takeover
 
 
 class AilmentFaults(ModeFaults):
@@ -143,6 +144,39 @@ class AilmentFaults(ModeFaults):
     def _false_probe(self, rng: Random, target: SimMachine) -> str | None:
         """A filter drops the probes of the busiest gateway, and none of the clients' packets."""
         return self._ail_busiest(rng, "false_probe", Ailment.FALSE_PROBE)
+
+    # --- what only the clients' traffic or a forwarding probe shows ------------------------------------------
+    def _no_forwarding(self, rng: Random, target: SimMachine) -> str | None:
+        """The busiest gateway hears its clients and forwards nothing. Its forwarding probe shows that."""
+        return self._ail_busiest(rng, "no_forwarding", Ailment.NO_FORWARDING)
+
+    def _black_hole(self, rng: Random, target: SimMachine) -> str | None:
+        """The same, but all its checks pass."""
+        return self._ail_busiest(rng, "black_hole", Ailment.BLACK_HOLE)
+
+    def _servers_down(self, rng: Random, target: SimMachine) -> str | None:
+        """The servers behind the gateways answer nobody."""
+        return self._ail_all(rng, "servers_down", Ailment.BLACK_HOLE)
+
+    def _dispute(self, rng: Random, target: SimMachine) -> str | None:
+        """A filter drops the probes between the busiest gateway and another one. Both work."""
+        busiest, *others = (process.machine for process in self._busiest())
+        return self._ail(rng, "dispute", [busiest, *others[:1]], Ailment.DISPUTED, self._lasts_ms(rng))
+
+    def _broken_standbys(self, rng: Random, target: SimMachine) -> str | None:
+        """Only the holder forwards. The probes between the gateways fail, and do not show who is to blame."""
+        lasts_ms = self._lasts_ms(rng)
+        standbys = [process.machine for process in self._busiest()[1:]]
+        self._ail(rng, "broken_standbys", standbys, rng.choice((Ailment.BLACK_HOLE, Ailment.RESOLVER)), lasts_ms)
+        return self._ail(rng, "broken_standbys", self.world.machine_list, Ailment.DISPUTED, lasts_ms)
+
+    def _holder_pauses(self, rng: Random, target: SimMachine) -> str | None:
+        """The process of the holder stands still until another gateway has taken over."""
+        holder = self._floating.holder
+        if holder is None:
+            return None
+        lasts_ms = self.world.plan.acting_lease_ms + PAUSE_BEYOND_LEASE_MS
+        return self._sleep(rng, "holder_pauses", self.world.machines[holder], "paused_until", lasts_ms)
 
 
 async def _move(owner: Process, session_id: str, to: str) -> None:

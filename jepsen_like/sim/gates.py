@@ -5,8 +5,8 @@ A gateway needs a few looks and two changes of its kernel to open the gate. Beyo
 - The node has no lease, or its process stands still, stops, or has only just begun to serve.
 - The kernel or a program of the hook fails or hangs, or has done so since the gateway last tried again.
 - A client that had to leave when the gate shut is still there. A hook runs only so many programs at once.
-- The gateway is a warm standby that passes probes. It does not own the virtual IP, or is still announcing it. After its
-  start it may do that only when one logged lease has passed.
+- The gateway is a warm standby that passes probes. It does not own the virtual IP, or waits for its announcement. After
+  its start it may announce only when one logged lease has passed.
 - Several callers have asked for the release of one client, and the programs for one client run one after the other.
 """
 
@@ -21,6 +21,7 @@ from jepsen_like.sim.world import World
 from raftstore.gateway import Gateway
 from raftstore.gateway.api import engine_of
 from raftstore.gateway.loops import COMPARE_S, GUARD_S
+from raftstore.gateway.modes.floating import Floating
 from raftstore.gateway_names import ADDRESS
 from raftstore.types import SessionState
 
@@ -43,8 +44,8 @@ def _stands_by(process: Process) -> bool:
     engine = engine_of(process.served)
     if not process.node.owns(ADDRESS) or process.machine.clock.now_ns() < engine.table.settled_ns[ADDRESS]:
         return True
-    address = engine.mode.status().get("address")
-    return address is not None and address["state"] != "announced"
+    mode = engine.mode
+    return isinstance(mode, Floating) and mode.held_epoch() is not None and not mode.may_serve()
 
 
 class Gates:

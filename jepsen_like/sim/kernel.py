@@ -49,9 +49,15 @@ class Ailment(Enum):
     DEAF = auto()  # The way from the clients ends before the machine, and no check shows that.
     PORT_CLOSED = auto()  # the same, but its probe fails
     FALSE_PROBE = auto()  # Its probe fails, and the clients' packets pass.
+    BLACK_HOLE = auto()  # It hears clients and forwards nothing, and no check shows that.
+    NO_FORWARDING = auto()  # the same, but its forwarding probe fails, and it is clearly to blame
+    RESOLVER = auto()  # It forwards nothing, no check shows that, and a resolver on the machine still answers clients.
+    DISPUTED = auto()  # A probe between it and another gateway fails, and either of them may be the cause.
 
 
 STOPS_PACKETS = frozenset((Ailment.NO_LINK, Ailment.DEAF, Ailment.PORT_CLOSED))
+STOPS_FORWARDING = frozenset((Ailment.BLACK_HOLE, Ailment.NO_FORWARDING, Ailment.RESOLVER))
+KEEPS_RANK = frozenset((Ailment.BLACK_HOLE, Ailment.RESOLVER, Ailment.DISPUTED))  # These excuse no trouble.
 
 
 def address_of(entry: bytes) -> bytes:
@@ -69,6 +75,8 @@ class Kernel:
         self.probes_until_ns = 0  # Until then probes pass a shut gate.
         self.heard: dict[str, str] = {}  # from where each client has sent last
         self.heard_at = 0  # when the last of them has, in the time of the world
+        self.answered_at = 0  # when a client last got data from here, likewise
+        self.unanswered: dict[str, tuple[int, int]] = {}  # when each client first and last sent data in vain
         self.has_hung = False
         self.ailments: set[Ailment] = set()
         self.ever_ailed: set[Ailment] = set()
@@ -101,6 +109,11 @@ class Kernel:
         return self.is_open and not self.ailments & STOPS_PACKETS
 
     @property
+    def forwards(self) -> bool:
+        """Whether they also reach the servers behind it."""
+        return self.passes and not self.ailments & STOPS_FORWARDING
+
+    @property
     def fails_probe(self) -> bool:
         return bool(self.ailments & {Ailment.PORT_CLOSED, Ailment.FALSE_PROBE})
 
@@ -122,7 +135,8 @@ class Kernel:
     def ail(self, ailment: Ailment) -> None:
         self.ailments.add(ailment)
         self.ever_ailed.add(ailment)
-        self._kernels.troubled.add(self.node_id)
+        if ailment not in KEEPS_RANK:
+            self._kernels.troubled.add(self.node_id)
 
     def heal(self, ailment: Ailment) -> None:
         self.ailments.discard(ailment)
@@ -183,7 +197,18 @@ class Kernel:
         self.heard[session_id] = place
         self.heard_at = self.now()
 
+    def exchange_data(self, session_id: str) -> None:
+        """A client whose tunnel ends here expects data from the inside."""
+        now = self.now()
+        if self.forwards or Ailment.RESOLVER in self.ailments:
+            self.answered_at = now
+            self.unanswered.pop(session_id, None)
+        else:
+            first_at, _ = self.unanswered.get(session_id, (now, now))
+            self.unanswered[session_id] = first_at, now
+
     def remove(self, session_id: str) -> None:
+        self.unanswered.pop(session_id, None)
         self.peers.pop(session_id, None)
         self.heard.pop(session_id, None)
 
@@ -263,6 +288,7 @@ class SimGateway(gateway.Gateway, DataPath):
         self._kernel = kernel
         self._has_alarm = False
         self._fails_probe = False
+        self._fails_forwarding = False
         self._has_prepared = False
         self._heard_at = 0 if kernel.heard else kernel.heard_at  # as the last poll has found it
 
@@ -275,6 +301,7 @@ class SimGateway(gateway.Gateway, DataPath):
         await asyncio.sleep(INSPECTION_S)
         self._has_alarm = Ailment.FALSE_ALARM in self._kernel.ailments
         self._fails_probe = self._kernel.fails_probe
+        self._fails_forwarding = Ailment.NO_FORWARDING in self._kernel.ailments
 
     async def run_checks(self, poll: Work) -> None:
         await (asyncio.gather(self._inspect(), poll()) if self._kernel.may_ail else poll())
@@ -288,7 +315,12 @@ class SimGateway(gateway.Gateway, DataPath):
             faults.append(Fault("a host does not answer"))
         if self._fails_probe:
             faults.append(Fault("its probe fails", is_way_in=True))
+        if self._fails_forwarding:
+            faults.append(Fault("it forwards no probe"))
         return faults
+
+    def is_disputed(self) -> bool:
+        return Ailment.DISPUTED in self._kernel.ailments
 
     async def prepare(self) -> None:
         if not self._has_prepared:

@@ -1,9 +1,12 @@
 """Gateways in the mode `floating` behind a cloud, and the checks of that mode's rules.
 
 - Only the owner of the address asks the cloud for it.
-- A gateway fetches a client, or begins to serve one, only while it holds the address and has announced it.
+- A gateway fetches a client, or begins to serve one, only while it holds the address and has announced it. The
+  last announcer need not wait for that. Nor need a holder that has failed twice and found nobody to pass the address
+  to, but it fetches no client from the last announcer.
+- A gateway records itself as the last announcer only after its announcement has succeeded.
 - No gateway gives a client away by itself, not even in a drain. It passes the address on after two failed attempts in a
-  row, unless one has succeeded before.
+  row, unless one has succeeded before. `choices.py` checks its other moves of the address.
 - A warm standby passes probes no longer than its lease lasts, and has no keys of a client. It calls clients only
   through an open gate. `kernel.py` checks that its clients pass nowhere else when the gate opens.
 - In calm runs, a standby that has been undisturbed for `WARM_MAX_NS` has exactly the clients of the table.
@@ -15,17 +18,23 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Mapping
+from dataclasses import replace
 from typing import Any
 
 from jepsen_like.sim.attaches import Attaches
+from jepsen_like.sim.choices import Choices, Grounds
 from jepsen_like.sim.cloud import Cloud
 from jepsen_like.sim.kernel import address_of
+from jepsen_like.sim.meter import Meter
 from jepsen_like.sim.modes import FetchingGateway, ModeWatch
 from jepsen_like.sim.process import Process
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.world import World
+from raftstore.gateway.modes.choice import Memory
 from raftstore.gateway.modes.floating import Floating
+from raftstore.gateway.modes.mode import ModeContext
 from raftstore.gateway.standby import WarmClient, WarmPath
+from raftstore.gateway.traffic import Traffic
 from raftstore.gateway_names import ADDRESS, NOWHERE
 from raftstore.types import Session
 
@@ -37,16 +46,29 @@ class FloatingGateway(FetchingGateway):
     """A gateway whose announcements are requests to the cloud. With a gate it is a warm standby."""
 
     def __init__(self, watch: FloatingWatch, process: Process) -> None:
-        super().__init__(watch, process, lambda context: Floating(context, self._announce))
+        super().__init__(watch, process, self._make_mode)
         self._cloud = watch.cloud
         self._failures = watch.failures
+        self._choices = watch.choices
+        self._meter = Meter(self._kernel)
+        self._grounds: Grounds | None = None  # as they were when it last changed the memory of the address
+        self._attempted_epoch = 0
+        self._stranded_epoch = 0
         self._announced_epoch = 0
+        self._announced_ns = 0  # the first success under that epoch
         self._announced_by: object = None  # the task that has succeeded. After an outage another one begins anew.
         self._to_call: Mapping[str, str] = {}
         self._longest_lease_ns = 0
         self._kernel.reveal_warm()  # Nothing tells a new process that an earlier one has left them warm.
 
+    def _make_mode(self, context: ModeContext) -> Floating:
+        self._context = context
+        watched = replace(context, move=self._move, set_value=self._set_value, pass_on=self._pass_on)
+        return Floating(watched, self._announce)
+
+    # --- the address -----------------------------------------------------------------------------------------
     async def _announce(self, epoch: int) -> None:
+        self._attempted_epoch = epoch
         if not self.node.owns(ADDRESS, epoch):
             self.violation("without_address", f"announces the address, which it does not own under epoch {epoch}")
         is_first = asyncio.current_task() is not self._announced_by
@@ -55,23 +77,83 @@ class FloatingGateway(FetchingGateway):
         except BaseException:  # It may have been cancelled, because it has taken too long.
             self._failures[self.process.node_id, epoch] += is_first
             raise
+        if self._announced_epoch != epoch:
+            self._announced_ns = self.process.loop.clock()
         self._announced_epoch = epoch
         self._announced_by = asyncio.current_task()
 
-    def _holds_address(self) -> bool:
-        return self.node.owned_epoch(ADDRESS) == self._announced_epoch
+    async def _pass_on(self, session: Session) -> bool:
+        is_passed_on = await self._context.pass_on(session)
+        if not is_passed_on and self._failures[self.process.node_id, session.epoch] >= FAILURES_TO_PASS_ON:
+            self._stranded_epoch = session.epoch
+        return is_passed_on
+
+    async def _set_value(self, session: Session, value: bytes) -> Session:
+        announcer = Memory.decode(value).announcer
+        is_true = announcer == self.process.node_id and session.epoch == self._announced_epoch
+        if announcer != Memory.decode(session.value).announcer and not is_true:
+            self.violation("without_address", f"records {announcer!r} as the last announcer of the address")
+        self._grounds = self._find_grounds()
+        return await self._context.set_value(session, value)
+
+    async def _move(self, session: Session, to: str) -> None:
+        """A client may get an answer while the choice is being stored, so the grounds from before that count."""
+        grounds = self._grounds or self._find_grounds()
+        self._grounds = None
+        if not self._choices.judge(self.process.node_id, session.epoch, to, grounds):
+            return  # The run ends now, and would leave the release's coroutine unstarted.
+        await self._context.move(session, to)
+        if to != grounds.home:
+            self._choices.note_trial(self.process.node_id, to)
+
+    def _find_grounds(self) -> Grounds:
+        traffic = self._meter.traffic
+        return Grounds(
+            home=self._memory().home,
+            quiet_ns=traffic.read_ns - max(traffic.answered_ns, self._announced_ns),
+            waiting=len(self._meter.waiting),
+            fails_probe=self._fails_probe or self.is_disputed(),
+            is_in_doubt=self.engine.health.trouble is not None or self.is_disputed(),
+        )
+
+    def _memory(self) -> Memory:
+        record = self.process.core.replica.machine.sessions.get(ADDRESS)
+        return Memory.decode(None if record is None else record.value)
+
+    def _is_reached(self) -> bool:
+        """Whether it holds the address, and may take for granted that the network delivers here."""
+        epoch = self.node.owned_epoch(ADDRESS)
+        return epoch == self._announced_epoch or (epoch is not None and self._memory().announcer == self.node.node_id)
+
+    def _is_stranded(self) -> bool:
+        return self.node.owned_epoch(ADDRESS) == self._stranded_epoch and bool(self._memory().announcer)
+
+    def _may_serve(self) -> bool:
+        return self._is_reached() or self._is_stranded()
+
+    # --- the clients -----------------------------------------------------------------------------------------
+    async def endpoints(self) -> Mapping[str, str | None]:
+        found = await super().endpoints()
+        self._meter.read(self.process.loop.clock())
+        return found
+
+    def traffic(self) -> Traffic | None:
+        return self._meter.traffic if self._world.plan.measures_traffic else None
 
     async def carry(self, session: Session, entry: bytes) -> None:
-        if not self._holds_address():
+        if not self._may_serve():
             self.violation("without_address", f"begins to serve {session.session_id} without an announced address")
         await super().carry(session, entry)
 
     def judge_fetch(self, session_id: str) -> None:
-        if not self._holds_address():
+        if not self._may_serve():
             self.violation("without_address", f"fetches {session_id} without an announced address")
+        elif not self._is_reached() and self.engine.store.owner_of(session_id) == self._memory().announcer:
+            self.violation("without_address", f"fetches {session_id} from the gateway that was last announced")
 
     def due_clients(self) -> Iterable[str]:
-        return self.clients if self._holds_address() else ()
+        is_announcing = self.node.owned_epoch(ADDRESS) == self._attempted_epoch
+        return self.clients if is_announcing and self._is_reached() else ()
 
     # --- the warm standby ------------------------------------------------------------------------------------
     def warm_path(self) -> WarmPath:
@@ -97,7 +179,7 @@ class FloatingGateway(FetchingGateway):
         return ()
 
     def switch(self, staying: Mapping[str, str]) -> None:
-        if staying and not self._holds_address():
+        if staying and not self._may_serve():
             self.violation("without_address", "begins to serve its warm clients without an announced address")
         self._kernel.reveal_warm()
         self._to_call = staying
@@ -132,6 +214,7 @@ class FloatingWatch(ModeWatch):
         self.cloud = Cloud(world)
         super().__init__(world, attaches, self.cloud.route)
         self.failures: Counter[tuple[str, int]] = Counter()  # before the first success, by node and epoch
+        self.choices = Choices(world)
         self.holder: str | None = None  # the owner of the address, by the last event
         self._wrong_since: dict[tuple[str, str], int] = {}  # by process and client
 
@@ -161,7 +244,9 @@ class FloatingWatch(ModeWatch):
         return self.world.plan.is_calm and (node_id not in self.cloud.refused or self.cloud.at == node_id)
 
     def explains_move(self, event: dict[str, Any]) -> bool:
-        return event["session_id"] == ADDRESS and self.failures[event["owner"], event["epoch"]] >= FAILURES_TO_PASS_ON
+        if event["session_id"] != ADDRESS:
+            return False
+        return self.failures[event["owner"], event["epoch"]] >= FAILURES_TO_PASS_ON or self.choices.explains(event)
 
     def judge(self, event: dict[str, Any]) -> None:
         session_id, owner, world = event["session_id"], event["owner"], self.world

@@ -156,6 +156,7 @@ class Plan:
     has_promises: bool = False  # whether data paths in other processes ask for promises
     has_hooks: bool = False  # whether the gateways run `Hook` in place of `Gateway`
     mode: str = SHARED  # how the packets of clients reach the gateways
+    measures_traffic: bool = True  # whether gateways in the mode `floating` know if their clients get answers
     is_calm: bool = False  # whether nothing fails but what `faults_gateway` does
     has_ailments: bool = False  # whether the scenes of a calm run are those of `faults_ailments`
     keeps_votes: bool = False  # whether gateways resign as under `raftstore run`, or stop as embedded ones do

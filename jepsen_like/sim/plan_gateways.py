@@ -54,6 +54,22 @@ OF_EVIDENCE = {
 }
 EVIDENCE_STREAM = "evidence 1"  # With this name, the pinned seeds with ailments keep their scenes.
 ABOUT_EVIDENCE = 0.35  # their share of the seeds with ailments
+# Such scenes about gateways that hear their clients and may not serve them. The second table needs the virtual IP to
+# follow the clients' traffic.
+OF_FORWARDING: dict[str, tuple[str, ...]] = {
+    "no_forwarding": ("restarts", *BESIDE),
+    "servers_down": ("restarts", *BESIDE),
+    "dispute": ("restarts", *BESIDE),
+}
+OF_CHOICE: dict[str, tuple[str, ...]] = {
+    "black_hole": ("restarts", *BESIDE),
+    "broken_standbys": ("holder_pauses", "restarts", "newcomers"),
+    "dispute": ("holder_pauses", "restarts", *BESIDE),
+    "cloud_down": ("holder_pauses", "newcomers"),
+}
+FORWARDING_STREAM = "forwarding 18"  # With this name, the pinned seeds with ailments keep their scenes.
+ABOUT_FORWARDING = 0.4  # their share of the seeds with ailments
+MEASURED = 0.8  # the share of seeds in the mode `floating` whose gateways measure their clients' traffic
 AILMENTS_AT_MS = (16_000, 19_000, 23_000)  # By then the gateways have been healthy for long enough to get clients.
 AILING_CLIENTS = 20
 MODE_FAULT_EVERY_MS = (3_000, 6_000, 15_000)  # on average, in three kinds of runs with all faults
@@ -107,6 +123,7 @@ def _with_kind(plan: Plan, mode: str | None) -> Plan:
     has_hooks = rng.random() < (0.5 if is_calm else HOOKED) and mode in (None, SHARED)
     if not has_hooks:
         plan = replace(plan, mode=mode or Random(f"{MODE_STREAM}:{plan.seed}").choice(MODES))
+        plan = replace(plan, measures_traffic=Random(f"traffic:{plan.seed}").random() < MEASURED)
         ailing = Random(f"{AILMENT_STREAM}:{plan.seed}")
         if ailing.random() < AILING:
             return with_ailments(plan, rng, _ailing_scenes(ailing, plan))
@@ -122,11 +139,15 @@ def _with_kind(plan: Plan, mode: str | None) -> Plan:
 
 
 def _ailing_scenes(rng: Random, plan: Plan) -> list[str]:
-    if Random(f"{EVIDENCE_STREAM}:{plan.seed}").random() < ABOUT_EVIDENCE:
+    scenes = AILMENTS | OF_EVIDENCE
+    if Random(f"{FORWARDING_STREAM}:{plan.seed}").random() < ABOUT_FORWARDING:
+        scenes = OF_FORWARDING | OF_CHOICE if plan.mode == FLOATING and plan.measures_traffic else OF_FORWARDING
+        first = rng.choice(list(scenes))
+    elif Random(f"{EVIDENCE_STREAM}:{plan.seed}").random() < ABOUT_EVIDENCE:
         first = rng.choice([scene for scene in OF_EVIDENCE if scene != "deaf_holder" or plan.mode != BALANCED])
     else:
         first = rng.choice([scene for scene in AILMENTS if scene != "cloud_down" or plan.mode == FLOATING])
-    others = (AILMENTS | OF_EVIDENCE)[first] + (("rehash",) if plan.mode == BALANCED else ())
+    others = scenes[first] + (("rehash",) if plan.mode == BALANCED else ())
     return [first, *rng.sample(others, min(len(others), len(AILMENTS_AT_MS) - 1))]
 
 

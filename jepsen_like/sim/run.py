@@ -74,7 +74,7 @@ def _watched_clients(world: World) -> SimLoad:
     if world.plan.has_hooks:
         return Visitors(world, attaches)
     Service(world, mode)
-    Evidence(world)
+    Evidence(world, mode)
     return Crowd(world, mode) if world.plan.is_calm else Clients(world, mode)
 
 

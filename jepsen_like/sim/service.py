@@ -1,8 +1,8 @@
 """Checks all the time that each client is served within a bound, if a gateway could serve it.
 
 The promise holds while a majority can commit, takeover is automatic, and all gateways have gates. Its time counts from
-the last fault or repair. A gateway could serve a client if its machine runs and gets packets, and if it either has the
-client in its kernel or has programs that work. What the gateways themselves believe plays no part.
+the last fault or repair. A gateway could serve a client if its machine runs, gets packets and forwards them, and if it
+either has the client in its kernel or has programs that work. What the gateways themselves believe plays no part.
 
 Two more rules say that health costs nothing when it cannot help:
 
@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from jepsen_like.sim.kernel import STOPS_PACKETS, Ailment, Kernel, address_of
+from jepsen_like.sim.kernel import STOPS_FORWARDING, STOPS_PACKETS, Ailment, Kernel, address_of
 from jepsen_like.sim.modes import ModeWatch
 from jepsen_like.sim.process import Process
 from jepsen_like.sim.tunnels import Habit, clients_in
@@ -85,12 +85,12 @@ class Service:
 
     def _is_served(self, session_id: str, entry: bytes) -> bool:
         if self._mode is None:
-            return any(kernel.passes and kernel.peers.get(session_id) == entry for kernel in self._world.kernels.all)
+            return any(kernel.forwards and kernel.peers.get(session_id) == entry for kernel in self._world.kernels.all)
         client = self._mode.tunnels.clients.get(entry)
         return client is None or client.habit is Habit.IS_OFF or self._mode.tunnels.is_served(client)
 
     def _could_serve(self, kernel: Kernel, session_id: str, entry: bytes) -> bool:
-        if kernel.ailments & STOPS_PACKETS or kernel.refuses(address_of(entry)):
+        if kernel.ailments & (STOPS_PACKETS | STOPS_FORWARDING) or kernel.refuses(address_of(entry)):
             return False
         if self._mode is not None and not self._mode.can_reach(kernel.node_id):
             return False

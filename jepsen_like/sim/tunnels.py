@@ -154,8 +154,9 @@ class Tunnels:
             device.peers[client.entry].endpoint = client.place
             if device.serves(client):
                 device.kernel.hear(client.session_id, client.place)
-                client.unanswered_since = None
-                client.served_since = client.served_since or now
+                device.kernel.exchange_data(client.session_id)
+                client.unanswered_since = None  # Without data it still gets keepalives.
+                client.served_since = (client.served_since or now) if device.kernel.forwards else None
                 return
         elif device is not None:
             device.note_sender(client.place)
@@ -167,7 +168,8 @@ class Tunnels:
 
     def _receive(self, client: Client) -> None:
         """The inside sends to this client. If its gateway's keys are old, that one begins a handshake in the end."""
-        if self.is_served(client):
+        if (serving := self._serving(client)) is not None:
+            serving.kernel.exchange_data(client.session_id)
             client.unanswered_since = None
         elif self._has_waited_long(client):
             for device in self.devices():
@@ -261,8 +263,12 @@ class Tunnels:
     # --- what the checks ask ---------------------------------------------------------------------------------
     def is_served(self, client: Client) -> bool:
         """Whether the client's tunnel works. For one that talks, it must end where the client's packets arrive."""
+        return self._serving(client) is not None
+
+    def _serving(self, client: Client) -> Device | None:
         devices = [self.reached_by(client)] if client.habit is Habit.TALKS else self.devices()
-        return any(device is not None and device.serves(client) and device.can_read(client) for device in devices)
+        forwarding = (device for device in devices if device is not None and device.kernel.forwards)
+        return next((device for device in forwarding if device.serves(client) and device.can_read(client)), None)
 
     def unserved(self, table: Table) -> list[str]:
         """Which of the clients in this table have no tunnel, although they are switched on."""

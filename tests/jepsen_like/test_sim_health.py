@@ -12,7 +12,7 @@ from jepsen_like.sim.run import Options, run_plan
 
 pytestmark = pytest.mark.slow
 
-SEEDS = range(10)
+SEEDS = (3, 0, 1, 2, *range(4, 10))  # With the first one, most troubles last long enough.
 SCENES = {  # with the check that notices the defect, and words that it says
     "old-report-believed": ("false_alarms", "needless_move", "the same ailments"),
     "all-troubles-rank-alike": ("false_alarms cut_cable", "unserved", "could"),
@@ -31,7 +31,17 @@ SCENES = {  # with the check that notices the defect, and words that it says
     "heard-for-ever": ("closed_port", "unserved", "could"),
     "failed-probe-keeps-the-rank": ("false_probe", "probe", "offers itself"),
     "probe-outweighs-clients": ("false_probe", "probe", "hears them"),
+    "heard-client-excuses-all": ("no_forwarding", "unserved", "could"),
+    "last-announcer-waits": ("cloud_down holder_pauses", "unserved", "could"),
+    "dispute-lowers-the-rank": ("dispute", "unhealthy", "disputed"),
+    "dispute-begins-a-trial": ("broken_standbys", "needless_move", "no cause"),
+    "nobody-is-tried": ("black_hole", "unserved", "could"),
+    "silent-clients-do-not-ask": ("deaf_holder", "unserved", "could"),
+    "trials-never-rest": ("servers_down", "back_and_forth", "was tried"),
+    "address-never-returns": ("broken_standbys holder_pauses", "unserved", "could"),
+    "any-answer-is-a-proof": ("broken_standbys holder_pauses", "unserved", "could"),
 }
+UNMEASURED = ("deaf-holder-is-healthy", "mark-of-the-address-ignored")  # With measured traffic, trials replace these.
 WITH_MANY_CLIENTS = ("deaf_holder", "clients_leave")  # Silence needs ten at one gateway.
 
 
@@ -48,7 +58,7 @@ def test_a_scene_fails_with_its_defect_alone(mutant):
     """One of a few seeds shows the defect, and the same run passes without it."""
     names, check, words = SCENES[mutant]
     for seed in SEEDS:
-        plan = scene_plan(MODE_OF_HEALTH[mutant], names, seed)
+        plan = replace(scene_plan(MODE_OF_HEALTH[mutant], names, seed), measures_traffic=mutant not in UNMEASURED)
         if any(found == check and words in said for found, said in run_plan(plan, Options(mutant=mutant)).found):
             sound = run_plan(plan)
             assert sound.valid is True, sound.line()
