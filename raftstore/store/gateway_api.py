@@ -136,9 +136,9 @@ class GatewayApi:
         """Let the node ask for no lease, and tell callers why. It goes on voting. None takes that back."""
         self.node._call(lambda runtime: runtime.core.lease.withhold(why))
 
-    def declare_no_gate(self) -> None:
-        """Tell that the gateway has no gate. From now on `Node.attach` lets clients in only while the others know."""
-        self._runtime.gateway.lacks_gate = True
+    def declare_no_gate(self, *, lacks_gate: bool = True) -> None:
+        """Tell whether the gateway has no gate. If so, `Node.attach` lets clients in only while the others know."""
+        self._runtime.gateway.lacks_gate = lacks_gate
 
     def steer(self, steering: Steering) -> None:
         """Tell where the network brings the packets of clients."""
