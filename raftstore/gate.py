@@ -19,8 +19,8 @@ lease. Small BPF programs on the network devices compare the two for each packet
 hold. A restarted process finds the old deadline, which goes on to hold until `open_until` is called. `attach_tunnel`
 and the like replace the old programs without letting a packet slip through.
 
-**Why the command `tc` attaches the programs:** machines that route packets have it, operators know its messages, and
-it needs few lines here. pyroute2 would be another dependency for the same requests.
+**The gate must run first,** because an earlier program could accept a packet. So each program is a `tc` filter with
+priority 1 and, since Linux 6.6, also the first tcx program of its device.
 """
 
 from __future__ import annotations
@@ -32,17 +32,17 @@ import os
 import re
 import struct
 import weakref
-import zlib
 from collections.abc import Iterable, Mapping
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from typing import NamedTuple
 
 from raftstore.errors import InvalidArgument
+from raftstore.gate_placement import Code, Place, Placement
 from raftstore.system import bpf
 from raftstore.system.bpf import BpfDeniedError, GateError
 from raftstore.system.clock import SystemClock
 from raftstore.system.disk import OsFile
-from raftstore.system.programs import HARDWARE_ADDRESS, CommandError, NotReadyYet, ask_device, run
+from raftstore.system.programs import HARDWARE_ADDRESS, NotReadyYet, ask_device, run
 
 __all__ = [
     "FOR_GOOD",
@@ -63,6 +63,10 @@ FOR_GOOD = (1 << 64) - 1  # the deadline of a gate on which nobody counts any mo
 
 _LOCKS: dict[str, OsFile] = {}  # the gates that this process uses, each with an open file that locks it until the end
 _MAP_VALUE_BYTES = 16  # the deadline and the version
+# The deadline in the map of a shut gate. Releases without tcx write 0, which switches our tcx programs off. After a
+# rollback those still read the same map, but their `Passage` is out of date, so they would drop a standby's probes.
+# Such a release has its `tc` filters, for which 0 and 1 mean the same.
+_SHUT = 1
 _LINK_HEADER_BYTES = {1: 14, 772: 14, 512: 0, 519: 0, 65534: 0}  # Ethernet, loopback, PPP, raw IP, devices like tun
 _IP_PROTOCOLS = {"tcp": 6, "udp": 17}
 
@@ -86,6 +90,17 @@ _IS_AMONG_HOSTS = """
         call 1                      # Look the key up.
         jeq r0 0 pass
 """
+# A tcx program begins with this. So an open gate reads no packet, and hands even a truncated one to the next program.
+_IS_SHUT_FOR_TCX = """
+        movx r6 r1
+        address r1 r2 {deadline}
+        address2
+        read8 r7 r1
+        jeq r7 0 pass               # See `_SHUT`.
+        call 125
+        jltx r0 r7 pass
+        movx r1 r6
+"""
 _CHECK = """
         address r1 r2 {deadline}    # Here r2 is no register. It says that the address is in a map.
         address2
@@ -94,7 +109,7 @@ _CHECK = """
         jltx r0 r7 pass
         mov r0 2                    # Drop the packet.
         exit
-pass:   mov r0 -1                   # Go on with the next filter of the device, if there is one.
+pass:   mov r0 -1                   # Go on with the next tcx program or filter of the device, if there is one.
         exit
 """
 
@@ -121,13 +136,15 @@ class Gate:
     calling thread. Do not call them in an event loop.
     """
 
+    why_bypassed: str | None = None
+    """A sentence while another program stays ahead, so that the gate guarantees nothing. `is_attached` updates it."""
+
     def __init__(self, path: str, descriptor: int) -> None:
-        self._path = path
         self._map = descriptor
-        self._name = os.path.basename(path).removeprefix("raftstore-")
+        self.bpffs = os.path.dirname(path)
         weakref.finalize(self, os.close, descriptor)
         self._deadline, self._version = bpf.mapped_numbers(descriptor, 2)
-        self._filters: set[tuple[str, str, str]] = set()  # device, direction, handle
+        self._placement = Placement(self.bpffs, os.path.basename(path).removeprefix("raftstore-"))
         self._tunnels: set[str] = set()
         self._host_maps: dict[int, int] = {}  # the descriptor of the set of `attach_hosts`, by IP version
         self._hosts: set[IPv4Address | IPv6Address] = set()
@@ -149,9 +166,12 @@ class Gate:
             gate = cls(path, bpf.open_pinned(path))
         except FileNotFoundError:
             gate = cls(path, bpf.create_map(_MAP_VALUE_BYTES))
+            gate.shut()
             bpf.pin(gate._map, path)
         if not watch:
             _lock(path)
+            if gate._deadline.value == 0:  # A release without tcx has shut it.
+                gate._deadline.value = _SHUT
         return gate
 
     @classmethod
@@ -231,58 +251,43 @@ class Gate:
             raise GateError(f"{device} has the link type {link_type}; gate a port on Ethernet, PPP or IP devices only")
         values |= {"ip": _LINK_HEADER_BYTES.get(link_type, 0), "deadline": self._map}
         values |= bpf.ETHER_TYPES
-        path = f"{self._path}-{use}"  # Operators see this name in the output of `tc filter show`.
-        handle = f"{zlib.crc32(os.path.basename(path).encode()) or 1:#x}"
         if obstacle := find_obstacle(device, programs):
             raise GateError("; ".join(obstacle))
-        try:
-            run("tc", "qdisc", "replace", "dev", device, "clsact")  # This keeps the filters that are there.
-        except CommandError as problem:
-            raise GateError(f"{device} needs a qdisc `clsact`: {problem}") from None
         for direction, program in programs.items():
-            shown = run("tc", "filter", "show", "dev", device, direction)
-            rivals = [] if "hosts" in values else re.findall(rf" raftstore-([\w-]+)-{use}:", shown)  # Hosts differ.
-            for other in set(rivals) - {self._name}:
-                found = f"{device} has the gate of {other}, which drops everything when {other} has no lease"
-                raise GateError(f"{found}; if {other} is gone for good, run `tc qdisc del dev {device} clsact`")
             values["side"] = 2 if direction == "ingress" else 0  # Our port is the destination of what comes in.
-            descriptor = _load(program, values)
-            try:
-                with contextlib.suppress(FileNotFoundError):
-                    os.unlink(path)  # An earlier process may have died three lines further on.
-                bpf.pin(descriptor, path)
-            finally:
-                os.close(descriptor)
-            where = ("dev", device, direction, "prio", "1", "handle", handle, "protocol", "all")
-            run("tc", "filter", "replace", *where, "bpf", "object-pinned", path, "direct-action")
-            os.unlink(path)  # The device holds the program now.
-            self._filters.add((device, direction, handle))
+            code = Code(_assemble(program, values), _assemble(program, values, first=_IS_SHUT_FOR_TCX))
+            self._placement.attach(Place(device, direction, use), code, is_exclusive="hosts" not in values)
+        self.why_bypassed = self._placement.why_bypassed()
 
     def is_attached(self) -> bool:
-        """Return whether the devices still have all that this object has attached.
+        """Return whether the devices still have all that this object has attached, and keep the gate first on them.
 
         A device that was removed and made anew has lost it, and lets everything pass. Look about once a second, and
         always before you add a peer. If this is false, attach everything again.
+
+        If another program has been put before the gate, this call puts the gate first again. `why_bypassed` tells if
+        that does not help.
         """
-        filters = list(self._filters)
-        # One program answers for all. The qdiscs of each device stand before its filters, and so separate the answers.
-        questions = (f"qdisc show dev {device}\nfilter show dev {device} {way}\n" for device, way, _ in filters)
-        try:
-            _, *answers = re.split(r"(?m)(?:^qdisc .*\n)+", run("tc", "-batch", "-", text="".join(questions)))
-        except CommandError:
-            return False
-        if not filters or len(answers) != len(filters):
-            return False
-        return all(f" handle {handle} " in answer for (_, _, handle), answer in zip(filters, answers, strict=True))
+        is_attached = self._placement.check()
+        self.why_bypassed = self._placement.why_bypassed()
+        return is_attached
+
+    def has_tcx_changed(self) -> bool:
+        """Return whether the devices have other tcx programs than `is_attached` has last seen. This runs no command.
+
+        It is for callers that ask `is_attached` only after a netlink notification, because tcx sends none.
+        """
+        return self._placement.has_tcx_changed()
 
     def forget(self, device: str, handle: str | None = None) -> None:
         """Let `is_attached` ask no more for the filters of this device, or for those with this handle. They stay."""
-        self._filters = {each for each in self._filters if each[0] != device or handle not in (None, each[2])}
+        self._placement.forget(device, handle)
 
     @property
     def deadline_ns(self) -> int:
         """Until when packets pass, on CLOCK_BOOTTIME. 0 means that the gate was shut or never opened."""
-        return self._deadline.value
+        deadline_ns = self._deadline.value
+        return 0 if deadline_ns == _SHUT else deadline_ns
 
     @property
     def version(self) -> int:
@@ -294,7 +299,7 @@ class Gate:
         if not 0 <= boottime_ns <= SystemClock.now_ns() + OPEN_MAX_NS and boottime_ns != FOR_GOOD:
             raise InvalidArgument("boottime_ns", "this cannot be the end of a lease on CLOCK_BOOTTIME")
         self._version.value = version
-        self._deadline.value = boottime_ns
+        self._deadline.value = boottime_ns or _SHUT
 
     def shut(self) -> None:
         """Let nothing pass from now on."""
@@ -315,7 +320,8 @@ def find_obstacle(device: str, directions: Iterable[str]) -> tuple[str, str] | N
     """Return what another program has on this device that leaves no room for a gate, and the remedy. Changes nothing.
 
     The gate must have priority 1, because a filter before it could let a packet pass after the deadline. The kernel
-    allows only one kind of filter and one protocol for each priority.
+    allows only one kind of filter and one protocol for each priority. Other `bpf` filters and tcx programs are no
+    obstacle, because the gate goes before them.
     """
     if re.search(r"^qdisc ingress ", run("tc", "qdisc", "show", "dev", device), re.MULTILINE):
         problem = f"{device} needs a qdisc `clsact`, which takes the place of `ingress`"
@@ -342,14 +348,14 @@ def try_out(bpffs: str = "/sys/fs/bpf") -> None:
     bpf.check_bpffs(bpffs)
     deadline = bpf.create_map(_MAP_VALUE_BYTES)
     try:
-        os.close(_load("", {"deadline": deadline}))
+        os.close(bpf.load_filter(_assemble("", {"deadline": deadline})))
     finally:
         os.close(deadline)
 
 
-def _load(program: str, values: dict[str, int]) -> int:
-    """Load a program that gates the packets which `program` picks, and return its descriptor."""
-    return bpf.load_filter(bpf.assemble((bpf.BEGIN + program + _CHECK).format(**values)))
+def _assemble(program: str, values: dict[str, int], first: str = "") -> bytes:
+    """Return a program that gates the packets which `program` picks."""
+    return bpf.assemble((first + bpf.BEGIN + program + _CHECK).format(**values))
 
 
 def _lock(path: str) -> None:

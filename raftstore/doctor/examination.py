@@ -150,7 +150,7 @@ def _gateway_jobs(
         yield from wireguard_jobs(config.wireguard, gateway.id, has_gate=has_gate, old=old)
         yield Job("routes", partial(check_ranges_are_free, config, config.wireguard, names), notified=True)
     elif gated_devices and has_gate:
-        yield from hook_jobs(gated_devices)
+        yield from hook_jobs([node.id for node in own], gated_devices)
 
 
 def _ports(

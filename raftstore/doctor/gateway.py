@@ -17,7 +17,8 @@ from raftstore.doctor.old_server import OldServer
 from raftstore.doctor.report import AS_ROOT, Check, Verdict
 from raftstore.doctor.tcp_ports import OWN_PORT
 from raftstore.errors import ConfigError
-from raftstore.gate import find_obstacle
+from raftstore.gate import BpfDeniedError, find_obstacle
+from raftstore.gate_order import describe, programs_before
 from raftstore.store.admin.health_port import BODIES
 from raftstore.system.programs import which
 from raftstore.wireguard.clients.keys import read_key
@@ -59,6 +60,7 @@ def wireguard_jobs(
         yield Job("eBPF", kernel.check_ebpf)
         check_filters = partial(inspection.check_filters, read_links=read_links)
         yield inspect("eBPF", check_filters, "no tc filter is in the way of the gate")
+        yield _order_job(node_id, (settings.device, settings.outer, settings.inner))
     if settings.mode == BALANCED:
         can_see = "the gateway can see which clients the network sends to it"
         yield inspect("eBPF", inspection.check_senders, can_see, shown_by="the gateway's own listener")
@@ -86,13 +88,36 @@ def wireguard_jobs(
         yield inspect("routes", inspection.check_client_ranges, in_network)
 
 
-def hook_jobs(devices: Sequence[str]) -> Iterator[Job]:
+def hook_jobs(node_ids: Sequence[str], devices: Sequence[str]) -> Iterator[Job]:
     """Return the checks of a gateway with `--hook`, whose gate is on these devices."""
     yield Job("programs", partial(kernel.check_programs, ["ip", "tc"]))
     yield Job("rights", partial(rights.check_capabilities, rights.OF_GATE))
     yield Job("eBPF", kernel.check_ebpf)
     for device in dict.fromkeys(devices):
         yield Job("devices", partial(_check_gated_device, device))
+    for node_id in node_ids:
+        yield _order_job(node_id, devices)
+
+
+def _order_job(node_id: str, devices: Sequence[str]) -> Job:
+    return Job("eBPF", partial(check_order, node_id, devices), shown_by="the gateway's look at its gate")
+
+
+def check_order(node_id: str, devices: Sequence[str]) -> list[Check]:
+    """Check that no other program runs before the node's gate. It is only a warning, because a start fixes it."""
+    if which("tc") is None:
+        return []  # The check of the programs reports that.
+    places = [(device, direction) for device in dict.fromkeys(devices) for direction in ("ingress", "egress")]
+    try:
+        found = [(programs_before(kernel.BPFFS, node_id, *place), *place) for place in places]
+    except (BpfDeniedError, PermissionError):
+        return [Check("eBPF", Verdict.UNCHECKED, "this process may not list the tcx programs", AS_ROOT)]
+    remedy = (
+        "It can let packets pass the shut gate. A running node puts its gate first again, so start the node. If this "
+        "stays, make the other program attach last; `bpftool net` names it."
+    )
+    checks = [Check("eBPF", Verdict.WARNING, describe(before, *place), remedy) for before, *place in found if before]
+    return checks or [Check("eBPF", Verdict.OK, "no other program runs before the gate")]
 
 
 def check_health_port(port: int) -> Iterator[Check]:

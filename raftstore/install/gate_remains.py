@@ -1,4 +1,4 @@
-"""Finds and removes what is left of a node's gate: its tc filters, and its pinned deadline.
+"""Finds and removes what is left of a node's gate: its tc filters, its tcx links, and its pinned deadline.
 
 **Why removing it lets no second gateway serve a client.** A shut gate drops everything, and a removed one nothing. So
 it goes only when the node has ended and nothing is left behind it that could pass a client's packets:
@@ -19,9 +19,10 @@ from functools import partial
 from pathlib import Path
 
 from raftstore.gate import FOR_GOOD, Gate
+from raftstore.gate_order import USES
 from raftstore.install.machine import locked
 from raftstore.system.steps import PlannedStep
-from raftstore.wireguard.kernel.gate_filters import USES, gated_devices
+from raftstore.wireguard.kernel.gate_filters import gated_devices
 
 
 class GateRemains:
@@ -46,18 +47,19 @@ class GateRemains:
         """Return what could pass packets without the gate, or None."""
         if self._is_open_for_good:
             return None
-        reasons = (filters.why_needed(each.use) for filters in gated_devices(self._node_id) for each in filters.ours)
+        devices = gated_devices(self._bpffs, self._node_id)
+        reasons = (filters.why_needed(each.use) for filters in devices for each in filters.ours)
         return next(filter(None, reasons), None)
 
     def steps(self) -> Iterator[PlannedStep]:
         """Yield the steps that remove the gate. Take them only if `why_needed` has found nothing."""
-        for filters in gated_devices(self._node_id):
+        for filters in gated_devices(self._bpffs, self._node_id):
             yield PlannedStep(f"remove the gate from {filters.device}", partial(filters.remove, filters.ours))
         if pins := self._pins():
             yield PlannedStep(f"remove {self._pin}", partial(_unpin, pins))
 
     def _pins(self) -> list[Path]:
-        """A process that died while it attached a program has left that one pinned too."""
+        """The links of devices that have gone are still pinned, and so is a program that a crash has left."""
         program = re.compile(rf"{self._pin.name}-(?:{USES})")
         programs = [path for path in self._pin.parent.glob(f"{self._pin.name}-*") if program.fullmatch(path.name)]
         # The deadline of a node with an id such as "vpn-tunnel" looks like a program of "vpn", but it has a lock.
@@ -74,4 +76,4 @@ def _unpin(pins: list[Path]) -> None:
         if path.is_dir():
             path.rmdir()
         else:
-            path.unlink()
+            path.unlink(missing_ok=True)  # A link may have gone with the step for its device.

@@ -1,4 +1,4 @@
-"""What gateways need of eBPF: a small assembler, and the system call bpf() for maps, programs and pins.
+"""What gateways need of eBPF: a small assembler, and the system call bpf() for maps, programs, links and pins.
 
 The programs are written in a small assembly language. A line has an optional label with a colon, an instruction with
 its operands, and an optional comment behind `#`. `ldb`, `ldh` and `ldw` load 1, 2 or 4 bytes of the packet into r0. If
@@ -19,6 +19,8 @@ import struct
 from raftstore.system.programs import CommandError
 
 INSTRUCTION_BYTES = 8
+TCX_HOOKS = {"ingress": 46, "egress": 47}  # BPF_TCX_INGRESS and BPF_TCX_EGRESS
+TCX_PROGRAMS_MAX = 64  # The kernel allows no more on one hook.
 
 _LIBC = ctypes.CDLL(None, use_errno=True)
 _SYSCALL_NUMBERS = {"x86_64": 321, "aarch64": 280}
@@ -30,12 +32,18 @@ _BPF_MAP_DELETE_ELEM = 3
 _BPF_PROG_LOAD = 5
 _BPF_OBJ_PIN = 6
 _BPF_OBJ_GET = 7
+_BPF_OBJ_GET_INFO_BY_FD = 15
+_BPF_PROG_QUERY = 16
+_BPF_LINK_CREATE = 28
+_BPF_LINK_UPDATE = 29
+_BPF_LINK_DETACH = 34
 _BPF_MAP_TYPE_HASH = 1
 _BPF_MAP_TYPE_ARRAY = 2
 _BPF_MAP_TYPE_LRU_HASH = 9
 _BPF_PROG_TYPE_SOCKET_FILTER = 1
 _BPF_PROG_TYPE_SCHED_CLS = 3
 _BPF_F_NO_PREALLOC = 1
+_BPF_F_BEFORE = 1 << 3
 _BPF_F_MMAPABLE = 1 << 10
 _BPF_FS_MAGIC = 0xCAFE4A11
 _SO_ATTACH_BPF = 50  # of <asm/socket.h>
@@ -120,6 +128,12 @@ class GateError(CommandError):
 
 class BpfDeniedError(GateError):
     """This process may not use BPF."""
+
+
+class _RefusedError(GateError):
+    """The kernel has refused a call with this error number."""
+
+    code = 0
 
 
 # -- the assembler -----------------------------------------------------------------------------------------------------
@@ -207,7 +221,7 @@ def remove_from_set(descriptor: int, key: bytes) -> None:
 
 
 def load_filter(code: bytes) -> int:
-    """Load a program that `tc` can attach to a device, and return its descriptor."""
+    """Load a program that `tc` or a tcx link can attach to a device, and return its descriptor."""
     return _load(_BPF_PROG_TYPE_SCHED_CLS, code)
 
 
@@ -228,7 +242,7 @@ def _load(kind: int, code: bytes) -> int:
 
 
 def pin(descriptor: int, path: str) -> None:
-    """Give a program or a map a name in the bpffs."""
+    """Give a program, a map or a link a name in the bpffs."""
     _bpf(_BPF_OBJ_PIN, "=QII", ctypes.create_string_buffer(os.fsencode(path)), descriptor, 0)
 
 
@@ -237,12 +251,55 @@ def open_pinned(path: str) -> int:
     return _bpf(_BPF_OBJ_GET, "=QII", ctypes.create_string_buffer(os.fsencode(path)), 0, 0)
 
 
+def query_tcx(device_number: int, direction: str) -> list[int] | None:
+    """Return the ids of a device's tcx programs in the order in which they run, or None if the kernel has no tcx."""
+    ids = ctypes.create_string_buffer(4 * TCX_PROGRAMS_MAX)
+    try:
+        # The kernel writes into the padding, however short the request is said to be.
+        _bpf(_BPF_PROG_QUERY, "=II8xQI36x", device_number, TCX_HOOKS[direction], ids, TCX_PROGRAMS_MAX)
+    except _RefusedError as refusal:
+        if refusal.code == errno.EINVAL:
+            return None
+        if refusal.code != errno.ENODEV:
+            raise
+    return [program_id for program_id in struct.unpack(f"={TCX_PROGRAMS_MAX}I", ids.raw) if program_id]
+
+
+def link_first(program: int, device_number: int, direction: str) -> int:
+    """Attach a program before all other tcx programs of a device, and return the descriptor of the link."""
+    try:
+        return _bpf(_BPF_LINK_CREATE, "=IIII", program, device_number, TCX_HOOKS[direction], _BPF_F_BEFORE)
+    except _RefusedError as refusal:
+        why = "the device has too many" if refusal.code == errno.ERANGE else os.strerror(refusal.code)
+        raise GateError(f"the kernel refuses another tcx program ({why})") from None
+
+
+def update_link(link: int, program: int) -> None:
+    """Replace the program of a link in one step."""
+    _bpf(_BPF_LINK_UPDATE, "=II", link, program)
+
+
+def detach_link(link: int) -> None:
+    """Take a link off its device. One that is not attached stays as it is."""
+    _bpf(_BPF_LINK_DETACH, "=I", link)
+
+
+def linked_program(link: int) -> int | None:
+    """Return the id of a tcx link's program, or None if the link is attached to no device."""
+    layout = struct.Struct("=8xI4xI")  # the beginning of `struct bpf_link_info`
+    info = ctypes.create_string_buffer(layout.size)
+    _bpf(_BPF_OBJ_GET_INFO_BY_FD, "=IIQ", link, layout.size, info)
+    program_id, device_number = layout.unpack(info.raw)
+    return program_id if device_number else None
+
+
 def _bpf(command: int, layout: str, *fields: int | ctypes.Array[ctypes.c_char]) -> int:
     """Make the system call bpf(). A buffer among the fields stands for its address."""
     number = _SYSCALL_NUMBERS.get(platform.machine())
     if number is None:
         raise GateError(f"the eBPF programs run on x86_64 and aarch64 only, and this machine is {platform.machine()}")
-    request = struct.pack(layout, *(field if isinstance(field, int) else ctypes.addressof(field) for field in fields))
+    packed = struct.pack(layout, *(field if isinstance(field, int) else ctypes.addressof(field) for field in fields))
+    request = ctypes.create_string_buffer(packed, len(packed))  # Some commands write into it.
     result: int = _LIBC.syscall(ctypes.c_long(number), ctypes.c_long(command), request, ctypes.c_long(len(request)))
     if result >= 0:
         return result
@@ -252,4 +309,6 @@ def _bpf(command: int, layout: str, *fields: int | ctypes.Array[ctypes.c_char]) 
     if code in (errno.EPERM, errno.EACCES):
         advice = "run it as root outside of user namespaces, or with CAP_BPF and CAP_NET_ADMIN and a bpffs of its own"
         raise BpfDeniedError(f"this process may not use BPF; {advice}")
-    raise GateError(f"the kernel refuses eBPF ({os.strerror(code)}); it must be Linux 5.8 or later, with BPF")
+    refusal = _RefusedError(f"the kernel refuses eBPF ({os.strerror(code)}); it must be Linux 5.8 or later, with BPF")
+    refusal.code = code
+    raise refusal

@@ -2,7 +2,7 @@
 
 | what is compared | after a notification about | and otherwise every |
 |---|---|---|
-| the gate's filters | `tc` filters or devices | `GATE_EVERY_S` |
+| the gate's filters | `tc` filters or devices; tcx sends none, and is polled | `GATE_EVERY_S` |
 | the machine's set-up | devices, addresses, routes, rules, `tc` filters or nftables | `SWEEP_S` |
 | its cheap parts, of which the kernel notifies little | | `GLANCE_EVERY_S` |
 | the device with its clients | the tunnel, `inner`, or a lost route to a client | `CLIENTS_EVERY_S`, or more |
@@ -80,7 +80,7 @@ class Restorer:
 
     async def is_attached(self, gate: Gate) -> bool:
         """Return whether the devices have the gate's filters. They are asked only if that may have changed."""
-        if not self._gate.is_due():
+        if not self._gate.is_due() and not await asyncio.to_thread(gate.has_tcx_changed):
             return True
         with self._gate.looking():
             is_attached = await asyncio.to_thread(gate.is_attached)

@@ -18,6 +18,7 @@ from tests.doctor.test_gateway_machine import config, host  # noqa: F401
 
 # A running gateway leaves these jobs out. Each has a test that shows how the status tells of its fault instead.
 SHOWN_BY = {
+    "the gateway's look at its gate": "tests/gateway/test_gate_bypass.py",
     "the gateway's own listener": "tests/wireguard/test_balanced.py",
     "the gateway's look at its links": "tests/wireguard/test_rivals.py",
     "the gateway that answers for the virtual IP": "tests/wireguard/test_rivals.py",

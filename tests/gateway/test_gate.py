@@ -27,6 +27,7 @@ import pytest
 from jepsen_like.cluster.namespaces import why_no_namespaces
 from raftstore.errors import InvalidArgument
 from raftstore.gate import FOR_GOOD, OPEN_MAX_NS, Gate, GateError
+from raftstore.gate_links import pinned_links
 from raftstore.system.clock import SystemClock
 from raftstore.system.programs import CommandError, which
 from raftstore.testing.child import python_environment
@@ -173,11 +174,11 @@ def test_a_gate_that_an_earlier_run_has_left_can_open_for_good(site: Site) -> No
     """This run has no gate of its own. Nothing is made if there was none."""
     assert Gate.left_behind("other", bpffs=site.bpffs) is None
     site.attach(site.gate.attach_tunnel, "cable")
-    site.gate.open_until(1, version=7)
+    site.gate.open_until(5, version=7)
     near, far = site.udp(site.near, NEAR[0]), site.udp(site.far, FAR[0])
     far.sendto(b"gated", near.getsockname())
     old = Gate.left_behind("vpn", bpffs=site.bpffs)
-    assert old is not None and (old.deadline_ns, old.version) == (1, 7)
+    assert old is not None and (old.deadline_ns, old.version) == (5, 7)
     old.open_until(FOR_GOOD)
     far.sendto(b"open", near.getsockname())
     assert near.recv(100) == b"open"
@@ -387,6 +388,10 @@ def test_the_gate_of_a_former_node_is_noticed(site: Site) -> None:
     with pytest.raises(GateError, match=r"the gate of old, .* run `tc qdisc del dev cable clsact`"):
         site.attach(site.gate.attach_tunnel, "cable")
     site.near.run("tc", "qdisc", "del", "dev", "cable", "clsact")
+    if pinned_links(site.bpffs):  # The kernel has tcx.
+        with pytest.raises(GateError, match=r"the gate of old, .* and `rm -f .*/raftstore-old-_\*`"):
+            site.attach(site.gate.attach_tunnel, "cable")
+        site.near.run("sh", "-c", "rm -f /sys/fs/bpf/raftstore-old-_*")
     site.attach(site.gate.attach_tunnel, "cable")
     site.attach(site.gate.attach_tunnel, "cable")  # Its own gate does not disturb it.
 

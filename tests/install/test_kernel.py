@@ -10,6 +10,7 @@ import pytest
 
 from raftstore.config import ClusterConfig
 from raftstore.gate import FOR_GOOD, Gate
+from raftstore.gate_links import tcx_programs
 from raftstore.install import InstallError
 from raftstore.install.uninstalling import clear_kernel
 from raftstore.system.clock import SystemClock
@@ -17,6 +18,7 @@ from raftstore.system.programs import which
 from raftstore.testing.network import CLIENTS, PORT, SHARED
 from raftstore.wireguard.clients.keys import new_key, public_key
 from raftstore.wireguard.kernel.removal import present_sysctls
+from tests.support.foreign_programs import need_tcx
 from tests.wireguard.conftest import made_site
 
 pytestmark = pytest.mark.slow
@@ -127,6 +129,20 @@ def test_the_gate_of_another_vpn_stays_shut_until_that_has_stopped(gateway):
     gateway.host.inside(lambda: gate.attach_tunnel("tun0"))
     assert "remove the gate from tun0" in clear(gateway)
     gateway.sh("ip link del tun0")
+    assert everything(gateway) == before
+
+
+def test_tcx_links_count_without_their_filters(gateway):
+    need_tcx(gateway.host)
+    before = everything(gateway)
+    open_gate(gateway, port=1194)
+    gateway.sh("tc qdisc del dev outer clsact")
+    with gateway.host.inside(lambda: socket.socket(type=socket.SOCK_DGRAM)) as vpn:
+        vpn.bind(("", 1194))
+        with pytest.raises(InstallError, match="a program still listens at UDP port 1194"):
+            clear(gateway)
+    assert "remove the gate from outer" in clear(gateway)
+    assert gateway.host.inside(lambda: tcx_programs("/sys/fs/bpf", "outer", "ingress")) == {}
     assert everything(gateway) == before
 
 

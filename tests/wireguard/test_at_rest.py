@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from jepsen_like.tunnel.user import SERVER
+from raftstore.gate_order import programs_before
 from raftstore.system.programs import which
 from raftstore.testing.network import SHARED
 from raftstore.testing.waiting import wait_until
@@ -15,6 +16,7 @@ from raftstore.wireguard import restorer
 from raftstore.wireguard.clients.entry import ClientEntry
 from raftstore.wireguard.kernel import changes, masquerade, notifications, routes
 from raftstore.wireguard.kernel.changes import PAUSE_S
+from tests.support.foreign_programs import add_tcx_program
 from tests.wireguard.remote import some_key
 from tests.wireguard.test_restoring import STATE
 
@@ -100,6 +102,16 @@ def test_what_the_kernel_notifies_is_restored_without_a_sweep_and_then_the_gatew
     gateway.sh("tc qdisc del dev outer clsact")
     bench.round(0)
     assert gateway.host.inside(gateway.gate.is_attached)
+    bench.settle()
+
+
+def test_a_tcx_program_before_the_gate_is_noticed_although_the_kernel_notifies_nothing(bench):
+    host = bench.gateway.host
+    bench.start()
+    add_tcx_program(host, "wg0")
+    assert host.inside(lambda: programs_before("/sys/fs/bpf", "vpn-1", "wg0", "ingress"))
+    assert bench.round(0) == ["tc -batch -"]
+    assert not host.inside(lambda: programs_before("/sys/fs/bpf", "vpn-1", "wg0", "ingress"))
     bench.settle()
 
 

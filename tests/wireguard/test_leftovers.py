@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftstore.gate_links import pinned_links
 from raftstore.testing.devices import make_device
 from raftstore.testing.network import CLIENTS, PORT, SHARED
 from raftstore.wireguard.clients.keys import new_key, public_key
@@ -89,5 +90,6 @@ def test_the_gate_stays_on_what_could_pass_packets(lone):
         return [port for port in (1194, 1195) if f"udp-{port}" in sh(gateway.host, "tc filter show dev outer ingress")]
 
     assert gated_ports() == [1194, 1195] and "tunnel" in gateway.sh("tc filter show dev wg9 ingress")
-    gateway.sh("tc qdisc del dev wg9 clsact")
+    gateway.sh("tc qdisc del dev wg9 clsact; rm -f /sys/fs/bpf/raftstore-vpn-1-_*")
     assert gated_ports() == [1194]
+    assert "udp-1195" not in {link.use for link in gateway.host.inside(lambda: pinned_links("/sys/fs/bpf"))}

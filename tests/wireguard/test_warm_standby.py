@@ -153,7 +153,10 @@ def test_probes_pass_only_until_their_deadline(lone):
     with contextlib.ExitStack() as stack:
         standby.do(standby.path.pass_probes_until, 1)
         late = Caller(stack, lone.net.near, PROBER[4], PROBE_PORTS[0], key)
-        wait_until(lambda: "dropped 1," in lone.first.sh("tc -s qdisc show dev outer | grep -A1 clsact"))
+        ungated = stack.enter_context(udp(lone.first.host, OUTER[4], OTHER_PORT))
+        ungated.settimeout(ARRIVES_S)
+        stack.enter_context(udp(lone.net.near, PROBER[4], OTHER_PORT)).sendto(b"next", ungated.getsockname())
+        assert ungated.recv(100) == b"next"  # So the gate has seen the initiation.
         standby.do(standby.path.pass_probes_until, FOR_GOOD)
         Caller(stack, lone.net.near, PROBER[4], PROBE_PORTS[1], key).complete()
         late.socket.setblocking(False)

@@ -1,4 +1,4 @@
-"""Finds and removes the tc filters of a node's gate, in the network namespace of the calling thread."""
+"""Finds and removes the tc filters and tcx links of a node's gate, in the network namespace of the calling thread."""
 
 from __future__ import annotations
 
@@ -7,21 +7,21 @@ import socket
 from collections.abc import Collection
 from typing import NamedTuple
 
-from raftstore.system import error_texts
+from raftstore.gate_links import GateLink, pinned_links, tcx_programs
+from raftstore.gate_order import TUNNEL, USES, show_filters
+from raftstore.gate_placement import handle_of
 from raftstore.system.programs import run, which
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.inspection import is_port_in_use
 
-TUNNEL = "tunnel"
-USES = rf"{TUNNEL}|(?:udp|tcp)-\d+|[0-9a-f_]+_\d+|hosts_[46]"  # as `Gate` names its programs
-
 
 class GateFilter(NamedTuple):
-    """One filter of a gate."""
+    """One tc filter of a gate, or the tcx link that belongs to it. Either may exist without the other."""
 
     direction: str
     handle: str
     use: str
+    link: GateLink | None = None
 
 
 class DeviceFilters(NamedTuple):
@@ -29,20 +29,23 @@ class DeviceFilters(NamedTuple):
 
     device: str
     ours: list[GateFilter]
-    has_others: bool  # whether anybody else has a filter there
+    has_others: bool  # whether anybody else has a tc filter there
 
     @classmethod
-    def read(cls, node_id: str, device: str) -> DeviceFilters:
+    def read(cls, bpffs: str, node_id: str, device: str) -> DeviceFilters:
         """Ask the kernel. A device that has gone has no filters."""
         ours = []
         count = 0
         for direction in ("ingress", "egress"):
-            shown = run("tc", "filter", "show", "dev", device, direction, ignore=error_texts.NO_DEVICE)
+            shown = show_filters(device, direction)
             found = re.findall(rf" handle (0x\w+) raftstore-{node_id}-({USES}):", shown)
             ours += [GateFilter(direction, handle, use) for handle, use in found]
             # Each priority has a heading, and each of its filters a line that goes on after the chain.
             count += len(re.findall(r"^filter .* chain \d+ +\S", shown, re.MULTILINE))
-        return cls(device, ours, count > len(ours))
+        has_others = count > len(ours)
+        for link in _links_on(bpffs, node_id, device):
+            ours.append(GateFilter(link.direction, handle_of(node_id, link.use), link.use, link))
+        return cls(device, ours, has_others)
 
     def why_needed(self, use: str) -> str | None:
         """Return what could pass a client's packets without the filters of this use, or None."""
@@ -55,17 +58,39 @@ class DeviceFilters(NamedTuple):
 
     def remove(self, filters: Collection[GateFilter]) -> None:
         """Remove these of our filters."""
-        places = (f"dev {self.device} {each.direction} prio 1 handle {each.handle} protocol all" for each in filters)
+        for each in filters:
+            if each.link is not None:
+                each.link.remove()
+        of_tc = [each for each in filters if each.link is None]
+        if not of_tc:
+            return
+        places = (f"dev {self.device} {each.direction} prio 1 handle {each.handle} protocol all" for each in of_tc)
         lines = [f"filter del {place} bpf" for place in places]
         if len(filters) == len(self.ours) and not self.has_others:  # The qdisc takes its filters along.
             lines = [f"qdisc del dev {self.device} clsact"]
         run("tc", "-batch", "-", text="\n".join(lines))
 
 
-def gated_devices(node_id: str) -> list[DeviceFilters]:
+def gated_devices(bpffs: str, node_id: str) -> list[DeviceFilters]:
     """Return the filters of each device that has some of this node's gate."""
     if which("tc") is None:
         return []
     with_qdisc = re.findall(r"^qdisc clsact \S+ dev (\S+) ", run("tc", "qdisc", "show"), re.MULTILINE)
-    found = (DeviceFilters.read(node_id, name) for _, name in socket.if_nameindex() if name in with_qdisc)
+    with_link = _numbers_with_links(bpffs, node_id)
+    names = (name for number, name in socket.if_nameindex() if name in with_qdisc or number in with_link)
+    found = (DeviceFilters.read(bpffs, node_id, name) for name in names)
     return [filters for filters in found if filters.ours]
+
+
+def _numbers_with_links(bpffs: str, node_id: str) -> set[int]:
+    try:
+        return {link.device_number for link in pinned_links(bpffs) if link.gate == node_id}
+    except PermissionError:  # Any user may ask what `uninstall` would do.
+        return set()
+
+
+def _links_on(bpffs: str, node_id: str, device: str) -> list[GateLink]:
+    if not _numbers_with_links(bpffs, node_id):
+        return []  # A node that has never had a gate may lack the right to ask the kernel.
+    links = (link for way in ("ingress", "egress") for link in (tcx_programs(bpffs, device, way) or {}).values())
+    return [link for link in links if link is not None and link.gate == node_id]

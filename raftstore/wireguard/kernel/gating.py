@@ -19,9 +19,10 @@ from ipaddress import ip_address, ip_network
 from raftstore.config import WireguardTable
 from raftstore.errors import InvalidArgument
 from raftstore.gate import Gate, GateError, use_of_hosts, use_of_range
+from raftstore.gate_order import TUNNEL, programs_before
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.findings import Finding, Severity
-from raftstore.wireguard.kernel.gate_filters import TUNNEL, DeviceFilters, gated_devices
+from raftstore.wireguard.kernel.gate_filters import DeviceFilters, gated_devices
 from raftstore.wireguard.kernel.probe_passage import ProbePassage
 
 PROXY_CARDS_MAX = 16  # Of more cards with `proxy_arp`, the oldest are gated. Containers have the newest.
@@ -88,8 +89,14 @@ class Gating:
         return cards[:PROXY_CARDS_MAX]
 
     def _restore_proxy_card(self, gate: Gate, card: str) -> list[str]:
-        """Attach to each card once in each process, because a filter of an earlier one has that one's hosts."""
-        present = {each.use for each in DeviceFilters.read(self._node_id, card).ours if (card, each.use) in self._done}
+        """Attach to each card once in each process, because a filter of an earlier one has that one's hosts.
+
+        Attaching again also puts the gate first again.
+        """
+        ours = DeviceFilters.read(gate.bpffs, self._node_id, card).ours
+        present = {each.use for each in ours if each.link is None and (card, each.use) in self._done}
+        if card != self._settings.outer and programs_before(gate.bpffs, self._node_id, card, "egress", uses=present):
+            present = set()
         missing = self._address_uses((4,)) - present
         try:
             for clients in self._ranges:
@@ -118,7 +125,7 @@ class Gating:
         wanted |= {(card, use) for card in self._proxy_cards() for use in self._address_uses((4,))}
         former = [
             (filters, [each for each in filters.ours if (filters.device, each.use) not in wanted])
-            for filters in gated_devices(self._node_id)
+            for filters in gated_devices(self._gate.bpffs, self._node_id)
         ]
         if any(each.use == TUNNEL and filters.why_needed(TUNNEL) for filters, unfit in former for each in unfit):
             return
