@@ -29,11 +29,29 @@ early (`GatewayApi.until_ns_within`).
 clients came without belonging to this node, so a look from before the end of the hold says nothing about them.
 
 **Without a gate** the same steps tell what this gateway has released, and its report tells that to the others.
+
+**A bypassed gate counts as none.** If a foreign program stays ahead of it, the gateway goes on as one without a gate.
+Nothing can stop packets that such a program accepts. So the aim is that nobody relies on the gate any longer:
+
+1. In one step `has_gate` becomes false and `guarded_ns` 0. From then on no client is installed until the shared table
+   says so (`is_reported`), and a client stays only while the node acts for it. So even a gateway that is cut off, and
+   cannot report, releases its clients when its lease ends. It never resigns, and says goodbye only when empty.
+2. The report passes through the log. A takeover that stands before it has ended this node's lease, so step 1 removes
+   those clients. Behind it, `ownership/ungated.py` allows none without an operator's order.
+3. The report claims no release until a later look has found it. While the gate is held shut there is no such look, so
+   the warm clients have left by then.
+
+A process that dies before step 2 leaves a gate on which the others rely. No gate can do better, because a foreign
+program can also go first after that death.
+
+**The way back** needs no wait. The deadline has moved by the usual steps all along, so the gate is right as soon as it
+runs first. Only then does the report say that there is one.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Iterable
 from typing import Generic, NamedTuple, TypeVar
 
@@ -46,6 +64,8 @@ from raftstore.system.clock import SystemClock
 GateOpener = Callable[[str], Gate]
 GateChoice = GateOpener | UserSpaceGate | None
 Seen = TypeVar("Seen")
+
+log = logging.getLogger("raftstore.gateway")
 
 
 class Look(NamedTuple):
@@ -100,6 +120,7 @@ class GateDeadline:
         # What an earlier run has left in the kernel, if this one has no gate. Only `raftstore run` looks for it. A test
         # cluster may have a node of the same name, and must not open the gate of a lost gateway on this machine.
         self.old_gate: Gate | None = None
+        self._why_bypassed: str | None = None  # as of the last `follow_bypass`
         self.guarded_ns = 0  # the end of the last lease for which the gate was open, or 0 if it never was
         self.departures: Departures[Look] = Departures()
         self._pass_probes: Callable[[int], None] | None = None  # gets the deadline while the gate is held shut
@@ -108,7 +129,7 @@ class GateDeadline:
     @property
     def has_gate(self) -> bool:
         """Whether the packets stop by themselves when the lease ends."""
-        return self.gate is not None
+        return self.gate is not None and self._why_bypassed is None
 
     @property
     def is_in_kernel(self) -> bool:
@@ -117,8 +138,9 @@ class GateDeadline:
 
     @property
     def wants_kernel_gate(self) -> bool:
-        """Whether `take_gate` gets such a gate, if it succeeds."""
-        return self.open_gate is not None and not isinstance(self.open_gate, UserSpaceGate)
+        """Whether `take_gate` gets such a gate, if it succeeds. One that is bypassed does not count."""
+        is_of_kernel = self.open_gate is not None and not isinstance(self.open_gate, UserSpaceGate)
+        return is_of_kernel and self._why_bypassed is None
 
     async def take_gate(self) -> None:
         """Get the gate. The node must run, because only the holder of its lock may touch the data path."""
@@ -148,6 +170,25 @@ class GateDeadline:
         elif self.gate.deadline_ns > SystemClock.now_ns():
             self.guarded_ns = self.gate.deadline_ns  # It has ended a moment ago.
 
+    def follow_bypass(self) -> None:
+        """Count as a gateway without a gate while a foreign program stays ahead of it. Call this before each look."""
+        why = None if self.gate is None else self.gate.why_bypassed
+        previous, self._why_bypassed = self._why_bypassed, why
+        if why is not None and previous is None:
+            self.guarded_ns = 0
+            self._store.declare_no_gate()
+            self._store.report.note_clean(0, "")  # A checksum from an earlier bypass says nothing about today.
+            log.error("%s goes on without a gate, because %s", self._node.node_id, why)
+        elif why is None and previous is not None:
+            self._store.declare_no_gate(lacks_gate=False)
+            log.info("the gate of %s runs first again", self._node.node_id)
+
+    def warnings(self) -> list[str]:
+        """Report a bypassed gate. Any thread may ask."""
+        why = self._why_bypassed
+        effect = "Others take over from it only on an operator's order. Make that program attach last"
+        return [] if why is None else [f"it has no gate, because {why}. {effect}"]
+
     def cleared(self, look: Look, must_leave: Iterable[str]) -> Look | None:
         """Return the newest look whose clients have all left, or None. Those found later do not hold it back."""
         return self.departures.look(look, must_leave)
@@ -166,6 +207,7 @@ class GateDeadline:
         if self.gate is not None:
             by_promises_ns = self._store.until_ns_within(cleared.logged) if until_ns and cleared.logged else 0
             self.gate.open_until(max(until_ns, by_promises_ns, self.gate.deadline_ns), cleared.table_version)
+        if self.has_gate:
             self.guarded_ns = until_ns or self.guarded_ns
             return
         self._store.report.note_clean(until_ns, cleared.clients_sum)

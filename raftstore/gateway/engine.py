@@ -133,6 +133,7 @@ class Engine:
         self.reconciler.enqueue(session_id)
 
     async def _release_all(self) -> None:
+        await self.standby.empty()
         await self.reconciler.release_all()
 
     async def _close(self) -> None:
@@ -148,7 +149,7 @@ class Engine:
         return {
             "clients": clients,
             "waits_for": self.table.waits_for,
-            "warnings": self.health.own_warnings() + self.health.warnings,
+            "warnings": self.deadline.warnings() + self.health.own_warnings() + self.health.warnings,
             **self.health.status(),
             **self.mode.status(),
             **self.standby.status(),
@@ -170,6 +171,7 @@ class Engine:
         Give up if a client that must leave does not, and take that back when all have left.
         """
         deadline = self.deadline
+        deadline.follow_bypass()
         logged = self.store.logged_lease()
         until_ns = self.node.lease_until_ns  # both before all that follows
         now_ns = SystemClock.now_ns()

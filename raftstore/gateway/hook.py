@@ -149,7 +149,7 @@ class Hook:
     def _status(self) -> GatewayStatus:
         refused = self._refused.copy()
         status = GatewayStatus(clients={session_id: {"problem": why} for session_id, why in refused.items()})
-        if warnings := self._health.own_warnings():
+        if warnings := self._deadline.warnings() + self._health.own_warnings():
             status["warnings"] = warnings
         return status | self._health.status()
 
@@ -248,7 +248,7 @@ class Hook:
 
     async def _wait_until_reported(self, session: Session) -> None:
         """Without a gate, return when the others know that there is none, or when the session is lost."""
-        while self.gate is None and not self._health.is_reported():
+        while not self._deadline.has_gate and not self._health.is_reported():
             if not self.node.owns(session.session_id, session.epoch):
                 return
             await asyncio.sleep(GUARD_S)
@@ -279,7 +279,7 @@ class Hook:
 
     def _may_keep(self, reason: str) -> bool:
         """Return whether a client may stay in the VPN although the node has stopped acting for it for this reason."""
-        return self.gate is not None and reason in OUTAGES
+        return self._deadline.has_gate and reason in OUTAGES
 
     def _lose(self, session_id: str) -> None:
         self._kept.pop(session_id, None)
@@ -287,6 +287,7 @@ class Hook:
 
     async def _guard(self) -> None:
         """Release what the node has lost, and move the deadline of the gate as far as that allows."""
+        self._deadline.follow_bypass()
         logged = self._store.logged_lease()
         until_ns = self.node.lease_until_ns  # both before all that follows
         loop = asyncio.get_running_loop()
@@ -306,7 +307,7 @@ class Hook:
     async def _review_kept(self, *, has_lease: bool) -> None:
         """Find out which kept sessions are lost. The node tells nothing about those for which it does not act."""
         self._looks_without_lease = 0 if has_lease else self._looks_without_lease + 1
-        if not has_lease and self._looks_without_lease * GUARD_S < KEEP_S:
+        if not has_lease and self._deadline.has_gate and self._looks_without_lease * GUARD_S < KEEP_S:
             return
         for session_id, epoch in list(self._kept.items()):
             if self.node.owns(session_id):

@@ -23,6 +23,8 @@ the announcement, while nobody waits for that. Then the clients are fetched one 
 A process that dies leaves a shut gate. The next one opens it only when all that it finds in the data path has proved to
 be its own, or has left. Nobody has to release a warm client, because none of its packets pass.
 
+All this needs a gate that runs first. If it is bypassed (`deadline.py`), all warm clients leave as in step 4.
+
 A client that was served here is released before it becomes a warm one. So no warm client has keys of a session.
 """
 
@@ -194,13 +196,21 @@ class WarmStandby:
             self._outdated = dict.fromkeys(s for s in self._table.entries if s != self._anchor)
         if self.stage is not Stage.WARM:
             return
-        if not self._node.owns(self._anchor):
+        if not self._deadline.is_in_kernel:
+            await self.empty()
+        elif not self._node.owns(self._anchor):
             await self._update_some()
         elif not self._is_inheriting() or self._mode.may_serve():
             await self._switch()
 
+    async def empty(self) -> None:
+        """Stop standing by. Warm clients that cannot be removed at once become installed ones that must leave."""
+        if self.stage is Stage.WARM:
+            await self._remove_others(sorted(self._present))
+            self._hand_over({})
+
     def _may_stand_by(self) -> bool:
-        if not self._installed.is_known or self._installed.clients:
+        if not self._deadline.is_in_kernel or not self._installed.is_known or self._installed.clients:
             return False
         cluster_map = self._node.cluster_map()
         has_level = cluster_map is not None and cluster_map.level >= WARM_LEVEL

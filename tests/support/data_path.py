@@ -39,6 +39,7 @@ class FakeGate:
     def __init__(self) -> None:
         self.deadline_ns = self.opened = self.version = 0
         self.attached = False
+        self.why_bypassed: str | None = None
         self.on_shut: Callable[[], object] = lambda: None
 
     def open_until(self, until_ns: int, version: int = 0) -> None:
@@ -111,7 +112,7 @@ class UserGateway(Gateway):
             self.busy.discard(session_id)
 
     def passes(self, key: bytes) -> bool:
-        is_open = not self.has_gate or now() < self.wall.deadline_ns
+        is_open = not self.has_gate or self.wall.why_bypassed is not None or now() < self.wall.deadline_ns
         return is_open and any(self.keys.get(session_id) == key for session_id in self.kernel)
 
     async def carry(self, session: Session, entry: bytes) -> None:
