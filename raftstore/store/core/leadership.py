@@ -79,6 +79,7 @@ class Leadership:
         core = self._core
         self._watch_leader(now_ns)
         holder = self._watch_holder(now_ns)
+        core.raft.hides_transfers = holder is not None  # Here they are routine, and no caller can foresee them.
         cluster_map = core.raft.journal.map
         if cluster_map is None or not core.raft.takes_proposals:
             return

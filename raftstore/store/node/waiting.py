@@ -28,7 +28,7 @@ async def regains_quorum(core: Core, within_ms: int) -> bool:
     A node that stops needs a leader to say goodbye.
     """
     raft = core.raft
-    await becomes_true(core, lambda: raft.has_quorum or not raft.sees_majority(), within_ms)
+    await becomes_true(core, lambda: raft.leader_id is not None or not raft.sees_majority(), within_ms)
     return raft.has_quorum
 
 

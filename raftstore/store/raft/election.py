@@ -67,6 +67,7 @@ class Elections(Seams, ABC):
         self._is_campaigning = False  # whether it has asked for votes, and has known no leader since
         self._failures = 0  # how many of its campaigns and leaderships have run out of time lately
         self._failed_ns = LONG_AGO_NS  # when the last one did
+        self._transfer_vote_ns = LONG_AGO_NS  # when it last took part in an election that a leader had asked for
         self._pre_vote_round = 0
         self._pre_votes: set[str] = set()  # who has said yes in this round
         self._votes: set[str] = set()  # who has voted for this node in this term. A set, so nobody counts twice (H4).
@@ -231,6 +232,8 @@ class Elections(Seams, ABC):
     def _campaign(self, now: int, *, transfer: bool) -> None:
         """Begin a new term, vote for this node, and ask the others for their votes."""
         self._reset_election_deadline(now)
+        if transfer:
+            self._transfer_vote_ns = now
         self._set_role(CANDIDATE, None)
         self._set_term(self.term + 1, self.self_id)
         self._votes = {self.self_id}
@@ -266,6 +269,8 @@ class Elections(Seams, ABC):
         if granted:
             self._set_term(self.term, peer)  # The outbox holds the answer back until this vote is on disk.
             self._reset_election_deadline(now)
+            if message["transfer"]:
+                self._transfer_vote_ns = now
         known_ms = self._cluster_ms()
         self._send(peer, "response_vote", granted=granted, anchored=known_ms is not None, cluster_ms=known_ms or 0)
 

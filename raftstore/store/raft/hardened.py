@@ -72,6 +72,7 @@ class HardenedSyncObj(Snapshots):
         self._transfer_target: str | None = None  # the member that is to take over the leadership
         self._transfer_until_ns = 0  # when this node gives that up
         self._transfer_due_ns = 0  # when it asks that member, or asks it again
+        self.hides_transfers = False  # whether `has_quorum` stays true during the election of a leadership transfer
         self._seen: tuple[int, int, str | None] | None = None  # role, term and leader at the end of the last step
         self._prepare_elections(cluster_ms)
         self._prepare_replication()
@@ -283,7 +284,12 @@ class HardenedSyncObj(Snapshots):
     @property
     def has_quorum(self) -> bool:
         """Whether this node knows a leader and is connected to a majority. It may learn of a loss only later."""
-        return self.leader_id is not None and self.sees_majority()
+        return (self.leader_id is not None or self._expects_leader()) and self.sees_majority()
+
+    def _expects_leader(self) -> bool:
+        """Whether a transfer is about to bring a leader, so that operations can wait for it instead of failing."""
+        until_ns = self._transfer_vote_ns + self.timing.election_timeout_min_ns
+        return self.hides_transfers and self.clock.now_ns() < until_ns
 
     def caught_up(self) -> set[tuple[str, int]]:
         """Return (node, store id) of all directories that are connected and hold the log of this leader.

@@ -272,3 +272,28 @@ def test_an_unfit_holder_keeps_serving_if_the_fitter_gateway_is_dead():
     term = site.term
     assert site.holder_serves(25_000)
     assert (site.world.leader, site.term) == (site.holder.node_id, term + 4)  # to the witness and back, twice
+
+
+def test_no_node_refuses_its_callers_while_the_leadership_follows():
+    site = make_site()
+    gateways = site.holder.cor, site.standby.cor
+    callers = []
+
+    def is_refused():
+        if site.holder.cor.raft.leader_id is None and not callers:
+            request = requests_of(site.world).create("alice", BINDING, None, None, None)
+            callers.append(site.holder.submit(request))
+        return any(core.why_refused() for core in gateways) or not site.third.cor.raft.has_quorum
+
+    assert not site.world.run_until(is_refused, SETTLE_MS + TRANSFER_MS)
+    assert site.world.leader == site.holder.node_id and site.holder.owns("alice")
+
+
+def test_a_node_refuses_its_callers_soon_if_the_transfer_brings_no_leader():
+    site = make_site()
+    raft = site.holder.cor.raft
+    assert site.world.run_until(lambda: raft.leader_id is None)
+    site.world.cut([site.holder.node_id], notice_ms=UNNOTICED_MS)
+    assert raft.has_quorum
+    site.world.run(SHORT_LEASE_TIMING["election_timeout_min_ms"] + 1)
+    assert not raft.has_quorum
