@@ -172,7 +172,7 @@ class GateDeadline:
 
     def follow_bypass(self) -> None:
         """Count as a gateway without a gate while a foreign program stays ahead of it. Call this before each look."""
-        why = None if self.gate is None else self.gate.why_bypassed
+        why: str | None = getattr(self.gate, "why_bypassed", None)  # A user's stand-in for `Gate` may not have it.
         previous, self._why_bypassed = self._why_bypassed, why
         if why is not None and previous is None:
             self.guarded_ns = 0
