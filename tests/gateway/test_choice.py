@@ -224,10 +224,10 @@ def test_only_a_changed_check_ends_the_rest(change, to):
 
 
 @pytest.mark.parametrize(
-    ("quiet_ms", "fails_probe", "to"), [(20_000, False, None), (choice.COSTLY_QUIET_MS, False, "b"), (8_000, True, "b")]
+    ("asking_ms", "fails_probe", "to"), [(12_000, False, None), (choice.COSTLY_WAIT_MS, False, "b"), (0, True, "b")]
 )
-def test_a_trial_that_breaks_connections_lets_a_server_restart_unless_a_probe_fails(quiet_ms, fails_probe, to):
-    situation = STARVING._replace(is_move_costly=True, quiet_ms=quiet_ms, fails_probe=fails_probe)
+def test_a_trial_that_breaks_connections_lets_a_server_restart_unless_a_probe_fails(asking_ms, fails_probe, to):
+    situation = STARVING._replace(is_move_costly=True, asking_ms=asking_ms, fails_probe=fails_probe)
     assert choose(situation, Memory("a")).to == to
 
 

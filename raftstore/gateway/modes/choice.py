@@ -26,7 +26,7 @@ SEVERAL_CLIENTS = 2
 PROOF_MS = 10_000  # how long a new holder has to answer a client
 IDLE_TRIAL_MS = 40_000  # how long a trial waits for clients that asked before it, and have not asked again yet
 QUIET_MS = 8_000  # If any client got an answer within this time, the trouble of the others is their own.
-COSTLY_QUIET_MS = 30_000  # A trial that would break connections waits this long, so a server can restart meanwhile.
+COSTLY_WAIT_MS = 22_000  # A trial that would break connections waits so much longer, so that a server can restart.
 TRIED_MAX = 4  # gateways in one round of trials, including the first. The memory has no room for more.
 REFUSAL_MS = 300_000  # for how long the address does not return to a home that has failed to announce it
 CALM_MS = 3_600_000  # After so long without a move of its kind, a back-off starts from its shortest pause again.
@@ -102,6 +102,7 @@ class Situation(NamedTuple):
     has_answered: bool  # whether it has sent data to a client since its announcement
     quiet_ms: int  # how long its counters have shown no answer, counted from the announcement at the earliest
     asking: int  # how many clients keep asking and get nothing
+    asking_ms: int = 0  # for how long some have counted as asking
     is_move_costly: bool = False  # whether it hears clients whose connections a move would break, as under NAT
 
 
@@ -168,7 +169,7 @@ def _next_trial(situation: Situation, memory: Memory) -> Choice | None:
     if not untried or len(tried) >= TRIED_MAX:
         return None
     if not memory.tried:
-        if situation.is_move_costly and not situation.fails_probe and situation.quiet_ms < COSTLY_QUIET_MS:
+        if situation.is_move_costly and not situation.fails_probe and situation.asking_ms < COSTLY_WAIT_MS:
             return None
         if not memory.rounds.is_over(situation.now_ms, ROUND_PAUSES_MS):
             return None

@@ -24,6 +24,7 @@ class Chooser:
     def __init__(self, context: ModeContext, *, moves_break_connections: bool) -> None:
         self._context = context
         self._moves_break_connections = moves_break_connections
+        self._nobody_asked_ns = 0  # the last reading of the counters at which no client counted as asking
         self.memory: Memory | None = None  # as it was last read, or None below `CHOICE_LEVEL`. Any thread may read it.
 
     def is_available(self) -> bool:
@@ -87,6 +88,8 @@ class Chooser:
         traffic = standing.traffic
         if traffic is None:
             return None
+        if not traffic.asking:
+            self._nobody_asked_ns = traffic.read_ns
         is_heard = self._context.has_heard_since(max(announced_ns, traffic.read_ns - HEARD_NS))
         return Situation(
             now_ms=self._context.cluster_time_ms(),
@@ -98,6 +101,7 @@ class Chooser:
             has_answered=traffic.answered_ns > announced_ns,
             quiet_ms=max(0, traffic.read_ns - max(traffic.answered_ns, announced_ns)) // 10**6,
             asking=len(traffic.asking),
+            asking_ms=max(0, traffic.read_ns - max(self._nobody_asked_ns, announced_ns)) // 10**6,
             is_move_costly=self._moves_break_connections and is_heard,
         )
 
