@@ -20,7 +20,7 @@ class Core(SimpleNamespace):
     def __init__(self) -> None:
         members = tuple(Member(f"vpn-{i}", f"10.0.0.{i}:7400", store_id=i) for i in (1, 2, 3))
         self.log = SimpleNamespace(map=ClusterMap(VERSION, "c" * 32, 1, members, ()))
-        raft = SimpleNamespace(journal=self.log, role=FOLLOWER, leader_id=None, term=1)
+        raft = SimpleNamespace(journal=self.log, role=FOLLOWER, is_leader_ready=False, leader_id=None, term=1)
         super().__init__(node_id="vpn-1", clock=FakeClock(), raft=raft, failed=[])
 
     def fail(self, reason: str, detail: str) -> None:
