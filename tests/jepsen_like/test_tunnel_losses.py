@@ -119,7 +119,7 @@ def test_a_row_that_fails_is_named_and_the_others_are_kept(monkeypatch: pytest.M
     done = CliRunner().invoke(tunnel_command, f"losses --row holder-off --row one-way --store {tmp_path}")
     assert (done.exit_code, "one-way could not be measured" in done.output) == (UNKNOWN, True)
     kept = tmp_path / "losses" / "latest"
-    assert (kept / "losses.md").read_text() == markdown([RESULT])
+    assert (kept / "losses.txt").read_text() == markdown([RESULT])
     summary = json.loads((kept / "losses.json").read_text())
     assert (summary["failed"], [row["cluster"]["lost_s"] for row in summary["rows"]]) == (["one-way"], [2.4])
 

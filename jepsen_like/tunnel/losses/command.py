@@ -69,7 +69,7 @@ def _installation(_context: click.Context, _option: click.Parameter, directory: 
     type=click.Path(file_okay=False, path_type=Path),
     default=Path("store"),
     show_default=True,
-    help="Keep losses.md, losses.json and the logs of each row in STORE/losses/TIME.",
+    help="Keep losses.txt, losses.json and the logs of each row in STORE/losses/TIME.",
 )
 def losses_command(
     names: tuple[str, ...], jobs: int, short_lease_ms: int, installation: Installation | None, store: Path
@@ -103,7 +103,7 @@ def losses_command(
         "rows": [asdict(result) for result in results],
     }
     write_json(directory / "losses.json", summary)
-    (directory / "losses.md").write_text(markdown(results))
+    (directory / "losses.txt").write_text(markdown(results))
     click.echo(markdown(results), nl=False)
     click.echo(f"The results and the logs of the nodes are in {directory}.", err=True)
     for name in failed:
