@@ -76,8 +76,10 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
             (story.calls if event["f"] == "host_call" else story.transitions).append(event)
     for handle in handles_of(history).values():
         stories.setdefault((handle.opened["value"]["cluster"], handle.opened["key"]), Story()).handles.append(handle)
+    faults = [event for event in history if event["f"] == "fault" and isinstance(event["value"], Mapping)]
+    rots = [fault for fault in faults if fault["value"].get("kind") == "rot"]
     for story in stories.values():
-        for kind, what in (*_proofs(story), *_logins(story), *_evictions(story), *_last_values(story)):
+        for kind, what in (*_proofs(story), *_logins(story), *_evictions(story), *_last_values(story, rots)):
             errors.add(kind, what)
     calls = sum(len(story.calls) for story in stories.values())
     return errors.verdict(NAME, {"calls": calls}, not_checked="" if calls else "no call of a host was recorded")
@@ -163,7 +165,14 @@ def _may_act(call: Event, event: Event) -> bool:
     return call["index"] < event["index"] and (told["until"] is None or event["time"] <= told["until"] + aftermath_ns)
 
 
-def _last_values(story: Story) -> Iterator[Finding]:
+def _has_rotted(handle: Handle, until: Event, rots: Sequence[Event]) -> bool:
+    """Whether the node's copy of the session was corrupted meanwhile. Then the node cannot recognise its binding."""
+    opened = handle.opened
+    place = f"{opened['key']} at {opened['node']}"
+    return any(rot["value"]["detail"] == place and opened["index"] < rot["index"] < until["index"] for rot in rots)
+
+
+def _last_values(story: Story, rots: Sequence[Event]) -> Iterator[Finding]:
     """A process that has ended a handle by choice saves its last value before it moves or reconnects the session."""
     by_version = {one["value"]["state_version"]: one for one in story.transitions}
     for handle in story.handles:
@@ -180,6 +189,6 @@ def _last_values(story: Story) -> Iterator[Finding]:
             continue
         has_successor = any(handle.opened["index"] < one.opened["index"] < leaving["index"] for one in story.handles)
         found = before["value"].get("value", last_value)
-        if found != last_value and not has_successor:
+        if found != last_value and not has_successor and not _has_rotted(handle, leaving, rots):
             what = f"{leaving['value']['op']} (event {leaving['index']}) found {found}"
             yield VALUE_LOST, f"on_release returned {last_value} for {handle}, but the {what}"
