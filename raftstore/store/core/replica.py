@@ -30,7 +30,7 @@ from typing import Protocol
 
 from raftstore import ops
 from raftstore.status import HistogramStatus
-from raftstore.store.core.lease import OWN_TIMEOUT_MS, AnyCore, ClusterClock, Owned
+from raftstore.store.core.lease import LEASE_LAPSED, OWN_TIMEOUT_MS, AnyCore, ClusterClock, Owned
 from raftstore.store.core.proposals import Answer, Proposals, Request, Ticket, committed_or_rejected
 from raftstore.store.ownership.events import Event, RecentEvents
 from raftstore.store.ownership.machine import StateMachine, Step
@@ -307,6 +307,8 @@ class Replica:
 
         No promise depends on that, because this node does not act for the session in any case.
         """
+        if reason == LEASE_LAPSED and record.session_id in self._owned:
+            return  # The call that made this binding was still waiting for the lease, and has given it a handle.
         if self.machine.sessions.get(record.session_id) == record:
             request = Request(ops.detach, (record.session_id, record.state_version, reason), OWN_TIMEOUT_MS)
             self._core.submit(Ticket(request, lambda _: self.detach_later(record, reason)))
