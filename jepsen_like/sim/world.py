@@ -382,4 +382,6 @@ class World:
         if confirmed:
             value = {"epoch": session.epoch, "state_version": session.state_version, "op_id": str(op_id)}
             self.record("observer", "ok", "confirmed", key=session.session_id, value=value, node=process.node_id)
+            if process.tracker is not None:  # A binding that came with a snapshot has had no audit event.
+                process.tracker.news.bound(session.session_id)
         return confirmed
