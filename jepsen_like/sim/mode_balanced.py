@@ -100,7 +100,8 @@ class BalancedGateway(FetchingGateway):
         self._unused.pop(session_id, None)
 
     def due_clients(self) -> Iterable[str]:
-        return filter(self._has_proof, self._unused)
+        """A new client is not due before its wait of one lease, which begins late at a node whose disk has stalled."""
+        return filter(self.engine.table.is_settled, filter(self._has_proof, self._unused))
 
 
 class BalancedWatch(ModeWatch):
