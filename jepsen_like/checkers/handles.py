@@ -25,6 +25,7 @@ TRUE_AGAIN = "a handle that was false turned true again"
 NEVER_ENDED = "a handle was false and did not end"
 WRONG_RELEASE = "on_release did not run once, between the end of a handle and the next one"
 # A handle whose time to live has run out ends with the sweep, or else when its node's lease lapses.
+RELEASE_MAX_NS = 3_000_000_000  # the documented timeout of `on_release`
 END_SLACK_MS = 5_000
 
 
@@ -94,7 +95,7 @@ def _wrong_releases(handles: Sequence[Handle]) -> Iterator[str]:
     """A release is repeated only after a failure, and has run before the process gets the session's next handle."""
     previous: dict[tuple[str, str], Handle] = {}  # by process and session
     for handle in handles:
-        if any(release["value"]["outcome"] == "ok" for release in handle.releases[:-1]):
+        if any(map(_has_succeeded_in_time, handle.releases[:-1])):
             yield f"{handle} was released again after on_release had succeeded"
         if not handle.was_live:
             continue
@@ -102,6 +103,11 @@ def _wrong_releases(handles: Sequence[Handle]) -> Iterator[str]:
         before, previous[place] = previous.get(place), handle
         if before is not None and not _was_released_by(before, handle.opened["time"]):
             yield f"{handle} was opened before on_release had ended for {before}"
+
+
+def _has_succeeded_in_time(release: Event) -> bool:
+    """A callback that outlasts its timeout has failed, even if it returns in the same instant, as after a pause."""
+    return bool(release["value"]["outcome"] == "ok" and release["value"]["until"] < release["time"] + RELEASE_MAX_NS)
 
 
 def _was_released_by(handle: Handle, time: int) -> bool:

@@ -98,7 +98,8 @@ class Listings:
                 record = sessions.get(after) if may_match(after) else None
                 if record is None:
                     continue
-                record = as_swept(machine, record)
+                if record.policy == "terminate":  # No other session ends with its owner.
+                    record = as_swept(machine, record)
                 if owner in (None, record.owner) and state in (None, record.state):
                     found.append(to_session(record))
                     if len(found) == enough:
