@@ -246,7 +246,8 @@ class Tracker:
             mine = self._mine.get(session_id)
             if end <= now:
                 if mine is not None:
-                    self._lose(session_id, now)
+                    # A new binding recomputes the expiry, which can then lie a moment earlier than before.
+                    self._lose(session_id, now, has_expired=expires_ns < until)
             elif mine is None:
                 self.news.turned_true(session_id, epoch, now)
                 mine = self._mine[session_id] = Interval(self._node_id, epoch, now, end)
@@ -258,12 +259,12 @@ class Tracker:
                 mine.ends_with_ttl = expires_ns < until
         self.news.check_list(self._held, self._owned._giving_up, now)
 
-    def _lose(self, session_id: str, end: int) -> None:
+    def _lose(self, session_id: str, end: int, *, has_expired: bool = False) -> None:
         """`owns()` has turned false for the session."""
         interval, now = self._mine[session_id], self._promise.scheduler.now
         self._end(session_id, end)
         if session_id not in self._owned._giving_up:
-            has_expired = interval.end <= now and interval.ends_with_ttl
+            has_expired |= interval.end <= now and interval.ends_with_ttl
             self.news.turned_false(session_id, interval.epoch, now, has_expired=has_expired)
 
     def _end(self, session_id: str, end: int) -> None:
