@@ -66,6 +66,10 @@ class DataPath(ABC):
         """Return whether a probe between this gateway and another one fails, and either of them may be the cause."""
         return False
 
+    def is_forwarding_disputed(self) -> bool:
+        """Return whether such a dispute may mean that this gateway forwards nothing, even if it answers clients."""
+        return self.is_disputed()
+
     async def run_checks(self, poll: Work) -> None:
         """Return when `faults` has all that was wrong at the call. `poll` lets the engine call `endpoints` again."""
         await poll()

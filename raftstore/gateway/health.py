@@ -311,11 +311,11 @@ class DataPathHealth(GatewayHealth):
     def standing(self) -> Standing:
         """Return what the checks, the probes and the clients say about this gateway."""
         trouble = self.trouble
-        is_disputed = self._data_path.is_disputed()
+        fails_way_in = any(fault.is_way_in for fault in self._data_path.faults())
         return Standing(
             has_own_fault=trouble is not None and trouble.serves <= Fitness.DOUBTFUL,
-            is_disputed=is_disputed,
-            fails_probe=is_disputed or any(fault.is_way_in for fault in self._data_path.faults()),
+            is_forwarding_disputed=self._data_path.is_forwarding_disputed(),
+            fails_probe=fails_way_in or self._data_path.is_disputed(),
             traffic=self.traffic(),
         )
 

@@ -412,6 +412,10 @@ class WireguardGateway(Gateway, DataPath):
         """Ask the probes."""
         return bool(self._probes.disputes)
 
+    def is_forwarding_disputed(self) -> bool:
+        """Ask the probes."""
+        return self._probes.is_forwarding_disputed
+
     async def run_checks(self, poll: Work) -> None:
         """Run all checks side by side, and read the newest results of the probes."""
         self._firewall.schedule.hurry()

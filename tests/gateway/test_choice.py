@@ -119,7 +119,7 @@ class Run:
             holder=self.holder,
             healthy=healthy,
             has_own_fault=has_own_fault,
-            is_disputed=is_disputed,
+            is_forwarding_disputed=is_disputed,
             fails_probe=is_disputed or shown[self.holder] == "way-in",
             has_answered=self.answered_at > self.since,
             quiet_ms=(now - max(self.answered_at, self.since)) * 1_000,

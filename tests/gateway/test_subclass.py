@@ -22,7 +22,7 @@ TEMPTING = """
     _well_others _who_begins _why_data_path_fails _why_drained _why_gate_shut _why_not_well _why_untold
     _without_gate
     _parts _reconciler _health _installed _sessions _lifecycle
-    faults is_disputed is_gated peer_info run_checks status traffic warm_path why_withdrawn
+    faults is_disputed is_forwarding_disputed is_gated peer_info run_checks status traffic warm_path why_withdrawn
 """
 
 

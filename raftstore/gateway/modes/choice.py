@@ -5,8 +5,8 @@ Checks and probes cannot see every fault, and cannot always say whose it is. Wha
 - **A trial.** If clients ask and get nothing, each other healthy gateway is tried once, provided that several clients
   are affected or a probe fails. Then the address rests, until an answer comes or a check changes.
 - **The return.** The address goes back to its *home*, where clients were last served, unless its new holder proves
-  itself by answering a client. While a probe of the holder is disputed, an answer proves it only in a trial, because a
-  broken gateway may still answer for itself, for example with a resolver.
+  itself by answering a client. While the holder's forwarding is disputed, an answer proves it only in a trial, because
+  a broken gateway may still answer for itself, for example with a resolver.
 
 A holder with a fault of its own gives the address to a fitter gateway, as in every mode (`health.py`).
 
@@ -97,7 +97,7 @@ class Situation(NamedTuple):
     holder: str
     healthy: Sequence[str]  # the other gateways that hold a lease, are not drained and have no fault of their own
     has_own_fault: bool  # whether the holder has one that its clients do not excuse
-    is_disputed: bool  # whether a probe between the holder and another gateway fails, and either may be the cause
+    is_forwarding_disputed: bool  # whether a disputed probe may mean that the holder forwards nothing
     fails_probe: bool  # whether any probe of the holder fails, disputed or not
     has_answered: bool  # whether it has sent data to a client since its announcement
     quiet_ms: int  # how long its counters have shown no answer, counted from the announcement at the earliest
@@ -144,7 +144,7 @@ def _is_starving(situation: Situation) -> bool:
 
 
 def _can_prove_itself(situation: Situation, memory: Memory) -> bool:
-    return not situation.has_own_fault and (memory.is_trial or not situation.is_disputed)
+    return not situation.has_own_fault and (memory.is_trial or not situation.is_forwarding_disputed)
 
 
 def _has_failed_to_prove_itself(situation: Situation, memory: Memory) -> bool:

@@ -96,7 +96,7 @@ class Chooser:
             holder=self._context.node_id,
             healthy=[node_id for node_id in self._context.healthy_others() if node_id not in without],
             has_own_fault=standing.has_own_fault,
-            is_disputed=standing.is_disputed,
+            is_forwarding_disputed=standing.is_forwarding_disputed,
             fails_probe=standing.fails_probe,
             has_answered=traffic.answered_ns > announced_ns,
             quiet_ms=max(0, traffic.read_ns - max(traffic.answered_ns, announced_ns)) // 10**6,

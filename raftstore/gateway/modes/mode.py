@@ -38,7 +38,7 @@ class Standing(NamedTuple):
     """What the checks, the probes and the clients say about this gateway. `Situation` in `choice.py` explains each."""
 
     has_own_fault: bool
-    is_disputed: bool
+    is_forwarding_disputed: bool
     fails_probe: bool
     traffic: Traffic | None  # None if the data path does not measure it
 

@@ -105,6 +105,22 @@ class Judge:
         """The failed probes by or of this gateway for which nobody is blamed, in the order of their steps."""
         return [probe for check in Check for probe in sorted(p for p in self._disputes if p.check is check)]
 
+    @property
+    def is_forwarding_disputed(self) -> bool:
+        """Whether a dispute may mean that this gateway forwards nothing, even if it answers its clients.
+
+        A dispute with a gateway that is cut off does not. If a handshake fails both ways and clients still get through,
+        the cause lies between the two, and explains their other failures as well.
+        """
+        disputed = [probe for probe in self._disputes if probe.check not in _HANDSHAKES]
+        return not all(self._are_cut_off(probe.prober, probe.target) for probe in disputed)
+
+    def _are_cut_off(self, one: str, other: str) -> bool:
+        """A gateway that pauses misses its handshakes too, but only in one direction, and briefly."""
+        handshakes = Probe(one, other, Check.HANDSHAKE), Probe(other, one, Check.HANDSHAKE)
+        records = [self._disputes.get(probe) for probe in handshakes]
+        return all(record is not None and record.is_settled(record.confirmed_s) for record in records)
+
     def has_just_passed(self, check: Check) -> bool:
         """Return whether the last attempt of some prober has passed this check here."""
         return Result.PASSES in self._moment.survey.results_at(self._node_id, check)

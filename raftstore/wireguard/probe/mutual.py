@@ -96,6 +96,7 @@ class MutualProbes:
         self._doubters: set[str] = set()  # the probers whose last attempt here has missed a check
         self.faults: tuple[Fault, ...] = ()  # the failed steps that are this gateway's own fault
         self.disputes: tuple[str, ...] = ()  # warnings about failed steps that either gateway may have caused
+        self.is_forwarding_disputed = False  # See `Judge`.
         self.notice_text = ""  # for the gateway's report
         self.status = GatewayStatus()  # Any thread may read this.
         self.explanation = ""  # what an inspection has found that may be the cause of a failure
@@ -114,6 +115,7 @@ class MutualProbes:
             self.notice_text = ""
             self.faults = ()
             self.disputes = ()
+            self.is_forwarding_disputed = False
             self.status = GatewayStatus()
 
     def _hurry(self) -> None:
@@ -259,6 +261,7 @@ class MutualProbes:
         for probe in self._judge.disputes:
             first_of_each.setdefault((probe.prober, probe.target), probe)
         self.disputes = tuple(self._sentences(probe.target).dispute(probe) for probe in first_of_each.values())
+        self.is_forwarding_disputed = self._judge.is_forwarding_disputed
         self.status = {"probed": self._judge.steps()}
 
     def _probe_back(self, survey: Survey) -> None:

@@ -89,6 +89,22 @@ def test_a_failure_without_a_control_is_a_dispute_at_both(two):
     assert two.see(a="b++?+", b="a++?+") == CALM
 
 
+def test_gateways_that_are_cut_off_from_each_other_do_not_doubt_their_forwarding(two):
+    two.see(a="b++?+", b="a++?+")
+    assert two.see(SETTLE_S, a="b!??!", b="a!??!") == DISPUTE
+    assert not two.judges["b"].is_forwarding_disputed
+    assert two.see(SETTLE_S, b="")[1] == "ab"  # The holder pauses.
+    assert not two.judges["b"].is_forwarding_disputed
+
+
+def test_missed_handshakes_of_a_paused_gateway_do_not_hide_a_dispute_about_forwarding(two):
+    two.see(a="b++?+", b="a++?+")
+    assert two.see(SETTLE_S, a="b++?!", b="a++?!") == DISPUTE
+    assert two.judges["b"].is_forwarding_disputed
+    two.see(SETTLE_S, a="b++?!", b="a!??!")
+    assert two.judges["b"].is_forwarding_disputed
+
+
 def test_a_step_that_nobody_passes_may_be_intended(two):
     assert two.see(SETTLE_S, a="b++?-", b="a++?-") == CALM and two.steps("a") == {"forwarding": "closed"}
 
