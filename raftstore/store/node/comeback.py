@@ -77,6 +77,10 @@ class Comeback:
         if len(self._late) > LATE_BINDINGS_MAX:
             self._late.popitem(last=False)
 
+    def is_late(self, record: SessionRecord) -> bool:
+        """Return whether this binding was committed late, and the program has not accepted it."""
+        return self._late.get(record.session_id) == record.state_version
+
     def note_accepted(self, record: SessionRecord) -> None:
         """Treat a late binding like any other, because the program has accepted it."""
         self._late.pop(record.session_id, None)
@@ -117,5 +121,4 @@ class Comeback:
     def _is_left_bound(self, record: SessionRecord) -> bool:
         """Return whether this very process has bound the session, and does not act for it."""
         is_ours = record.state == ATTACHED and record.owner_inc == self._node.incarnation
-        is_late = self._late.get(record.session_id) == record.state_version
-        return is_ours and not is_late and record.session_id not in self._node.owned
+        return is_ours and not self.is_late(record) and record.session_id not in self._node.owned

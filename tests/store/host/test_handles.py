@@ -210,6 +210,25 @@ def test_a_last_value_outlasts_a_second_outage():
     asyncio.run(main())
 
 
+def test_a_last_value_waits_until_a_late_binding_is_detached():
+    async def main():
+        async with servers(1, on_release=lambda handle: b"quota used") as (server,):
+            runtime = server.node._runtime
+
+            async def bind_late():
+                request = runtime.bindings.requests.make(ops.reattach, ("alice", 1, address()), PATIENCE_MS)
+                record = await runtime.bindings.writes.commit(request)
+                runtime.owned.strike("alice")
+                runtime.comeback.note_late(record)
+                asyncio.get_running_loop().call_later(0.3, runtime.core.replica.detach, record)
+
+            await server.login(value=b"quota")
+            before_first_save(server, bind_late)
+            assert (await server.reconnect(counter=1)).value == b"quota used"
+
+    asyncio.run(main())
+
+
 def test_an_earlier_save_does_not_overwrite_the_last_value():
     async def main():
         async with servers(1, on_release=lambda handle: b"quota used") as (server,):

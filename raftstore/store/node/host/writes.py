@@ -146,12 +146,22 @@ class HandleWrites:
     def _detached_record_of(self, handle: BaseHandle) -> SessionRecord | None:
         """Return the session if it was detached before this handle's last value could be saved.
 
-        The host releases a handle before it binds the session again, so no other binding of its own lies in between.
+        The host releases a handle before it binds the session again, so no other handle lies in between.
         """
         record = living(self._runtime, handle.session_id, self._runtime.node_id)
         if record is None or not self._bindings.unreleased.is_releasing(handle):
             return None
         return record if record.state == RECOVERING and record.epoch == handle.epoch else None
+
+    def _awaits_detach(self, handle: BaseHandle) -> bool:
+        """Return whether a late commit has replaced the binding of a handle whose last value is still to be saved.
+
+        Nobody serves that binding, and the node is about to detach it. The value can be saved after that.
+        """
+        record = living(self._runtime, handle.session_id, self._runtime.node_id)
+        if record is None or not self._bindings.unreleased.is_releasing(handle):
+            return False
+        return record.state == ATTACHED and record.epoch == handle.epoch and self._runtime.comeback.is_late(record)
 
     async def write(self, handle: BaseHandle, op: ops.Operation, fields: tuple[Any, ...], timeout_ms: int) -> None:
         """Commit an operation at the session's current version, as long as it has this handle's binding."""
@@ -159,6 +169,9 @@ class HandleWrites:
         until_ns = clock.now_ns() + timeout_ms * 1_000_000
         while True:
             record = self._record_of(handle) or (self._detached_record_of(handle) if op is ops.set_value else None)
+            if record is None and op is ops.set_value and self._awaits_detach(handle) and clock.now_ns() < until_ns:
+                await asyncio.sleep(AGAIN_S)
+                continue
             # A `save` that has lost a race must not overwrite the last value with its next attempt.
             is_outdated = op is ops.set_value and handle._last_value not in (None, *fields)
             if record is None or is_outdated:
