@@ -172,6 +172,13 @@ def _has_rotted(handle: Handle, until: Event, rots: Sequence[Event]) -> bool:
     return any(rot["value"]["detail"] == place and opened["index"] < rot["index"] < until["index"] for rot in rots)
 
 
+def _is_between_bindings(by_version: Mapping[int, Event], version: int) -> bool:
+    """A binding that was committed late and then detached has had no handle, so the last value is still due."""
+    following = by_version.get(version + 1)
+    was_late = following is not None and following["value"].get("reason") == "LATE_COMMIT"
+    return was_late or by_version[version]["value"]["event"] in BETWEEN_BINDINGS
+
+
 def _last_values(story: Story, rots: Sequence[Event]) -> Iterator[Finding]:
     """A process that has ended a handle by choice saves its last value before it moves or reconnects the session."""
     by_version = {one["value"]["state_version"]: one for one in story.transitions}
@@ -180,7 +187,7 @@ def _last_values(story: Story, rots: Sequence[Event]) -> Iterator[Finding]:
         if last_value is None or handle.reason not in BY_CHOICE:
             continue
         version = handle.opened["value"]["state_version"] + 1
-        while version in by_version and by_version[version]["value"]["event"] in BETWEEN_BINDINGS:
+        while version in by_version and _is_between_bindings(by_version, version):
             version += 1
         leaving, before = by_version.get(version), by_version.get(version - 1)
         if leaving is None or before is None or leaving["value"]["op"] not in HANDS_ON:

@@ -422,11 +422,13 @@ class Ending:
             self.world.violation("liveness", f"audit files are behind {patience_ms} ms after the last fault: {late}")
 
     def _is_audited(self, number: int | None) -> bool:
-        """Whether each node has written every event up to this number to its audit files. None means the newest."""
-        return all(
-            process.runtime.audit.durable_number >= (number or process.core.replica.machine.event_seq)
-            for process in self._working()
-        )
+        """Whether each node has written every event up to this number to its audit files.
+
+        None means the newest event of any node. A host goes on renewing its sessions, so the leader may be ahead.
+        """
+        processes = self._working()
+        wanted = number or max((process.core.replica.machine.event_seq for process in processes), default=0)
+        return all(process.runtime.audit.durable_number >= wanted for process in processes)
 
     def _audit_lines(self, process: Process) -> list[dict[str, Any]] | None:
         """The lines of a node's audit files, or None if the verifier shows that a damaged disk has changed them."""
