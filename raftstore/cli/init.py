@@ -15,6 +15,7 @@ from raftstore.cli.target import STDIN, file_or_stdin, strategy_option
 from raftstore.config import WireguardTable
 from raftstore.config.pasted_addresses import read_host
 from raftstore.config.tables import BALANCED, MODES
+from raftstore.config.timings import GATEWAY_DEFAULT, TIMINGS
 from raftstore.manage.bundles.writing import has_own_machine, how_to_install
 from raftstore.manage.cluster import OPERATOR
 from raftstore.manage.new_cluster import CA_NAME, CONFIG_NAME, NewCluster, create_cluster, is_on_loopback, node_tables
@@ -66,6 +67,12 @@ def _hosts(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) 
     "--witness", type=_host, metavar="HOST", help="Let the last node be a small machine that votes and serves nobody."
 )
 @click.option(
+    "--timing",
+    type=click.Choice(tuple(TIMINGS), case_sensitive=False),
+    help="Leases and timeouts for dedicated machines, busy ones or distant sites. The first takes over soonest, and "
+    f"the last survives the longest pause. [default: {GATEWAY_DEFAULT.name} for gateways, otherwise no short lease]",
+)
+@click.option(
     "--wireguard", is_flag=True, help="Make the nodes WireGuard gateways. All options below are for them only."
 )
 @click.option("--from", "old_file", metavar="FILE", help="The file of the WireGuard server that they replace.")
@@ -93,6 +100,7 @@ def init(
     hosts: tuple[str, ...],
     base_port: int,
     witness: str | None,
+    timing: str | None,
     wireguard: bool,
     old_file: str | None,
     key_file: str | None,
@@ -139,6 +147,7 @@ def init(
         nodes=node_tables(serving, hosts or ("127.0.0.1",), witness, base_port),
         wireguard=given or None,
         old_server=None if old_file is None else read_server_file(file_or_stdin(old_file)),
+        timing=None if timing is None else TIMINGS[timing],
         private_key=None if key_file is None else read_key_file(file_or_stdin(key_file)),
         progress=print_progress,
     )

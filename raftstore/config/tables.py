@@ -55,7 +55,7 @@ GATEWAY_TIMING = {
     "election_timeout_max_ms": 450,
     "heartbeat_interval_ms": 50,
 }
-# The same with a short lease in memory, as `raftstore init --wireguard` writes it.
+# The same with a short lease in memory. `timings.py` names it "dedicated".
 SHORT_LEASE_TIMING = {**GATEWAY_TIMING, "lease_ttl_ms": 6_000, "short_lease_ms": 500}
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from raftstore.config import Address, ClusterConfig, WireguardTable
-from raftstore.config.tables import SHORT_LEASE_TIMING
+from raftstore.config.timings import GATEWAY_DEFAULT, TIMINGS, Timing
 from raftstore.errors import ConfigError
 from raftstore.manage.bundles.writing import ENDING, has_own_machine, write_bundle
 from raftstore.manage.certificates.issuing import certify
@@ -66,12 +66,14 @@ def create_cluster(
     wireguard: Mapping[str, Any] | None = None,
     private_key: str | None = None,
     old_server: Server | None = None,
+    timing: Timing | None = None,
     progress: Progress = silent,
 ) -> NewCluster:
     """Check everything, and then write the files into the directory. No file is overwritten.
 
     `nodes` are the [[node]] tables. `wireguard` has keys of [wireguard], and `private_key` is the gateways' key. What
-    these two leave open comes from `old_server`, if the gateways replace one.
+    these two leave open comes from `old_server`, if the gateways replace one. Without `timing`, gateways get their
+    default timing, and other nodes the defaults of the keys.
     """
     plan: dict[str, Any] = {"cluster": cluster, "strategy": strategy, "node": list(nodes)}
     config = _config_of(plan, directory)
@@ -81,13 +83,16 @@ def create_cluster(
         check_is_enough(old_server, given, has_key=private_key is not None)
         wireguard = table_for(old_server, given, _addresses_in_use(config, given), progress)
     if wireguard is not None:
-        config = _config_of(plan | {"wireguard": dict(wireguard)}, directory)
+        plan["wireguard"] = dict(wireguard)
+        timing = timing or GATEWAY_DEFAULT
+    if timing is not None:
+        config = _config_of(plan | {"timing": timing.keys}, directory)
     config.check_founding()
     for existing in (
         path for ending in (CONFIG_NAME, "*.pem", "*.key", f"*{ENDING}") for path in directory.glob(ending)
     ):
         raise ProcedureError(f"{existing}: exists already. Choose another directory, or move the file away.")
-    _write(directory, config, private_key)
+    _write(directory, config, timing, private_key)
     for node_id in config.node_ids:
         if has_own_machine(config, node_id):
             write_bundle(directory / CONFIG_NAME, node_id)
@@ -139,7 +144,7 @@ def _addresses_in_use(config: ClusterConfig, given: Mapping[str, Any]) -> set[Ho
     return used
 
 
-def _write(directory: Path, config: ClusterConfig, private_key: str | None) -> None:
+def _write(directory: Path, config: ClusterConfig, timing: Timing | None, private_key: str | None) -> None:
     """Write the certificates first and cluster.conf last, so that a directory with a cluster.conf is complete."""
     directory.mkdir(parents=True, exist_ok=True)
     ca = create_ca(config.cluster)
@@ -150,7 +155,7 @@ def _write(directory: Path, config: ClusterConfig, private_key: str | None) -> N
         with open(os.open(config.wireguard.key, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as key:
             key.write(f"{private_key or new_key()}\n")
     with (directory / CONFIG_NAME).open("x", encoding="utf-8") as file:
-        file.write(_text_of(config))
+        file.write(_text_of(config, timing))
 
 
 def _leave_marks(config: ClusterConfig, progress: Progress) -> bool:
@@ -170,7 +175,7 @@ def _leave_marks(config: ClusterConfig, progress: Progress) -> bool:
     return True
 
 
-def _text_of(config: ClusterConfig) -> str:
+def _text_of(config: ClusterConfig, timing: Timing | None) -> str:
     lines = [
         "# This file says how to bootstrap the cluster. Later `raftstore member` and `raftstore config set` change it.",
         "# All other keys have defaults. `raftstore example cluster.conf.example` explains every key.",
@@ -183,23 +188,24 @@ def _text_of(config: ClusterConfig) -> str:
         f'strategy = "{config.strategy}"',
     ]
     if config.wireguard is not None:
-        lines += [
-            "",
-            "# The other gateways take the clients of a lost one over by themselves.",
-            'takeover = "auto"',
-            "",
-            "# If a gateway loses its power, its clients wait for one short lease. A new client waits for",
-            "# lease_ttl_ms. These times need a round trip below 30 ms between the nodes, and machines that never",
-            "# pause for 0.4 s. Otherwise double all of them but lease_ttl_ms.",
-            "[timing]",
-            *(f"{key} = {value}" for key, value in SHORT_LEASE_TIMING.items()),
-            "",
-            "[wireguard]",
-            *_gateway_lines(config.wireguard),
-        ]
+        lines += ["", "# The other gateways take the clients of a lost one over by themselves.", 'takeover = "auto"']
+    if timing is not None:
+        lines += ["", *_timing_lines(timing)]
+    if config.wireguard is not None:
+        lines += ["", "[wireguard]", *_gateway_lines(config.wireguard)]
     for node in config.nodes:
         lines += ["", *node_table(node.id, node.peer, node.api, node.role)]
     return "\n".join(lines) + "\n"
+
+
+def _timing_lines(timing: Timing) -> list[str]:
+    return [
+        f'# The timing "{timing.name}", for {timing.purpose}.',
+        "# If a node loses its power, its clients wait for one short lease. A new client waits for lease_ttl_ms.",
+        f"# To change it in a running cluster: raftstore config set timing {'|'.join(TIMINGS)}",
+        "[timing]",
+        *(f"{key} = {value}" for key, value in timing.keys.items()),
+    ]
 
 
 def _gateway_lines(gateways: WireguardTable) -> Iterator[str]:

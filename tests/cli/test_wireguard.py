@@ -18,7 +18,7 @@ from click.testing import CliRunner
 from raftstore.cli import output
 from raftstore.cli.main import main
 from raftstore.config import ClusterConfig
-from raftstore.config.tables import SHORT_LEASE_TIMING
+from raftstore.config.timings import BUSY
 from raftstore.errors import Rejected
 from raftstore.gateway import NOWHERE
 from raftstore.gateway_names import ADDRESS
@@ -301,7 +301,7 @@ def test_init_makes_gateways_with_one_key(tmp_path: Path) -> None:
         ("vpn-2", "10.0.0.2:7400", "voter", 1),
         ("witness", "10.0.0.9:7400", "witness", 0),
     ]
-    assert {key: getattr(config.timing, key) for key in SHORT_LEASE_TIMING} == SHORT_LEASE_TIMING
+    assert {key: getattr(config.timing, key) for key in BUSY.keys} == BUSY.keys
     made = config.wireguard
     assert made is not None
     assert (made.address, made.networks) == ("198.51.100.10", ("10.0.0.0/24",))
