@@ -197,6 +197,8 @@ class Status(GatewayStatus):
     revoked_by_cluster: NotRequired[list[str]]  #: Those of them that the newest cluster map in its log names.
     revoked_problems: NotRequired[list[str]]  #: The lines of its file `revoked` that it cannot understand.
     security_events: list[SecurityEvent]  #: The newest unusual events.
+    last_event_ms: NotRequired[dict[str, int]]  #: When each kind last happened, as Unix time. Not in older releases.
+    last_fenced_ms: NotRequired[int | None]  #: When it last lost sessions unasked, as Unix time. Not in older releases.
     unreleased: list[UnreleasedSession]  #: The sessions that the program could not release.
     drain: DrainProgress | None  #: How far the last drain is, or None if there was none.
     stopped: str | None  #: Why this node has stopped serving for good, or None.

@@ -11,7 +11,6 @@ import pytest
 
 from raftstore import local_cluster
 from raftstore.manage.causes import Cause
-from raftstore.manage.remarks import ORDINARY
 from raftstore.manage.verdict import problems
 from raftstore.manage.views import Unanswered
 from raftstore.store.admin.metrics import ApiMetrics, describe_metrics
@@ -60,6 +59,14 @@ def traffic(unanswered, *, is_answering=False):
     return {"traffic": {"is_answering": is_answering, "unanswered_clients": unanswered}}
 
 
+def events(*kinds):
+    return {"wall_ms": 1_000, "last_event_ms": dict.fromkeys(kinds, 1_000)}
+
+
+def apart_from(node_id):
+    return {"peers": [{"node": "vpn-1", "connected": True}, {"node": node_id, "connected": False}]}
+
+
 def without(node_id, sessions):
     """What the others say of a node that is gone."""
     peers = [{"node": node_id, "connected": False}]
@@ -73,10 +80,12 @@ def real():
     async def main():
         async with local_cluster(3) as nodes:
             await until(lambda: all(len(node.status()["nodes"]) == 3 for node in nodes.values()))
+            await until(lambda: all(peer["connected"] for node in nodes.values() for peer in node.status()["peers"]))
             return {name: node.status() for name, node in nodes.items()}
 
     statuses = asyncio.run(main())
     calm = {"counters": {}, "histograms": {}, "chain_index": 1, "chain_head": "00", "role": "follower"}
+    calm |= events() | {"last_fenced_ms": None, "voters": list(NODES)}
     return {name: status | calm | ({"role": "leader"} if name == "vpn-1" else {}) for name, status in statuses.items()}
 
 
@@ -133,18 +142,13 @@ def test_the_metrics_tell_the_release(real):
     assert f'raftstore_release_info{{release="{status["release"]}"}} 1.0' in pages_of(real)["vpn-1"]
 
 
-def test_ordinary_events_wake_nobody_up():
-    """`raftstore status` leaves them out, too."""
-    assert f'raftstore:new_events{{kind!~"{"|".join(sorted(ORDINARY))}",' in RULES.read_text()
-
-
 @pytest.mark.parametrize(
     ("cause", "changes"),
     [
         (Cause.TWO_CLUSTERS, ({}, {}, {"cluster_id": "f" * 32})),
         (Cause.TWO_HOLDERS, ({}, address("announced", 2), {})),
         (Cause.NO_NODE_ANSWERS, (AWAY, AWAY, AWAY)),
-        (Cause.HISTORIES_DIFFER, ({}, {}, {"chain_head": "01", "counters": {"event:STATES_DIFFER": 1}})),
+        (Cause.HISTORIES_DIFFER, ({}, {}, {"chain_head": "01", **events("STATES_DIFFER")})),
         (Cause.NO_MAJORITY, (AWAY, AWAY, ALONE)),
         (Cause.CERTIFICATE_EXPIRED, ({}, {}, {"certificate_end_ms": 1})),
         (Cause.VIRTUAL_IP_UNANNOUNCED, (address("failed"), {}, {})),
@@ -169,6 +173,7 @@ def test_an_outage_or_a_broken_promise_pages_soon(tmp_path, gateways, cause, cha
         (Cause.CLIENTS_REFUSED, ({}, {}, REFUSES)),
         (Cause.DOCTOR_OBJECTS, ({}, {}, {"doctor": [FULL_DISK]})),
         (Cause.NODE_AWAY, (without("vpn-3", 0), without("vpn-3", 0), AWAY)),
+        (Cause.LINK_MISSING, ({}, apart_from("vpn-3"), apart_from("vpn-2"))),
         (Cause.GATEWAY_UNFIT, ({}, UNABLE | LEAVES_CLIENTS, UNABLE | LEAVES_CLIENTS)),
         (Cause.GATEWAY_UNFIT, ({}, {}, FAILS_PROBE | LEAVES_CLIENTS)),
         (Cause.NODE_NOT_READY, ({}, {}, ALONE)),
@@ -256,7 +261,7 @@ def test_refused_clients_page_if_no_other_one_is_served(tmp_path, gateways, hold
         (address("announcing"), {}, {}),
         ({}, {}, {"probed": dict.fromkeys(PASSING, "unknown")}),
         ({}, {}, {"ready": False, "nodes": [{"node": "vpn-3", "live": True, "draining": True, "sessions": 0}]}),
-        ({}, {}, {"counters": {"event:NODE_REMOVED": 1, "event:SNAPSHOT_INSTALLED": 1}}),
+        ({}, {}, events("NODE_REMOVED", "SNAPSHOT_INSTALLED")),
     ],
     ids=["healthy", "slow announcement", "not probed", "drained", "removed"],
 )
@@ -274,6 +279,23 @@ def test_a_gateway_of_an_earlier_release_may_hold_the_virtual_ip_and_serve(tmp_p
 
 def test_a_leader_that_only_prometheus_misses_is_a_ticket(tmp_path, real):
     recorded(tmp_path, real, changed(real, (AWAY, {}, {})), PAGE_WITHIN_S).assert_raised(["ticket"], by="severity")
+
+
+@pytest.mark.parametrize("standby", [{}, UNABLE], ids=["healthy standbys", "unfit standbys"])
+def test_a_holder_that_only_prometheus_misses_pages_nobody(tmp_path, gateways, standby):
+    recorded(tmp_path, gateways, changed(gateways, (AWAY, standby, standby)), PAGE_WITHIN_S).assert_raised(
+        [], only=PAGES
+    )
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [(AWAY, without("vpn-1", 0), without("vpn-1", 0)), (AWAY, address("failed"), {})],
+    ids=["the others miss it too", "its successor fails"],
+)
+def test_a_silent_holder_pages_if_the_others_confirm_the_outage(tmp_path, gateways, changes):
+    recording = recorded(tmp_path, gateways, changed(gateways, changes), PAGE_WITHIN_S)
+    recording.assert_raised(["RaftstoreNoHolder"], only=PAGES)
 
 
 def test_two_leaders_page(tmp_path, real):

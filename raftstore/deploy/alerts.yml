@@ -16,9 +16,52 @@ groups:
         expr: >-
           raftstore:node and on (job, instance) raftstore_lease_remaining_seconds > 0
           unless on (job, instance) raftstore_ready
+      - record: raftstore:unscraped
+        # Prometheus cannot reach this node, but a node with a majority can. So it may well serve.
+        expr: >-
+          group by (job, instance, cluster) (
+            last_over_time(raftstore_node_info[1d]) and on (job, instance) up == 0
+            and on (job, cluster, node) label_replace(
+              (raftstore_peer_connected == 1 and on (job, instance) raftstore_quorum == 1)
+              * on (job, instance) group_left (cluster) raftstore:node,
+              "node", "$1", "peer", "(.+)"
+            )
+          )
+
+      # Nodes up to 0.3.0 export only the counts of their events. The next three rules derive times and severities.
+      - record: raftstore:counting_node
+        expr: 'raftstore:node unless on (job, instance) raftstore_clock_timestamp_seconds'
+      - record: raftstore:event_count
+        # With the incarnation, a restart begins new series.
+        expr: >-
+          (raftstore_event_total or label_replace(raftstore_fenced_sessions_total, "kind", "fenced_sessions", "", ""))
+          * on (job, instance) group_left (incarnation) raftstore_node_info
+          and on (job, instance) raftstore:counting_node
+      - record: raftstore:counted_event_time
+        # The comparison is with the last known count, however long the gap. Counts of a node that is new here are old.
+        expr: >-
+          label_replace(label_replace(label_replace(
+            time() * group without (incarnation) (
+              raftstore:event_count unless raftstore:event_count <= last_over_time(raftstore:event_count[1d] offset 1m)
+            ) and on (job, instance) last_over_time(raftstore:counting_node[1d] offset 1m),
+            "severity", "ticket", "kind", "[A-Z_]+"),
+            "severity", "page", "kind",
+            "AUDIT_MISMATCH|CLUSTER_REPLACED|INVARIANT_VIOLATION|NODE_FENCED|STATES_DIFFER|STATE_DIVERGENCE"),
+            "severity", "info", "kind",
+            "AUDIT_BACKLOG_RECOVERED|AUDIT_DISK_RECOVERED|AUDIT_GAP|AUDIT_TORN_LINE|DISK_SHORT_OVER|DISK_STALLED_OVER|NODE_REMOVED|SNAPSHOT_INSTALLED")
+
+      - record: raftstore:event_time
+        # The time of the last event of each kind by the clock of Prometheus, because that of the node may be wrong.
+        expr: >-
+          (
+            raftstore_last_event_timestamp_seconds
+            or label_replace(raftstore_last_fenced_timestamp_seconds, "kind", "fenced_sessions", "", "")
+          )
+          + on (job, instance) group_left () (timestamp(raftstore_clock_timestamp_seconds) - raftstore_clock_timestamp_seconds)
+          or raftstore:counted_event_time
       - record: raftstore:new_events
-        # A series begins with its first event, so `increase` would miss that one.
-        expr: 'raftstore_event_total - (raftstore_event_total offset 5m or raftstore_event_total * 0) > 0'
+        # An event is new for 15 minutes, even if its node has stopped or restarted since. The value is its age.
+        expr: 'time() - max_over_time(raftstore:event_time[15m]) < 15 * 60'
       - record: raftstore:clients_unanswered
         # One client may talk to a dead host, so it counts only at a gateway that does not pass a step of the probe.
         # A node that owns sessions and does not measure its traffic may well be answering.
@@ -45,7 +88,7 @@ groups:
         labels: { severity: page, cause: no_node_answers }
         annotations:
           summary: 'No node of {{ $labels.cluster }} answers'
-          description: 'All have stopped, or Prometheus cannot reach them. Look at `raftstore status`.'
+          description: 'If `raftstore status` gets no answer either, start the nodes. Otherwise check the route and the certificate of Prometheus.'
       - alert: RaftstoreNoMajority
         expr: >-
           group by (job, cluster) (raftstore:node and on (job, instance) raftstore_role{role="new"} == 0)
@@ -54,7 +97,7 @@ groups:
         labels: { severity: page, cause: no_majority }
         annotations:
           summary: '{{ $labels.cluster }} refuses everything, and its gateways serve nobody'
-          description: 'No node knows a leader with a majority. Do not restart those that run. `raftstore status` says which nodes are enough.'
+          description: 'No node knows a leader with a majority. Start the nodes that `raftstore status` names. Do not restart those that run.'
       - alert: RaftstoreNoGatewayFit
         expr: >-
           group by (job, cluster) (
@@ -66,11 +109,14 @@ groups:
             and on (job, instance) raftstore_ready == 1
           )
           unless on (job, cluster) raftstore:earlier_release
+          unless on (job, cluster) (
+            raftstore:unscraped and on (job, instance) last_over_time(raftstore_gateway_fitness{fitness=~"healthy|strained"}[1d]) == 1
+          )
         for: 15s
         labels: { severity: page, cause: no_gateway_fit }
         annotations:
           summary: 'The VPN of {{ $labels.cluster }} may be down, because no gateway is fit'
-          description: 'Each gateway fails a check or a probe, or does not serve. `raftstore status` says why.'
+          description: 'Each gateway fails a check or a probe, or does not serve. Fix the fault that `raftstore status` reports for one of them.'
       - alert: RaftstoreNoHolder
         expr: >-
           group by (job, cluster) (
@@ -78,11 +124,15 @@ groups:
           )
           unless on (job, cluster) (raftstore:node and on (job, instance) raftstore_virtual_ip{state!="failed"} == 1)
           unless on (job, cluster) raftstore:earlier_release
+          unless on (job, cluster) (
+            raftstore:unscraped and on (job, instance) last_over_time(raftstore_virtual_ip[1d])
+            unless on (job, cluster) (raftstore:node and on (job, instance) raftstore_virtual_ip{state="failed"} == 1)
+          )
         for: 15s
         labels: { severity: page, cause: virtual_ip_unannounced }
         annotations:
           summary: 'The VPN of {{ $labels.cluster }} may be down, because no gateway has announced the virtual IP'
-          description: 'The announce program fails, the holder is gone, or Prometheus cannot reach it. `raftstore status` says which.'
+          description: '`raftstore status` says whether the announce program fails or the holder is gone. Fix the program, or start the holder.'
       - alert: RaftstoreHolderFailsProbe
         # The virtual IP normally leaves such a holder within seconds.
         expr: >-
@@ -114,7 +164,7 @@ groups:
         labels: { severity: page, cause: clients_refused }
         annotations:
           summary: '{{ $labels.cluster }} refuses all its clients'
-          description: 'Perhaps server.key is not the key that they expect. `raftstore status` says why.'
+          description: '`raftstore status` says why. If server.key is not the key that they expect, restore that key and restart the gateways.'
       - alert: RaftstoreSessionsWait
         expr: 'max by (job, cluster, owner) (raftstore_sessions_waiting * on (job, instance) group_left (cluster) raftstore:node) > 0'
         for: 30s
@@ -131,13 +181,13 @@ groups:
         labels: { severity: page }
         annotations:
           summary: '{{ $labels.instance }} does not answer, and no other node can take its sessions'
-          description: 'Its clients wait for this node, or log in again elsewhere.'
+          description: 'Start it again with `raftstore run` or its service. Until then its clients wait, or log in again elsewhere.'
       - alert: RaftstoreSessionsFenced
-        expr: 'raftstore_fenced_sessions_total - (raftstore_fenced_sessions_total offset 5m or raftstore_fenced_sessions_total * 0) > 0'
+        expr: 'max without (kind) (raftstore:new_events{kind="fenced_sessions"})'
         labels: { severity: page }
         annotations:
           summary: '{{ $labels.instance }} had to stop acting for sessions'
-          description: 'Its lease had ended, because it was cut off or too slow.'
+          description: 'It was cut off or too slow, so its clients were interrupted. Check its load and its network. If this repeats, choose a slower timing with `raftstore config set timing`.'
       - alert: RaftstoreCertificateExpired
         # Prometheus cannot ask such a node any more.
         expr: 'last_over_time(raftstore_certificate_end_timestamp_seconds[1d]) < time() and on (job, instance) up'
@@ -150,14 +200,14 @@ groups:
         labels: { severity: page }
         annotations:
           summary: 'The disk of {{ $labels.instance }} is nearly full'
-          description: 'This limit is twice disk_free_min_bytes. Below that the node refuses operations.'
+          description: 'Free some space, because below disk_free_min_bytes, half this limit, the node refuses operations. See "The disk is full or failing" on the page "Troubleshooting" of the manual.'
       - alert: RaftstoreDiskTooSlow
         expr: 'raftstore_storage_backlog_bytes > 16 * 1024 * 1024'
         for: 10s
         labels: { severity: page }
         annotations:
           summary: 'The disk of {{ $labels.instance }} is too slow'
-          description: 'At 64 MiB the node refuses operations.'
+          description: 'At a backlog of 64 MiB the node refuses operations. Stop other writers to that disk, or move the sessions away with `raftstore drain`.'
 
       # --- A promise is in danger -------------------------------------------------------------------------------------
       - alert: RaftstoreTwoClusters
@@ -187,7 +237,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: '{{ $labels.cluster }} has {{ $value }} leaders'
-          description: 'For moments there can be 2, because the old one has not noticed yet. It cannot commit anything.'
+          description: 'The one with the lower TERM in `raftstore status --wide` cannot commit anything. Restart it, and keep its log.'
       - alert: RaftstoreHistoriesDiffer
         expr: 'raftstore:new_events{kind=~"STATES_DIFFER|STATE_DIVERGENCE"}'
         labels: { severity: page, cause: histories_differ }
@@ -195,11 +245,11 @@ groups:
           summary: 'The state of {{ $labels.instance }} differs from that of another node'
           description: 'See STATE_DIVERGENCE on the page "Troubleshooting" of the manual.'
       - alert: RaftstoreSecurityEvent
-        expr: 'raftstore:new_events{kind!~"AUDIT_GAP|SNAPSHOT_INSTALLED",kind!="NODE_REMOVED"}'
+        expr: 'raftstore:new_events{severity="page",kind!~"STATES_DIFFER|STATE_DIVERGENCE"}'
         labels: { severity: page }
         annotations:
           summary: '{{ $labels.instance }} reports {{ $labels.kind }}'
-          description: 'The page "Troubleshooting" of the manual explains each kind.'
+          description: 'Keep its log and its data directory. Then follow the row {{ $labels.kind }} on the page "Troubleshooting" of the manual.'
 
       # --- The next failover may fail ---------------------------------------------------------------------------------
       - alert: RaftstoreProbeFails
@@ -252,8 +302,21 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} cannot serve {{ $value }} clients'
           description: '`raftstore status` says which ones, and why.'
+      - alert: RaftstoreLinkMissing
+        # Both ends have a majority, by way of other nodes.
+        expr: >-
+          (raftstore_peer_connected == 0 and on (job, instance) raftstore_quorum == 1)
+          * on (job, instance) group_left (cluster) raftstore:node
+          and on (job, cluster, peer) label_replace(
+            raftstore_node_info and on (job, instance) raftstore_quorum == 1, "peer", "$1", "node", "(.+)"
+          )
+        for: 30s
+        labels: { severity: ticket, cause: link_missing }
+        annotations:
+          summary: '{{ $labels.instance }} cannot reach {{ $labels.peer }}, although both run'
+          description: 'The next failure may cost the majority. Check the network and the firewalls between their peer addresses.'
       - alert: RaftstorePeerLost
-        expr: 'raftstore_peer_connected == 0'
+        expr: 'raftstore_peer_connected == 0 unless on (job, instance, peer) ALERTS{alertname="RaftstoreLinkMissing"}'
         for: 30s
         labels: { severity: ticket, cause: node_away }
         annotations:
@@ -309,6 +372,12 @@ groups:
           description: 'When all of them run, type `raftstore bootstrap` once.'
 
       # --- Other trouble ----------------------------------------------------------------------------------------------
+      - alert: RaftstoreEvent
+        expr: 'raftstore:new_events{severity="ticket"}'
+        labels: { severity: ticket }
+        annotations:
+          summary: '{{ $labels.instance }} reports {{ $labels.kind }}'
+          description: 'Follow the row {{ $labels.kind }} on the page "Troubleshooting" of the manual.'
       - alert: RaftstoreSessionsUnserved
         # A gateway binds its clients again by itself.
         expr: 'raftstore_sessions_unserved > 0 unless on (job, instance) (raftstore_gateway_fitness or raftstore_clients)'

@@ -19,7 +19,7 @@ class Condition(IntEnum):
     NO_QUORUM = 3
     """No node has a majority, so the cluster refuses all changes."""
     DEGRADED = 6
-    """The cluster has a majority, but a node or gateway is in trouble, clients get no answers, or sessions wait."""
+    """There is a majority, but a node, gateway or link is in trouble, clients get no answers, or sessions wait."""
 
 
 class Cause(StrEnum):
@@ -57,6 +57,8 @@ class Cause(StrEnum):
     """A gateway is not healthy, and leaves the clients to fitter ones."""
     NODE_NOT_READY = auto()
     """A member answers and does not serve for another reason, although nobody has drained it."""
+    LINK_MISSING = auto()
+    """Running nodes cannot reach each other, so the loss of one more node would cost the majority."""
     CLIENTS_REFUSED = auto()
     """A gateway cannot serve clients whose sessions it owns."""
     DOCTOR_OBJECTS = auto()

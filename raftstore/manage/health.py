@@ -6,8 +6,8 @@ from typing import NamedTuple
 
 from raftstore.manage.causes import Cause
 from raftstore.manage.cluster import Cluster
+from raftstore.manage.links import ask_until_settled
 from raftstore.manage.remarks import remarks
-from raftstore.manage.split_brain import ask_and_confirm
 from raftstore.manage.verdict import Verdict, problems, verdict
 from raftstore.manage.views import Row, Unanswered, rows
 from raftstore.status import Status
@@ -35,7 +35,8 @@ async def check_health(cluster: Cluster) -> Health:
     """Ask all nodes at once, and judge the cluster by their answers.
 
     This needs no leader, and a cluster in trouble raises no error: `verdict.condition` tells. Nodes that cannot be
-    reached from here are described as the others see them.
+    reached from here are described as the others see them. If a connection that the next majority needs is missing,
+    this waits up to 3 seconds for it.
     """
-    views = await ask_and_confirm(cluster)
+    views = await ask_until_settled(cluster)
     return Health(verdict(views, cluster.config), remarks(views), rows(views), views)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 
+from raftstore.manage.events import about_events
 from raftstore.manage.gateways import about_differences, remarks_on_machines
 from raftstore.manage.traffic import about_trials, about_unanswered_clients
 from raftstore.manage.verdict import about_former_node, about_unserved, at_removed_nodes, not_rejoined, verdict
@@ -24,10 +26,10 @@ from raftstore.status import Status
 from raftstore.system.durations import format_duration
 from raftstore.system.wording import counted
 
-ORDINARY = {"SNAPSHOT_INSTALLED", "AUDIT_GAP"}  # Every node that starts with an empty directory reports these events.
 CROWD = 0.7  # `raftstore status` warns when living sessions take more than this part of sessions.sessions_max
 CERTIFICATE_SOON_MS = 30 * 86_400_000  # how long before its end `raftstore status` speaks of a certificate
 UNRELEASED_SHOWN = 3  # sessions that a node could not give up, for each node
+DISPUTE = re.compile(r"the probe from \S+ to (?P<target>\S+) fails at the step [^:]+")  # how such a warning begins
 
 
 def remarks(views: Views) -> list[str]:
@@ -40,6 +42,7 @@ def remarks(views: Views) -> list[str]:
         notes.append(_about_service(name, view, is_member=name in members))
         if not isinstance(view, Unanswered):
             notes += _remarks_on_node(name, view)
+    notes += _about_disputes(answers(views))
     if not any(status["quorum"] for status in statuses):  # All nodes would say the same, so one of them says it.
         notes.append(_first(statuses, lambda status: status.get("not_ready")))
     notes.append(_first(statuses, _about_capacity))  # All nodes know of the same sessions.
@@ -53,6 +56,8 @@ def remarks(views: Views) -> list[str]:
     if traffic := about_unanswered_clients(views) or about_trials(answers(views)):
         notes.append(f"{traffic}.")
     notes += _about_levels(views, members)
+    for name, status in answers(views).items():
+        notes += about_events(name, status)
     return [note for note in notes if note and note.rstrip(".") != worst.sentence]
 
 
@@ -74,11 +79,9 @@ def _about_service(name: str, view: View, *, is_member: bool) -> str:
 
 def _remarks_on_node(name: str, status: Status) -> Iterator[str]:
     """What a node says about itself that deserves attention although it serves."""
-    kinds = sorted({str(event.get("kind")) for event in status.get("security_events", [])} - ORDINARY)
-    if kinds:
-        yield f"{name} reports security events: {', '.join(kinds)}. Its log says more."
     for warning in (*status.get("warnings", []), *status.get("revoked_problems", [])):
-        yield f"{name} warns: {warning}"
+        if not DISPUTE.match(warning):
+            yield f"{name} warns: {warning}"
     if unserved := about_unserved(name, status):
         yield f"{unserved}."
     for kept in status.get("unreleased", [])[:UNRELEASED_SHOWN]:
@@ -94,6 +97,20 @@ def _remarks_on_node(name: str, status: Status) -> Iterator[str]:
     if drain and "empty_in_ms" in drain:  # The sessions of a sticky node cannot move.
         empty_in = format_duration(drain["empty_in_ms"])
         yield f"{name} is draining: {counted(drain['remaining'], 'session')} left, empty in {empty_in} at the latest"
+
+
+def _about_disputes(statuses: Mapping[str, Status]) -> Iterator[str]:
+    """Both gateways warn of a disputed probe. Say it once, in the words of its target, which knows its own firewall."""
+    reporters: dict[str, list[str]] = {}
+    wordings: dict[str, str] = {}
+    for name, status in statuses.items():
+        for dispute in filter(None, map(DISPUTE.match, status.get("warnings", []))):
+            probe = dispute[0]
+            reporters.setdefault(probe, []).append(name)
+            if name == dispute["target"] or probe not in wordings:
+                wordings[probe] = dispute.string
+    for probe, names in reporters.items():
+        yield f"{' and '.join(names)} {'warns' if len(names) == 1 else 'warn'}: {wordings[probe]}"
 
 
 def _about_former_gateways(status: Status) -> str:

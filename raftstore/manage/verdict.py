@@ -12,6 +12,7 @@ from typing import NamedTuple
 from raftstore.config import ClusterConfig
 from raftstore.manage.causes import Cause, Condition, condition_of
 from raftstore.manage.gateways import about_differences, about_machines, about_refused_clients
+from raftstore.manage.links import about_missing_links
 from raftstore.manage.split_brain import about_two_clusters, about_two_holders
 from raftstore.manage.takeover import STEP_NAMES, Answer, Takeover, takeovers
 from raftstore.manage.traffic import about_unanswered_clients
@@ -73,7 +74,7 @@ def _line(sentence: str, command: str) -> str:
 def verdict(views: Views, config: ClusterConfig | None = None) -> Verdict:
     """Say what is wrong and what to type. If several things are wrong, this is about the worst.
 
-    `views` are those of `ask_and_confirm`. `config` tells that there are gateways even if none of them answers.
+    `views` are those of `ask_until_settled`. `config` tells that there are gateways even if none of them answers.
     """
     found = list(problems(views, config))
     if not found:
@@ -97,11 +98,15 @@ def problems(views: Views, config: ClusterConfig | None = None) -> Iterator[Prob
     yield from at_removed_nodes(views)
     yield from (Problem(Cause.GATEWAYS_DIFFER, sentence) for sentence in about_differences(answered))
     yield from _troubled_nodes(views)
+    if missing_links := about_missing_links(views):
+        yield Problem(Cause.LINK_MISSING, missing_links)
     yield from (Problem(Cause.CLIENTS_REFUSED, sentence) for sentence in about_refused_clients(answered))
     yield from (Problem(Cause.DOCTOR_OBJECTS, sentence) for sentence in about_machines(answered))
     for name, status in answered.items():
         if status.get("warnings"):
-            yield Problem(Cause.GATEWAY_WARNS, f"The nodes serve, but packets may not pass. Mend what {name} warns of")
+            yield Problem(
+                Cause.GATEWAY_WARNS, f"The nodes serve, but packets may not pass. See the warnings for {name}"
+            )
     for name, status in answered.items():
         has_gateway = "clients" in status  # It binds its clients again by itself, or has thrown them out on purpose.
         if not has_gateway and (unserved := about_unserved(name, status)):

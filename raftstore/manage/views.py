@@ -16,6 +16,7 @@ DRAINING = "draining"
 GONE = "gone"
 NO_MEMBER = "no member"
 NO_ANSWER = "no answer"
+NOT_READY = "not ready"
 NOT_STARTED = "not started"
 
 
@@ -145,7 +146,7 @@ def _own_state(status: Status, lease: LeaseStatus | None) -> str:
         return "no quorum"
     if lease is not None and lease.get("draining"):
         return DRAINING
-    return SERVES if status.get("ready") or status.get("is_witness") else "not ready"
+    return SERVES if status.get("ready") or status.get("is_witness") else NOT_READY
 
 
 def _state_by_others(best: Status | None, lease: LeaseStatus | None, peer: PeerStatus | None) -> str:

@@ -15,8 +15,8 @@ from raftstore.client import Client
 from raftstore.config import NodeConfig
 from raftstore.errors import InvalidArgument, RaftstoreError
 from raftstore.manage.cluster import Cluster
+from raftstore.manage.links import ask_until_settled
 from raftstore.manage.remarks import remarks
-from raftstore.manage.split_brain import ask_and_confirm
 from raftstore.manage.takeover import takeovers
 from raftstore.manage.verdict import verdict
 from raftstore.manage.views import GONE, Views, answers, best_of, is_sticky, lease_of, releases, rows
@@ -129,7 +129,7 @@ class Watch:
 
     async def _look(self) -> None:
         """Ask all nodes, read the new audit events, and note who has a lease."""
-        views = await ask_and_confirm(self._cluster)
+        views = await ask_until_settled(self._cluster, self._views)
         best = best_of(views)
         now_ms = _now_ms()
         is_shared = not (is_sticky(best) if best else self._cluster.config.is_sticky)

@@ -119,7 +119,7 @@ def test_status_shows_divergence_and_troubles(cluster: FakeCluster) -> None:
     for note in (
         "vpn-1 and vpn-2 DIFFER at log index 41",
         "vpn-2 has stopped serving: STATE_DIVERGENCE",
-        "vpn-3 reports security events: PARTIAL_WRITE",
+        "vpn-3 reports PARTIAL_WRITE",
         "vpn-3 cannot serve now: eth1 has no link",
         "vpn-3 keeps session s, because its gateway did not release it: the device is busy",
         "vpn-3 cannot serve session d: there is no route",
@@ -133,7 +133,7 @@ def test_status_is_silent_about_what_every_new_node_reports(cluster: FakeCluster
     """Otherwise an operator would look for an attack after each `raftstore member add`."""
     kinds = ("SNAPSHOT_INSTALLED", "AUDIT_GAP")
     cluster.nodes["vpn-2"].extra_status = {"security_events": [{"kind": kind} for kind in kinds]}
-    assert "security events" not in cluster.run("status").stdout
+    assert "vpn-2 reports" not in cluster.run("status").stdout
 
 
 def test_status_is_silent_about_a_node_that_was_removed(cluster: FakeCluster) -> None:

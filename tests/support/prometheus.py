@@ -55,13 +55,13 @@ class Recording:
         """Let so much time pass in which nothing changes."""
         self._scrapes += self._scrapes[-1:] * int(duration_s / self._interval_s)
 
-    def assert_raised(self, wanted, *, by="alertname", only=""):
+    def assert_raised(self, wanted, *, by="alertname", only="", since_s=0):
         """Check the alerts that have fired, each as the values of the labels `by` with spaces between them.
 
-        `only` selects alerts by their labels.
+        `only` selects alerts by their labels, and `since_s` leaves out those that had ended by then.
         """
         until_s = self.now_s - self.now_s % self._evaluation_s
-        fired = f'last_over_time(ALERTS{{alertstate="firing",{only}}}[{until_s}s])'
+        fired = f'last_over_time(ALERTS{{alertstate="firing",{only}}}[{until_s - since_s}s])'
         question = {
             "expr": f"group by ({by}) ({fired})",
             "eval_time": f"{until_s}s",

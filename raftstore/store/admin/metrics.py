@@ -19,6 +19,7 @@ from prometheus_client.registry import Collector
 from raftstore.compat.api import old_metrics
 from raftstore.status import HistogramStatus, PeerStatus, Status
 from raftstore.store.admin.gateway_metrics import gateway_metrics, one_of
+from raftstore.store.event_kinds import severity_of
 
 ROLES = ("leader", "follower", "candidate", "learner", "new")
 
@@ -33,6 +34,8 @@ _GAUGES: tuple[tuple[str, str, str, float], ...] = (
     ("is_witness", "raftstore_witness", "1 if this node only votes and never has a lease, otherwise 0", 1),
     ("lease_remaining_ms", "raftstore_lease_remaining_seconds", "Time until this node's lease ends", 0.001),
     ("cluster_time_ms", "raftstore_cluster_time_seconds", "Time since the bootstrap, not the time of day", 0.001),
+    ("wall_ms", "raftstore_clock_timestamp_seconds", "The Unix time on this node's machine", 0.001),
+    ("last_fenced_ms", "raftstore_last_fenced_timestamp_seconds", "When this node last lost sessions unasked", 0.001),
     ("sessions_owned", "raftstore_sessions_owned", "Sessions for which this node may act", 1),
     ("sessions_unserved", "raftstore_sessions_unserved", "Sessions that are bound here while nobody acts for them", 1),
     ("sessions_total", "raftstore_sessions", "Sessions of the cluster, including those that have ended", 1),
@@ -125,6 +128,15 @@ def _peers(peers: Sequence[PeerStatus]) -> Iterator[Metric]:
         yield metric
 
 
+def _event_times(times_ms: Mapping[str, int]) -> Metric:
+    """A counter does not say when it grew, so after a gap in the scrapes an old event would look new."""
+    text = "When the last event of each kind happened, by this node's clock"
+    metric = GaugeMetricFamily("raftstore_last_event_timestamp_seconds", text, labels=["kind", "severity"])
+    for kind, wall_ms in times_ms.items():
+        metric.add_metric([kind, severity_of(kind).value], wall_ms / 1_000)
+    return metric
+
+
 def _counters(counters: Mapping[str, float]) -> Iterator[Metric]:
     families: dict[str, CounterMetricFamily] = {}
     for key, value in counters.items():
@@ -181,6 +193,7 @@ class ApiMetrics(Collector):
         yield from _peers(status["peers"])
         yield from gateway_metrics(status)
         yield from _counters(status["counters"])
+        yield _event_times(status.get("last_event_ms", {}))
         for name, value in sorted(status["histograms"].items()):
             yield _histogram(name, value)
         yield from old_metrics(status)

@@ -88,6 +88,8 @@ class Runtime(Admission):
         self.requests = Requests(config, self.present_map)
         self.listings = Listings(lambda: self.machine)
         self.security_events: deque[SecurityEvent] = deque(maxlen=SECURITY_EVENTS_MAX)
+        self.last_event_ms: dict[str, int] = {}  # the Unix time of the last event of each kind
+        self.last_fenced_ms: int | None = None  # and of the last unwanted loss of a session
         self.failed: tuple[str, str] | None = None
         self.answers_ready: Callable[[], None] = lambda: None  # sends the answers that have gathered to the callers
         self.stop_api: Callable[[], Awaitable[None]] | None = None  # set if the node serves the HTTP API itself
@@ -396,6 +398,7 @@ class Runtime(Admission):
             is_unwanted = reason in _UNWANTED_LOSSES
             if is_unwanted:
                 self.counters["fenced_sessions"] += len(lost)
+                self.last_fenced_ms = self.clock.wall_ms()
             level = logging.WARNING if is_unwanted else logging.INFO
             log.log(level, "%s may not act for %s any more: %s", self.node_id, counted(len(lost), "session"), reason)
             self.bindings.lost(lost, reason)
@@ -509,7 +512,8 @@ class Runtime(Admission):
     def report(self, kind: str, detail: str) -> None:
         """Tell an operator about something unusual, in the log, in the status and in the metrics."""
         self.counters[f"event:{kind}"] += 1
-        self.security_events.append({"kind": kind, "detail": detail, "wall_ms": self.clock.wall_ms()})
+        self.last_event_ms[kind] = wall_ms = self.clock.wall_ms()
+        self.security_events.append({"kind": kind, "detail": detail, "wall_ms": wall_ms})
         log.warning("%s: %s: %s", self.node_id, kind, detail)
 
     def failed_for_good(self, reason: str, detail: str) -> None:

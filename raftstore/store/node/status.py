@@ -163,6 +163,8 @@ def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
         "revoked_by_cluster": told_names(in_cluster),
         "revoked_problems": in_file.told_problems(),
         "security_events": list(runtime.security_events),
+        "last_event_ms": dict(runtime.last_event_ms),
+        "last_fenced_ms": runtime.last_fenced_ms,
         "unreleased": runtime.releases.unreleased(),
         "drain": runtime.drain.progress(),
         "stopped": core.stopped,

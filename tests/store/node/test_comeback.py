@@ -202,9 +202,11 @@ def test_only_unwanted_losses_count_as_fenced():
                 await node.create(name, binding=HOME)
             await other.terminate("removed", expected_version=1, reason="REMOVED", operator=True)
             await until(lambda: reasons == ["REMOVED"])
-            assert "fenced_sessions" not in node.status()["counters"]
+            before = node.status()
+            assert "fenced_sessions" not in before["counters"] and before["last_fenced_ms"] is None
             async with outage(node, nodes):
                 await until(lambda: node.status()["counters"].get("fenced_sessions") == 1)
+                assert await until(lambda: node.status()["last_fenced_ms"]) >= before["wall_ms"]
 
     asyncio.run(main())
 

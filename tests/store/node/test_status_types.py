@@ -64,6 +64,7 @@ def test_the_answers_of_a_shared_cluster_have_the_declared_keys_and_types(tmp_pa
                 await node.stop()
 
     statuses = asyncio.run(main())
+    assert statuses[0]["last_event_ms"]["made_up"] <= statuses[0]["wall_ms"]
     for status in statuses:
         assert status.keys() == Status.__annotations__.keys() - GatewayStatus.__annotations__.keys()
         assert conforms(status, Status)
