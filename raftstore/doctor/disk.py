@@ -11,6 +11,7 @@ from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.doctor.report import AS_ROOT, Check, Verdict
 from raftstore.errors import StorageError
 from raftstore.store.storage.identity import check_identity, read_identity
+from raftstore.store.storage.pinned_disk import check_not_copied
 from raftstore.store.storage.replaced_mark import check_not_replaced
 from raftstore.system.disk import OsDisk
 
@@ -77,6 +78,7 @@ def _check_data(config: ClusterConfig, node: NodeConfig) -> Check:
         wanted = found._replace(cluster=config.cluster, node_id=node.id, strategy=config.strategy)
         check_identity(directory, found, wanted)
         check_not_replaced(OsDisk(), directory)
+        check_not_copied(OsDisk(), directory)
     except PermissionError:
         return Check("data", Verdict.UNCHECKED, f"this user may not read {directory}", AS_ROOT)
     except StorageError as problem:

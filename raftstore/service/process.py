@@ -23,6 +23,7 @@ from raftstore.status import GatewayStatus
 from raftstore.store.admin.health_port import HealthPort
 from raftstore.store.admin.server import DESCRIPTORS_MAX, AdminServer
 from raftstore.store.node.node import Node
+from raftstore.store.storage.pinned_disk import DIRECTORY_CHANGED
 from raftstore.system.gc_tuning import calm_collector
 from raftstore.system.programs import NotReadyYet
 
@@ -34,7 +35,7 @@ SAME_SIGNAL_S = 1.0  # a process can get one stop twice: in its own name and as 
 
 
 class GaveUpError(RaftstoreError):
-    """A gateway has stopped for a reason that may pass. Its node's data is whole, so a restart may help."""
+    """A gateway or its node has stopped for a reason that may pass. The data is whole, so a restart may help."""
 
 
 async def serve(
@@ -163,7 +164,7 @@ async def _serve_until(
             await serving.stop(drain=drain and why is None)
     finally:
         await node.stop()
-    if why is not None and has_given_up:
+    if why is not None and (has_given_up or why.startswith(DIRECTORY_CHANGED)):
         raise GaveUpError(why)
     return why
 

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import resource
+import shutil
 
 import pytest
 
@@ -86,3 +87,31 @@ def test_a_node_whose_disk_is_nearly_full_refuses_and_does_not_lead(cluster):
             await cluster.wait_ready(short)
 
     asyncio.run(main())
+
+
+def test_a_node_starts_again_on_another_directory_but_not_on_a_copy(cluster):
+    """As when a volume is mounted late: the node has begun an empty directory, and then its previous one is back."""
+    directory = cluster.data_dir("vpn-3")
+    volume, empty, copy = (directory.with_name(name) for name in ("volume", "empty", "copy"))
+
+    def lead_to(target):
+        link = directory.with_name("link")
+        link.symlink_to(target)
+        link.replace(directory)
+
+    def start():
+        cluster.start("vpn-3")
+        asyncio.run(cluster.wait_ready("vpn-3"))
+
+    cluster.stop("vpn-3")
+    directory.rename(volume)
+    empty.mkdir()
+    lead_to(empty)
+    start()
+    lead_to(volume)
+    assert cluster.wait_exit("vpn-3") == 75 and "DIRECTORY_CHANGED" in cluster.log("vpn-3")
+    shutil.copytree(volume, copy)
+    start()
+    lead_to(copy)
+    assert cluster.wait_exit("vpn-3") == 1 and "DIRECTORY_COPIED" in cluster.log("vpn-3")
+    assert "Traceback" not in cluster.log("vpn-3")

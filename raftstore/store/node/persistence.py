@@ -36,11 +36,13 @@ from raftstore.store.raft.entries import check_entry_formats
 from raftstore.store.raft.hardened import HardenedSyncObj
 from raftstore.store.raft.journal import DiskState, HardenedJournal
 from raftstore.store.raft.seams import LEADER
+from raftstore.store.storage.pinned_disk import PinnedDisk, check_not_copied
 from raftstore.store.storage.replaced_mark import check_not_replaced
 from raftstore.store.storage.store import DirectoryInUseError, Store
 from raftstore.store.storage.values import Entry, HardState, Limits, SnapshotInfo, StoredState
 from raftstore.store.storage.worker import CLOSE_MAX_S, Worker
 from raftstore.system.descriptors import ADVICE, RESERVE
+from raftstore.system.disk import Disk, OsDisk
 from raftstore.system.wording import counted
 from raftstore.types import Reason
 
@@ -58,6 +60,7 @@ SNAPSHOT_AGAIN_S = 30  # how long the node waits after a snapshot that has faile
 PUT_OFF_FACTOR = 8  # After so many times the usual interval a snapshot is not put off any more, to bound the memory.
 
 LOCK_AGAIN_S = 0.05  # how often a start tries to lock a data directory that is in use, until its `wait_ms` is over
+REOPENS_MAX = 3  # how often a start opens the data directory again because it was replaced meanwhile
 LOOKS_PER_S = 2  # how often the disk is looked at
 STALLED_AFTER_S = 5  # after how long without progress the disk counts as stalled, long before the backlog is full
 HAND_OVER_EVERY_S = 2  # A leader takes no operations while it asks a follower to take over, so it pauses between tries.
@@ -67,6 +70,7 @@ class Persistence:
     """The storage of one running node. Only the node's event loop uses it."""
 
     watch: DiskWatch
+    files: Disk  # through which the node reaches its data directory and its audit files
 
     def __init__(self, node: Runtime) -> None:
         self._node = node
@@ -91,6 +95,7 @@ class Persistence:
         """
         node = self._node
         has_logged = False
+        reopens_left = REOPENS_MAX
         while True:
             try:
                 return await self._open()
@@ -100,11 +105,18 @@ class Persistence:
                 if not has_logged:
                     log.warning("%s waits for %s, which is %s", node.node_id, self._directory, problem.holder)
                     has_logged = True
+            except (StorageError, OSError):
+                if not (reopens_left and isinstance(self.files, PinnedDisk) and self.files.has_changed):
+                    raise
+                reopens_left -= 1  # A volume was mounted just now. The node has not acted yet, so it uses that.
             await asyncio.sleep(LOCK_AGAIN_S)
             if node.is_stop_wanted:
                 raise Unavailable(Reason.NODE_STOPPING, f"{node.node_id} was stopped while it waited for its directory")
 
     async def _open(self) -> StateMachine:
+        self.files = self._node.environment.disk()
+        if isinstance(self.files, OsDisk):  # A simulated disk has neither mounts nor links.
+            self.files = PinnedDisk(self.files, self._directory, self._node.fail_soon)
         opening = self._in_thread(self._open_store)
         try:
             store, recovered = await asyncio.shield(opening)
@@ -145,9 +157,10 @@ class Persistence:
         return self._loop.run_in_executor(self._node.file_threads, work)
 
     def _open_store(self) -> tuple[Store, StoredState]:
-        check_not_replaced(self._node.environment.disk(), self._directory)
+        check_not_replaced(self.files, self._directory)
+        check_not_copied(self.files, self._directory)
         store, recovered = Store.open(
-            self._node.environment.disk(),
+            self.files,
             self._directory,
             cluster=self._config.cluster,
             node_id=self._node.node_id,
@@ -160,9 +173,11 @@ class Persistence:
         check_entry_formats(f"{self._directory}/wal", recovered.entries)
         if recovered.hard_state is None:
             store.set_hard_state(HardState(0, None))
-        conversion = read_conversion(self._node.environment.disk(), self._directory)
+        conversion = read_conversion(self.files, self._directory)
         if conversion is not None and conversion.store_id == recovered.store_id:
             self.conversion = conversion
+        if isinstance(self.files, PinnedDisk):
+            self.files.pin(recovered.store_id)
         return store, recovered
 
     def _restore(self, snapshot: SnapshotInfo | None) -> StateMachine:

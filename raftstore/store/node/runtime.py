@@ -139,7 +139,7 @@ class Runtime(Admission):
             node_id=self.node_id,
             bounds=self.config.audit,
             on_trouble=lambda kind, detail: self.post(lambda: self.report(kind, detail)),
-            disk=self.environment.disk(),
+            disk=self.persistence.files,
         )
         conversion = self.persistence.conversion
         cluster_map = machine.cluster_map

@@ -4,6 +4,7 @@
     DATA/identity        to which node the directory belongs (identity.py)
     DATA/first_start     the mark of `raftstore init`, until the node belongs to a cluster (start_mark.py)
     DATA/replaced        the mark that a restored cluster has replaced the one of this node (replaced_mark.py)
+    DATA/copied          the mark that this is a copy, which replaced the directory of a running node (pinned_disk.py)
     DATA/hard_state      term and vote (hard_state.py)
     DATA/wal/*.wal       the log (wal.py)
     DATA/snapshots/*     the newest snapshots (snapshot.py)
