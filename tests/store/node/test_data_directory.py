@@ -75,7 +75,7 @@ def test_no_node_runs_on_a_copy_until_its_mark_is_deleted(config, tmp_path, in_p
             lead_to(config, "copy")
 
     assert failure_after(config, put_copy).startswith("DIRECTORY_COPIED: ")
-    with pytest.raises(StorageError, match="DIRECTORY_COPIED: .* is a copy"):
+    with pytest.raises(StorageError, match=r"DIRECTORY_COPIED: .* is a copy"):
         serves(config)
     lead_to(config, "first")
     if in_place:
