@@ -8,7 +8,6 @@ test programs with it.
 
 # uvloop needs this module, and Python refuses to import it once the main thread has returned. `Node` is imported later.
 import concurrent.futures.thread  # noqa: F401
-from importlib import import_module
 from importlib.machinery import PathFinder
 from typing import TYPE_CHECKING
 
@@ -26,6 +25,7 @@ from raftstore.errors import (
     Unavailable,
 )
 from raftstore.system.gc_tuning import calm_collector
+from raftstore.system.lazy_imports import import_name
 from raftstore.types import Binding, OpId, Reason, Session, SessionState, Table
 from raftstore.version import __version__
 
@@ -99,7 +99,7 @@ else:
         """Import a public name. Python calls this only for names that the module does not have yet."""
         if name not in _HOMES:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        value = globals()[name] = getattr(import_module(_HOMES[name]), name)
+        value = globals()[name] = import_name(_HOMES[name], name)
         return value
 
     def __dir__() -> list[str]:

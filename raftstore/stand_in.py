@@ -18,6 +18,7 @@ from pathlib import Path
 from raftstore.errors import InvalidArgument
 from raftstore.gate import Gate, GateError
 from raftstore.store.node.node import Node
+from raftstore.system.platform import allocate
 
 __all__ = ["StandInGate", "stand_in_gate"]
 
@@ -61,7 +62,7 @@ class StandInGate(Gate):
     def __init__(self, path: Path, name: str, *, is_attached: bool) -> None:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
         # The gate maps this page. Without blocks behind it, a full disk would be a signal and no error.
-        os.posix_fallocate(descriptor, 0, os.sysconf("SC_PAGESIZE"))
+        allocate(descriptor, os.sysconf("SC_PAGESIZE"))
         super().__init__(str(path), descriptor)
         self._is_attached = is_attached
         log.warning("%s has only a stand-in for the gate, which stops no packet and is for tests", name)

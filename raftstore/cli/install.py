@@ -17,6 +17,7 @@ from raftstore.cli.target import STDIN, Target, common_options, file_or_stdin
 from raftstore.doctor import Report, Verdict
 from raftstore.hook import GatedPlace
 from raftstore.manage.bundles.writing import how_to_install, write_bundle
+from raftstore.system.platform import require_linux, require_node_platform
 
 dry_run_option = click.option(
     "--dry-run", is_flag=True, help="Only show what would be done. This needs no root rights."
@@ -85,6 +86,7 @@ def install(
       sudo raftstore install vpn-2.bundle
       ssh gw2.example sudo raftstore install - < vpn-2.bundle
     """
+    require_node_platform()
     options = library.RunOptions(hook, tuple(gates), announce, no_gate, drain)
     if no_options and options.words():
         raise click.UsageError(f"Use --no-options or {options.words()[0]}, but not both.")
@@ -132,6 +134,7 @@ def uninstall(dry_run: bool) -> None:
     \b
       sudo raftstore uninstall
     """
+    require_linux()
     removed = library.uninstall(dry_run=dry_run, progress=click.echo)
     if removed.node_id is None:
         click.echo("`raftstore install` has put no node on this machine, so nothing was changed.")

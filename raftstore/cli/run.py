@@ -24,6 +24,7 @@ from raftstore.service import GaveUpError, configure_logging, serve
 from raftstore.service.logs import LOG_FORMATS, LOG_LEVELS
 from raftstore.service.options import RunOptions
 from raftstore.store.node.node import Node
+from raftstore.system.platform import require_node_platform
 
 
 def gate_option(text: str) -> Option:
@@ -109,6 +110,7 @@ def run(
     \b
       raftstore run --config cluster.conf --node vpn-1
     """
+    require_node_platform()
     config = target.config
     [node] = target.nodes
     gateway = _gateway_maker(config, node, RunOptions(hook, tuple(gates), announce, no_gate, drain))

@@ -6,6 +6,7 @@ A client can steer sessions, but it cannot act for them, because it holds no lea
 from typing import TYPE_CHECKING
 
 from raftstore.client.reading import CertificateEnded, Forbidden, NoAnswer, Placed, RequestFailed, Unreachable
+from raftstore.system.lazy_imports import import_name
 
 __all__ = ["CertificateEnded", "Client", "Forbidden", "NoAnswer", "Placed", "RequestFailed", "Unreachable"]
 
@@ -17,7 +18,5 @@ else:
         """Import the client when somebody first asks for it, because it needs aiohttp and the outcomes do not."""
         if name != "Client":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from raftstore.client.client import Client
-
-        globals()[name] = Client
-        return Client
+        value = globals()[name] = import_name("raftstore.client.client", name)
+        return value

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
 from typing import Any
 
 import aiohttp
-from aiohttp.client_proto import ResponseHandler
+from aiohttp.connector import Connection
 
-from raftstore.system.socket_paths import is_long, short_path
+from raftstore.system.socket_paths import Shortcut, is_long
 
 
 def unix_connector(path: str) -> aiohttp.UnixConnector:
@@ -17,16 +16,19 @@ def unix_connector(path: str) -> aiohttp.UnixConnector:
 
 
 class _LongPathConnector(aiohttp.UnixConnector):
-    """Looks the directory up for each connection, because a node makes it only when it starts."""
+    """Looks the directory up for each request, because a node makes it only when it starts."""
 
     def __init__(self, path: str) -> None:
-        super().__init__(path, limit=0)
-        self._long_path = path
+        self._shortcut = Shortcut(path)
+        super().__init__(self._shortcut.path, limit=0)
 
-    async def _create_connection(self, req: aiohttp.ClientRequest, *args: Any, **more: Any) -> ResponseHandler:
-        with ExitStack() as stack:
-            try:
-                self._path = stack.enter_context(short_path(self._long_path))  # aiohttp reads it before it waits.
-            except OSError as problem:
-                raise aiohttp.ClientConnectorError(req.connection_key, problem) from None
-            return await super()._create_connection(req, *args, **more)
+    async def connect(self, req: aiohttp.ClientRequest, *args: Any, **more: Any) -> Connection:
+        try:
+            self._shortcut.look_up()
+        except OSError as problem:
+            raise aiohttp.ClientConnectorError(req.connection_key, problem) from None
+        return await super().connect(req, *args, **more)
+
+    def close(self, **options: Any) -> Any:
+        self._shortcut.close()
+        return super().close(**options)

@@ -26,6 +26,7 @@ from raftstore.doctor.tcp_ports import OTHER_PORT, OWN_PORT, Port, check_port, p
 from raftstore.errors import ConfigError, RaftstoreError
 from raftstore.members import WITNESS
 from raftstore.store.transport.own_address import is_wildcard, resolves_to_loopback
+from raftstore.system.platform import require_node_platform
 from raftstore.wireguard.server_files.model import Server
 from raftstore.wireguard.server_files.reading import read_server_file
 
@@ -52,6 +53,7 @@ def examine(
     `replacing` is the file of a plain WireGuard server that still runs here. The machine is then judged as it will be
     when that server has stopped and the virtual IP is taken off its card.
     """
+    require_node_platform()
     server = None if replacing is None else read_server_file(replacing)
     if server is not None and config.wireguard is None:
         raise ConfigError(f"{config.source} has no table [wireguard], so no node of it replaces a WireGuard server.")

@@ -5,8 +5,9 @@ raises OSError. Those that may wait take `progress`, a function such as `print` 
 """
 
 import ast
-from importlib import import_module
 from pathlib import Path
+
+from raftstore.system.lazy_imports import import_name
 
 # Begin at `cluster.py`, through which the procedures reach the nodes.
 #
@@ -25,7 +26,7 @@ __all__ = sorted(_HOMES)
 def __getattr__(name: str) -> object:
     if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(_HOMES[name]), name)
+    return import_name(_HOMES[name], name)
 
 
 def __dir__() -> list[str]:

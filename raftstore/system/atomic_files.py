@@ -10,6 +10,7 @@ import os
 from pathlib import Path
 
 from raftstore.system.disk import OsDisk
+from raftstore.system.platform import sync_file
 
 
 def write_atomically(
@@ -31,7 +32,7 @@ def write_atomically(
             file.flush()
             if not apply_umask:
                 os.fchmod(file.fileno(), mode)
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
         aside.replace(path)
     finally:
         aside.unlink(missing_ok=True)

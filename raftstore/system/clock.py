@@ -10,6 +10,8 @@ import time
 from functools import partial
 from typing import Protocol
 
+from raftstore.system.platform import CLOCK_WITH_SLEEP
+
 
 class Clock(Protocol):
     """The time of one machine. Any thread may ask, and no call blocks."""
@@ -34,7 +36,7 @@ class SystemClock:
 
     # The node reads the clock about thirty times for each operation. So this attribute is the C function itself, and
     # not a Python method around it.
-    now_ns = staticmethod(partial(time.clock_gettime_ns, time.CLOCK_BOOTTIME))
+    now_ns = staticmethod(partial(time.clock_gettime_ns, CLOCK_WITH_SLEEP))
 
     def wall_ms(self) -> int:
         return time.time_ns() // 1_000_000

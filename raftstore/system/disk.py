@@ -10,7 +10,6 @@ these promises, so every implementation must keep them.
 
 from __future__ import annotations
 
-import errno
 import fcntl
 import os
 from collections.abc import Callable
@@ -18,6 +17,7 @@ from contextlib import closing
 from typing import Protocol
 
 from raftstore.system.descriptors import RESERVE, keep_from_children
+from raftstore.system.platform import allocate, sync_data, sync_file
 
 
 class File(Protocol):
@@ -124,21 +124,14 @@ class OsFile:
         return data
 
     def preallocate(self, size: int) -> None:
-        if size <= self.size():
-            return
-        try:
-            os.posix_fallocate(self._descriptor, 0, size)
-        except OSError as problem:
-            # Some file systems cannot reserve space, and musl does not make up for that. The new part reads as zeros.
-            if problem.errno not in (errno.EOPNOTSUPP, errno.EINVAL):
-                raise
-            os.ftruncate(self._descriptor, size)
+        if size > self.size():
+            allocate(self._descriptor, size)
 
     def truncate(self, size: int) -> None:
         os.ftruncate(self._descriptor, size)
 
     def datasync(self) -> None:
-        os.fdatasync(self._descriptor)
+        sync_data(self._descriptor)
 
     def size(self) -> int:
         return os.fstat(self._descriptor).st_size
@@ -199,7 +192,7 @@ class OsDisk:
     def sync_dir(self, path: str) -> None:
         descriptor = _open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            os.fsync(descriptor)
+            sync_file(descriptor)
         finally:
             RESERVE.close(descriptor)
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Iterable
 from pathlib import Path
 
+from raftstore.system.platform import sync_file
 from raftstore.system.text_files import END_OF_FILE, wide_encoding
 
 _BYTE_BY_BYTE = "latin-1"  # gives every byte back, whichever encoding the line really has
@@ -79,4 +79,4 @@ def _write_in_place(path: Path, data: bytes) -> None:
     with path.open("r+b") as file:
         file.write(data)
         file.truncate()
-        os.fsync(file)
+        sync_file(file.fileno())

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import os
+import weakref
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
+
+from raftstore.system.platform import open_directory_handle
 
 UNIX_PATH_BYTES_MAX = 100  # Linux accepts 107 bytes for the path of a socket, and some systems only 103
 # The longest file name of a socket whose path is too long to bind. It is what is left of the 107 bytes behind
@@ -18,6 +22,33 @@ def is_long(path: str | Path) -> bool:
     return len(os.fsencode(path)) > UNIX_PATH_BYTES_MAX
 
 
+class Shortcut:
+    """A short `path` to a socket, through a descriptor of its directory. It is valid in this process until `close`.
+
+    It leads nowhere before `look_up`, so the directory need not exist yet.
+    """
+
+    def __init__(self, long_path: str | Path) -> None:
+        self._directory = Path(long_path).parent
+        self._descriptor = os.open(os.devnull, os.O_RDONLY)
+        self._release = weakref.finalize(self, os.close, self._descriptor)
+        self.path = f"/proc/self/fd/{self._descriptor}/{Path(long_path).name}"
+
+    def look_up(self) -> None:
+        """Let `path` lead through the directory that has the name now. Raises OSError if that cannot be opened."""
+        if not self._release.alive:  # The number may belong to another file by now.
+            raise OSError(errno.EBADF, os.strerror(errno.EBADF))
+        directory = open_directory_handle(self._directory)
+        try:
+            os.dup2(directory, self._descriptor, inheritable=False)
+        finally:
+            os.close(directory)
+
+    def close(self) -> None:
+        """Give the descriptor back. A second call does nothing."""
+        self._release()
+
+
 @contextmanager
 def short_path(path: str | Path) -> Iterator[str]:
     """Give a path to the same socket that the kernel takes. It is valid in this process, until the block ends.
@@ -27,8 +58,6 @@ def short_path(path: str | Path) -> Iterator[str]:
     if not is_long(path):
         yield str(path)
         return
-    directory = os.open(Path(path).parent, os.O_PATH | os.O_DIRECTORY)
-    try:
-        yield f"/proc/self/fd/{directory}/{Path(path).name}"
-    finally:
-        os.close(directory)
+    with closing(Shortcut(path)) as shortcut:
+        shortcut.look_up()
+        yield shortcut.path

@@ -18,6 +18,7 @@ from raftstore.cli.demo.wireguard import WireguardDemo
 from raftstore.cli.exits import Failure
 from raftstore.cli.target import strategy_option
 from raftstore.errors import RaftstoreError
+from raftstore.system.platform import require_node_platform
 from raftstore.testing.devices import why_no_tunnel
 from raftstore.testing.network import Site
 from raftstore.testing.processes import LocalProcesses
@@ -52,6 +53,7 @@ def demo(strategy: str, policy: str, wireguard: bool) -> None:
           kills the gateway of a real WireGuard client, whose download goes on; needs `apt install
           wireguard-tools`, and wireguard-go if the kernel has no WireGuard or with RAFTSTORE_WIREGUARD_GO=1
     """
+    require_node_platform()
     if strategy == "sticky" and policy == "terminate":
         problem = "has no meaning with --strategy sticky, because there a session cannot change its owner."
         raise click.UsageError(f"--policy terminate {problem}")

@@ -27,6 +27,7 @@ from raftstore.store.storage.store import Store
 from raftstore.store.storage.values import REMEDY, Entry, Limits
 from raftstore.store.storage.wal_format import digest16
 from raftstore.system.disk import Disk, File, OsDisk
+from raftstore.system.platform import sync_file
 
 if TYPE_CHECKING:
     from raftstore.client import Client
@@ -217,7 +218,7 @@ def _new_file(path: Path) -> Iterator[BinaryIO]:
         try:
             yield file
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
         except BaseException:
             path.unlink()
             raise

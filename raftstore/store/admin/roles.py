@@ -9,8 +9,6 @@ from __future__ import annotations
 import logging
 import os
 import pwd
-import socket
-import struct
 from typing import TYPE_CHECKING, Final, cast
 
 from aiohttp import web
@@ -19,6 +17,7 @@ from raftstore.ops import is_id
 from raftstore.store.admin.callers import ApiConnection, ExtraInfo
 from raftstore.store.transport.certs import GATEWAY, OPERATOR, ROLES
 from raftstore.store.transport.tls import ApiUser, TlsContexts
+from raftstore.system.platform import peer_user_id
 
 if TYPE_CHECKING:
     from raftstore.store.node.node import Node
@@ -46,8 +45,7 @@ def identify(info: ExtraInfo, tls: TlsContexts | None, node: Node) -> ApiUser | 
     """Return who has opened a connection, or None if the certificate is revoked."""
     if tls is not None:
         return tls.user(info("ssl_object"), is_converted=node.is_converted)
-    credentials = info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
-    _, uid, _ = struct.unpack("3i", credentials)
+    uid = peer_user_id(info("socket"))
     return ApiUser(f"local:{_LOCAL_USERS.get(uid, uid)}", OPERATOR)
 
 

@@ -52,6 +52,7 @@ from raftstore.store.table_limits import operation_for
 from raftstore.store.transport.tls import TlsContexts, TlsFiles
 from raftstore.system.clock import Clock, SystemClock
 from raftstore.system.log_queue import LOG_QUEUE
+from raftstore.system.platform import require_node_platform
 from raftstore.system.threads import loop_has_ended
 from raftstore.types import Binding, OpId, Reason, Session, SessionState, Table
 
@@ -96,6 +97,7 @@ class Node(SessionOps):
         environment: Environment = PRODUCTION,
         surroundings: Environment | None = None,  # deprecated
     ) -> None:
+        require_node_platform()
         config.node(node_id)  # This raises ConfigError if cluster.conf has no such node.
         compat.log_deprecated_keys(config)
         environment = compat.environment_of(environment, surroundings)

@@ -29,7 +29,7 @@ INCARNATION_MAX: Final = 2**64 - 1
 ARRAY_ITEMS_MAX: Final = 131_072
 
 # All threads share this packer. That is safe for plain values, because Python lets no other thread run while C code
-# packs them.
+# packs them. A node refuses to start without that C code (system/platform.py).
 _pack: Final[Callable[[object], bytes]] = msgpack.Packer().pack
 _array_header: Final[Callable[[int], bytes]] = msgpack.Packer().pack_array_header
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import ssl
 from collections.abc import Iterator, Sequence
@@ -14,9 +13,9 @@ from cryptography import x509
 from raftstore.errors import TransportError
 from raftstore.store.transport.pem import certificates_in, foreign_key, key_block_in, pem_of, signing_key
 from raftstore.store.transport.signatures import belongs_to
+from raftstore.system.platform import create_memory_file
 from raftstore.system.text_files import expanded
 
-_MFD_CLOEXEC = 1
 _TOO_WEAK = ("EE_KEY_TOO_SMALL", "CA_KEY_TOO_SMALL", "CA_MD_TOO_WEAK")
 
 
@@ -59,22 +58,13 @@ def reason_of(problem: OSError) -> str:
     return str(getattr(problem, "reason", None) or "it cannot be parsed").lower().replace("_", " ")
 
 
-def _memfd() -> int:
-    """Ask the C library, because portable builds of Python lack `os.memfd_create`."""
-    create = getattr(ctypes.CDLL(None), "memfd_create", None)
-    descriptor: int = -1 if create is None else create(b"tls", _MFD_CLOEXEC)
-    if descriptor < 0:
-        raise OSError("this system gives no memfd")
-    return descriptor
-
-
 @contextmanager
 def _in_memory(content: bytes) -> Iterator[str | None]:
     """Yield the path of a file with this content that exists only in memory, or None if the system has none."""
     with ExitStack() as stack:
         path = None
         with suppress(OSError):  # A sandbox may forbid the call.
-            file = stack.enter_context(open(_memfd(), "wb"))
+            file = stack.enter_context(open(create_memory_file("tls"), "wb"))
             os.fchmod(file.fileno(), 0o600)
             file.write(content)
             file.flush()

@@ -21,6 +21,7 @@ from raftstore.errors import TransportError
 from raftstore.store.transport.counters import LinkEvent
 from raftstore.store.transport.interfaces import Endpoint
 from raftstore.system.descriptors import keep_from_children
+from raftstore.system.platform import TCP_KEEPIDLE
 from raftstore.system.socket_paths import short_path
 from raftstore.system.threads import DaemonExecutor
 
@@ -28,7 +29,7 @@ ADDRESSES_MAX = 4  # how many addresses of one host name are tried
 LOOKUPS_MAX = 4  # how many names are looked up at the same time
 ANSWER_TIMEOUT_S = 1.0  # how long another process may take to accept a connection on its Unix socket
 # The kernel notices a dead peer after 11 seconds: it asks after 5 silent seconds, and then three times every 2 seconds.
-_KEEPALIVE = ((socket.TCP_KEEPIDLE, 5), (socket.TCP_KEEPINTVL, 2), (socket.TCP_KEEPCNT, 3))
+_KEEPALIVE = ((TCP_KEEPIDLE, 5), (socket.TCP_KEEPINTVL, 2), (socket.TCP_KEEPCNT, 3))
 
 Resolved = tuple[socket.AddressFamily, tuple[Any, ...]]
 

@@ -11,7 +11,6 @@ import pytest
 from cryptography.hazmat.primitives import serialization as forms
 
 from raftstore.errors import TransportError
-from raftstore.store.transport import loading
 from raftstore.store.transport.certs import Issued, create_ca
 from raftstore.store.transport.pem import PEM_BYTES_MAX, Block, certificates_in, pem_of
 from raftstore.store.transport.tls import TlsFiles, check_files, client_context, server_context, why_refused
@@ -164,7 +163,7 @@ def test_openssl_gets_the_key_from_memory_which_is_given_back(files, monkeypatch
 
 def test_without_memfd_plain_files_still_work(files, monkeypatch):
     clean = meaning(files)
-    monkeypatch.setattr(loading, "_MFD_CLOEXEC", 1 << 20)  # The kernel refuses this flag.
+    monkeypatch.setattr("raftstore.system.platform._MFD_CLOEXEC", 1 << 20)  # The kernel refuses this flag.
     assert meaning(files) == clean
     files.key.write_text(files.key.read_text(), encoding="utf-16")
     assert "save both files as plain PEM" in refusal(files)

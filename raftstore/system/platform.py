@@ -1,0 +1,123 @@
+"""The one module that knows on which system and which Python this process runs.
+
+A node needs Linux. The operator's commands also run elsewhere, so every module must be importable there. Code that both
+use takes the calls that differ from here. Code that only a node reaches may use Linux directly, inside its functions.
+
+The branches for macOS follow its manual pages. They were only tested with an imitation on Linux.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import socket
+import struct
+import sys
+import time
+
+from raftstore.errors import ConfigError
+
+IS_LINUX = sys.platform == "linux"
+
+if sys.platform == "linux":
+    CLOCK_WITH_SLEEP = time.CLOCK_BOOTTIME
+    TCP_KEEPIDLE = socket.TCP_KEEPIDLE
+else:
+    CLOCK_WITH_SLEEP = time.CLOCK_MONOTONIC  # No lease is counted with it, because no node runs here.
+    TCP_KEEPIDLE = getattr(socket, "TCP_KEEPALIVE", None) or getattr(socket, "TCP_KEEPIDLE", 0)
+
+_FULL_SYNC: int | None = getattr(fcntl, "F_FULLFSYNC", None)  # On macOS, fsync leaves the data in the drive's cache.
+_MFD_CLOEXEC = 1
+_PEER_CREDENTIALS = struct.Struct("iII")  # process, user and group
+
+
+class PlatformError(ConfigError):
+    """No node can run on this system, or with this installation of Python."""
+
+
+def require_linux() -> None:
+    """Raise PlatformError unless this is Linux."""
+    if not IS_LINUX:
+        raise PlatformError(
+            f"a node needs Linux, and this system is {sys.platform}; "
+            "only the commands that manage a cluster work here, such as init, bundle and status"
+        )
+
+
+def require_node_platform() -> None:
+    """Raise PlatformError unless a node can run in this process."""
+    import msgpack  # Most commands start without it.
+
+    require_linux()
+    # msgpack silently falls back to Python if its extension does not load. The ownership machine shares packers
+    # between threads, which is safe only in C.
+    if msgpack.Packer.__module__ == "msgpack.fallback":
+        raise PlatformError(
+            "a node needs the C extension of msgpack, which this Python has not loaded; "
+            "unset MSGPACK_PUREPYTHON, or reinstall msgpack from a wheel or with a C compiler"
+        )
+
+
+def sync_file(descriptor: int) -> None:
+    """Return when a file or a directory is durable, with all its metadata."""
+    if _FULL_SYNC is None:
+        os.fsync(descriptor)
+        return
+    try:
+        fcntl.fcntl(descriptor, _FULL_SYNC)
+    except OSError as problem:
+        if problem.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):  # as on a network file system
+            raise
+        os.fsync(descriptor)
+
+
+def sync_data(descriptor: int) -> None:
+    """Return when the content and the size of a file are durable."""
+    if sys.platform == "linux":
+        os.fdatasync(descriptor)
+    else:
+        sync_file(descriptor)
+
+
+def allocate(descriptor: int, size: int) -> None:
+    """Extend a file with zeros to at least `size` bytes, and reserve the space on the disk where that is possible."""
+    if sys.platform == "linux":
+        try:
+            os.posix_fallocate(descriptor, 0, size)
+            return
+        except OSError as problem:
+            # Some file systems cannot reserve space, and musl does not make up for that.
+            if problem.errno not in (errno.EOPNOTSUPP, errno.EINVAL):
+                raise
+    if os.fstat(descriptor).st_size < size:
+        os.ftruncate(descriptor, size)
+
+
+def create_memory_file(name: str) -> int:
+    """Return the descriptor of a new file that exists only in memory. Raises OSError if the system has none.
+
+    This asks the C library, because portable builds of Python, such as conda's, lack `os.memfd_create`.
+    """
+    import ctypes  # Most commands start without it.
+
+    create = getattr(ctypes.CDLL(None), "memfd_create", None)
+    descriptor: int = -1 if create is None else create(name.encode(), _MFD_CLOEXEC)
+    if descriptor < 0:
+        raise OSError("this system has no memfd")
+    return descriptor
+
+
+def open_directory_handle(path: str | os.PathLike[str]) -> int:
+    """Return a descriptor that /proc/self/fd resolves to this directory. Raises OSError if there is none."""
+    if sys.platform == "linux":
+        return os.open(path, os.O_PATH | os.O_DIRECTORY)
+    else:  # noqa: RET505 - mypy checks the branch of one platform
+        raise OSError(errno.ENAMETOOLONG, os.strerror(errno.ENAMETOOLONG), os.fspath(path))
+
+
+def peer_user_id(connection: socket.socket) -> int:
+    """Return the id of the user at the other end of a Unix socket. Only a node asks, so this needs Linux."""
+    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
+    _, user_id, _ = _PEER_CREDENTIALS.unpack(credentials)
+    return int(user_id)
