@@ -142,7 +142,8 @@ class Gate:
     def __init__(self, path: str, descriptor: int) -> None:
         self._map = descriptor
         self.bpffs = os.path.dirname(path)
-        weakref.finalize(self, os.close, descriptor)
+        if descriptor != bpf.NO_MAP:
+            weakref.finalize(self, os.close, descriptor)
         self._deadline, self._version = bpf.mapped_numbers(descriptor, 2)
         self._placement = Placement(self.bpffs, os.path.basename(path).removeprefix("raftstore-"))
         self._tunnels: set[str] = set()

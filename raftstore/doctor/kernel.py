@@ -98,8 +98,8 @@ def _check_program() -> Check:
             return Check("eBPF", Verdict.UNCHECKED, "this user may not load eBPF programs", AS_ROOT)
         if rights.may_seccomp_deny(rights.OF_GATE):
             detail = "this process may not use BPF despite its capabilities, and it has a seccomp filter"
-            remedy = "Let the filter allow the system call bpf, which some do with `--cap-add SYS_ADMIN`."
-            return Check("eBPF", Verdict.PROBLEM, detail, f"{remedy} {_WITHOUT_GATE}")
+            remedy = "Let the filter allow the system call bpf, which some do with `--cap-add SYS_ADMIN`"
+            return Check("eBPF", Verdict.PROBLEM, detail, f"{remedy}{bpf.locked_memory_advice()}. {_WITHOUT_GATE}")
         return Check("eBPF", Verdict.PROBLEM, str(problem), _WITHOUT_GATE)
     except gate.GateError as problem:
         return Check("eBPF", Verdict.PROBLEM, str(problem), _WITHOUT_GATE)

@@ -18,10 +18,9 @@ ended. It sends that one packet late. The receiver can refuse it by its epoch.
 
 from __future__ import annotations
 
-import os
-
 from raftstore.gate import Gate, GateError
 from raftstore.store.gateway_api import Node
+from raftstore.system.bpf import NO_MAP
 from raftstore.system.clock import SystemClock
 
 
@@ -38,9 +37,7 @@ class UserSpaceGate(Gate):
     """
 
     def __init__(self, node: Node) -> None:
-        descriptor = os.memfd_create("raftstore-gate")  # It ends with the process, as the data path does.
-        os.ftruncate(descriptor, os.sysconf("SC_PAGE_SIZE"))
-        super().__init__(node.node_id, descriptor)
+        super().__init__(node.node_id, NO_MAP)  # Its deadline ends with the process, as the data path does.
         self.node = node
 
     def allows(self, session_id: str, epoch: int | None = None) -> bool:

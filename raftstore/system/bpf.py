@@ -8,17 +8,23 @@ that of a socket ignores it. A name that ends in x has a register as its last op
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import errno
 import mmap
 import os
 import platform
+import re
+import resource
 import socket
 import struct
+import sys
 
+from raftstore.system.platform import require_linux
 from raftstore.system.programs import CommandError
 
 INSTRUCTION_BYTES = 8
+NO_MAP = -1  # in place of a descriptor, for numbers that the kernel need not see
 TCX_HOOKS = {"ingress": 46, "egress": 47}  # BPF_TCX_INGRESS and BPF_TCX_EGRESS
 TCX_PROGRAMS_MAX = 64  # The kernel allows no more on one hook.
 
@@ -180,6 +186,7 @@ def _encode(name: str, operands: list[str], at: int, labels: dict[str, int]) -> 
 
 def check_bpffs(bpffs: str) -> None:
     """Raise GateError unless the kernel's file system for BPF is mounted at this path."""
+    require_linux()
     about = ctypes.create_string_buffer(256)
     if _LIBC.statfs(os.fsencode(bpffs), about) or int.from_bytes(about.raw[:4], "little") != _BPF_FS_MAGIC:
         raise GateError(f"{bpffs} is not a bpffs; run `mount -t bpf bpf {bpffs}`, which needs a kernel with BPF")
@@ -193,7 +200,10 @@ def create_map(value_bytes: int) -> int:
 
 
 def mapped_numbers(descriptor: int, count: int) -> list[ctypes.c_uint64]:
-    """Return the first numbers in a map of `create_map`. The kernel sees a new `value` of each at once, and whole."""
+    """Return the first numbers in a map of `create_map`. The kernel sees a new `value` of each at once, and whole.
+
+    With `NO_MAP` they are in anonymous memory, and begin at 0.
+    """
     page = mmap.mmap(descriptor, mmap.PAGESIZE)
     return [ctypes.c_uint64.from_buffer(page, at * ctypes.sizeof(ctypes.c_uint64)) for at in range(count)]
 
@@ -295,12 +305,14 @@ def linked_program(link: int) -> int | None:
 
 def _bpf(command: int, layout: str, *fields: int | ctypes.Array[ctypes.c_char]) -> int:
     """Make the system call bpf(). A buffer among the fields stands for its address."""
-    number = _SYSCALL_NUMBERS.get(platform.machine())
-    if number is None:
-        raise GateError(f"the eBPF programs run on x86_64 and aarch64 only, and this machine is {platform.machine()}")
+    number = _syscall_number()
     packed = struct.pack(layout, *(field if isinstance(field, int) else ctypes.addressof(field) for field in fields))
     request = ctypes.create_string_buffer(packed, len(packed))  # Some commands write into it.
-    result: int = _LIBC.syscall(ctypes.c_long(number), ctypes.c_long(command), request, ctypes.c_long(len(request)))
+    arguments = (ctypes.c_long(number), ctypes.c_long(command), request, ctypes.c_long(len(request)))
+    result: int = _LIBC.syscall(*arguments)
+    if result < 0 and ctypes.get_errno() == errno.EPERM and _counts_as_locked_memory():
+        _raise_locked_memory_limit()
+        result = _LIBC.syscall(*arguments)
     if result >= 0:
         return result
     code = ctypes.get_errno()
@@ -308,7 +320,43 @@ def _bpf(command: int, layout: str, *fields: int | ctypes.Array[ctypes.c_char]) 
         raise FileNotFoundError
     if code in (errno.EPERM, errno.EACCES):
         advice = "run it as root outside of user namespaces, or with CAP_BPF and CAP_NET_ADMIN and a bpffs of its own"
-        raise BpfDeniedError(f"this process may not use BPF; {advice}")
+        raise BpfDeniedError(f"this process may not use BPF; {advice}{locked_memory_advice()}")
     refusal = _RefusedError(f"the kernel refuses eBPF ({os.strerror(code)}); it must be Linux 5.8 or later, with BPF")
     refusal.code = code
     raise refusal
+
+
+def _syscall_number() -> int:
+    """Return the number of bpf() for this process. `platform.machine` names the kernel's architecture, not Python's."""
+    require_linux()
+    machine = platform.machine()
+    if machine not in _SYSCALL_NUMBERS:
+        raise GateError(f"the eBPF programs run on x86_64 and aarch64 only, and this machine is {machine}")
+    if sys.maxsize < 2**32:
+        raise GateError(f"the eBPF programs need a 64-bit Python, and {sys.executable} is a 32-bit one")
+    return _SYSCALL_NUMBERS[machine]
+
+
+def _counts_as_locked_memory() -> bool:
+    """Return whether this kernel counts all maps and programs of a user against RLIMIT_MEMLOCK, and then says EPERM."""
+    version = re.match(r"(\d+)\.(\d+)", platform.release())
+    return version is not None and (int(version[1]), int(version[2])) < (5, 11)
+
+
+def _raise_locked_memory_limit() -> None:
+    """Lift the limit of this process, or raise it as far as is allowed without CAP_SYS_RESOURCE."""
+    _, hard = resource.getrlimit(resource.RLIMIT_MEMLOCK)
+    for limit in (hard, resource.RLIM_INFINITY):
+        with contextlib.suppress(ValueError, OSError):  # `locked_memory_advice` reports a limit that remains.
+            resource.setrlimit(resource.RLIMIT_MEMLOCK, (limit, limit))
+
+
+def locked_memory_advice() -> str:
+    """Return a clause to append to the advice for a denial, if the limit of locked memory may be its cause."""
+    limit, _ = resource.getrlimit(resource.RLIMIT_MEMLOCK)
+    if limit == resource.RLIM_INFINITY or not _counts_as_locked_memory():
+        return ""
+    return (
+        f"; before Linux 5.11, also lift its limit of {limit // 1024} KiB of locked memory "
+        "(`ulimit -l unlimited`, or `--ulimit memlock=-1` for a container)"
+    )

@@ -9,6 +9,7 @@ import pytest
 from raftstore import Gateway, InvalidArgument, local_cluster
 from raftstore.gate import OPEN_MAX_NS, GateError
 from raftstore.gateway import NOWHERE, UserSpaceGate
+from raftstore.system.clock import SystemClock
 from raftstore.testing.waiting import until
 from tests.support.data_path import TIMING, change, cut_off, now
 
@@ -115,3 +116,13 @@ def test_the_gate_of_another_node_is_refused():
     gate = UserSpaceGate(MagicMock(node_id="vpn-1"))
     with pytest.raises(InvalidArgument, match="give vpn-2 a UserSpaceGate of its own"):
         Gateway.__init__(InProcess.__new__(InProcess), MagicMock(node_id="vpn-2"), gate=gate)
+
+
+def test_the_gate_needs_no_memfd(monkeypatch):
+    """The Pythons of conda-forge lack it."""
+    monkeypatch.delattr("os.memfd_create", raising=False)
+    gate, other = (UserSpaceGate(MagicMock(node_id="vpn-1")) for _ in range(2))
+    assert not gate.allows("alice")
+    gate.open_until(SystemClock.now_ns() + OPEN_MAX_NS, version=7)
+    assert gate.allows("alice") and gate.version == 7
+    assert not other.allows("alice")
