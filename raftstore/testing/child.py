@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import shutil
 import signal
 import socket
 import subprocess
+import sys
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
+
+from raftstore.system.platform import IS_LINUX
 
 EXIT_WAIT_S = 10.0
 
@@ -85,10 +89,24 @@ def kill_all(processes: Iterable[ChildProcess]) -> None:
 def dies_with_parent() -> list[str]:
     """Return words to put before a command, so that the kernel kills it when the thread that started it ends.
 
-    The list is empty on a machine without `setpriv`. There, processes go on running if this program is killed.
+    Only Linux can do that, so the list is empty elsewhere.
     """
-    setpriv = shutil.which("setpriv")
-    return [] if setpriv is None else [setpriv, "--pdeathsig", "KILL", "--"]
+    if not IS_LINUX:
+        return []
+    if setpriv := shutil.which("setpriv"):  # It starts faster than Python does.
+        words = (setpriv, "--pdeathsig", "KILL", "--")
+        if _can_run_a_command(words):
+            return list(words)
+    return [sys.executable, "-I", "-S", str(Path(__file__).with_name("die_with_parent.py"))]
+
+
+@functools.cache
+def _can_run_a_command(words: tuple[str, ...]) -> bool:
+    """Try it, because the `setpriv` of BusyBox and those of old systems lack options."""
+    try:
+        return subprocess.run([*words, "true"], capture_output=True, timeout=EXIT_WAIT_S).returncode == 0
+    except (OSError, subprocess.TimeoutExpired):
+        return False
 
 
 def python_environment() -> dict[str, str]:
