@@ -156,6 +156,8 @@ class Status(GatewayStatus):
     members: list[str]  #: The ids of all members in the cluster map. It is empty before the bootstrap.
     cluster_id: NotRequired[str]  #: The id of its cluster, or "" before the bootstrap. Not in older releases.
     voters: NotRequired[list[str]]  #: The members whose votes count, by its newest map. Not in older releases.
+    unseated: NotRequired[list[str]]  #: The voters that it sees on a directory without a seat. Not in older releases.
+    data_dir: NotRequired[str]  #: The path of its data directory. Not in older releases.
     not_rejoined: NotRequired[list[str]]  #: The members that have been away since a restore. Not in older releases.
     map_version: int  #: The version of the cluster map, or 0 before the bootstrap.
     level: int  #: The protocol level at which the cluster works, or 0 before the bootstrap.
@@ -170,6 +172,7 @@ class Status(GatewayStatus):
     commit_index: int  #: The last log index that this node knows to be committed.
     applied_index: int  #: The last log index that it has applied.
     last_index: int  #: The last index of its log.
+    last_term: NotRequired[int]  #: The term of that entry. Not in older releases.
     quorum: bool  #: Whether it knows a leader that has a majority.
     ready: bool  #: Whether it takes operations now, and its gateway, if it has one, can serve clients.
     not_ready: str | None  #: Why it is not ready, or None.

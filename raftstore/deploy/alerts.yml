@@ -369,7 +369,7 @@ groups:
         labels: { severity: ticket, cause: not_bootstrapped }
         annotations:
           summary: 'The nodes of {{ $labels.cluster }} belong to no cluster yet'
-          description: 'When all of them run, type `raftstore bootstrap` once.'
+          description: 'If they had one, check their data volumes. Only for a new cluster, type `raftstore bootstrap`.'
 
       # --- Other trouble ----------------------------------------------------------------------------------------------
       - alert: RaftstoreEvent

@@ -31,6 +31,7 @@ from raftstore.manage.views import (
     best_of,
     is_sticky,
     lease_of,
+    log_ends,
     member_ids,
     rows,
     why_not_serving,
@@ -150,7 +151,10 @@ def _without_majority(views: Views, config: ClusterConfig | None) -> Problem:
         sentence = "No node answers. Start them. Embedded nodes answer if they were made with api=True"
         return Problem(Cause.NO_NODE_ANSWERS, sentence)
     if all(status["role"] == "new" for status in answered.values()):
-        sentence = "The nodes belong to no cluster yet. When all of them run, type this once"
+        sentence = (
+            "The nodes belong to no cluster yet. If they had one, do not bootstrap, and check that their data volumes "
+            "are mounted. For a new cluster, type this once when all of them run"
+        )
         return Problem(Cause.NOT_BOOTSTRAPPED, sentence, "raftstore bootstrap")
     has_gateways = bool(config and config.wireguard) or any("clients" in status for status in answered.values())
     effect = "the VPN is down and the cluster" if has_gateways else "the cluster"
@@ -171,7 +175,11 @@ def _way_to_majority(views: Views) -> str:
     absent += [name for name, status in statuses.items() if status.get("stopped")]
     able = [name for name in voters if name in absent]
     emptied = [name for name, status in statuses.items() if status["role"] in ("new", "learner")]
-    lacking = len(voters) // 2 + 1 - len(set(voters) - {*absent, *emptied})
+    ends = log_ends(statuses)
+    unseated = statuses[max(ends, key=ends.__getitem__)].get("unseated", [])  # An older log may name previous seats.
+    lacking = len(voters) // 2 + 1 - len(set(voters) - {*absent, *emptied, *unseated})
+    if lacking > len(able) and unseated:
+        return _about_unseated(unseated, statuses)
     if lacking > len(able):
         return 'Too few nodes still have their data. See "The majority is lost" in the manual'
     if lacking == 1:
@@ -181,6 +189,15 @@ def _way_to_majority(views: Views) -> str:
     if former := not_rejoined(views):  # A restored cluster waits for all of its nodes.
         return f"Start {' and '.join(former)}, each with an empty data directory"
     return f"Start {' and '.join(absent)} again" if absent else "Look at the network between the nodes"
+
+
+def _about_unseated(unseated: list[str], statuses: Mapping[str, Status]) -> str:
+    paths = {name: status["data_dir"] for name, status in statuses.items() if "data_dir" in status}
+    directories = ", ".join(f"{paths.get(name, 'that')} of {name}" for name in unseated)
+    return (
+        f"These data directories are not those that the cluster knows, so they have no seat: {directories}. Look for a "
+        'volume that is not mounted, or for data hidden below a mount. See "The majority is lost" in the manual'
+    )
 
 
 def not_rejoined(views: Views) -> list[str]:

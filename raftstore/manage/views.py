@@ -73,6 +73,18 @@ def best_of(views: Views) -> Status | None:
     return max(answers(views).values(), key=rank, default=None)
 
 
+def log_ends(statuses: Mapping[str, Status]) -> dict[str, tuple[int, int]]:
+    """Return the term and the index of each node's last entry, so that the newest log has the greatest pair.
+
+    If an older release does not report the term, only the indexes can be compared, and all terms are 0.
+    """
+    has_terms = all("last_term" in status for status in statuses.values())
+    return {
+        name: (status["last_term"] if has_terms else 0, status.get("last_index", 0))
+        for name, status in statuses.items()
+    }
+
+
 def is_sticky(status: Status) -> bool:
     """Whether the node is a cluster of its own, so that it knows nothing about the others."""
     return status.get("strategy") == "sticky"

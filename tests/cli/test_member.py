@@ -77,7 +77,8 @@ def test_status_says_that_the_nodes_wait(cluster: FakeCluster) -> None:
         node.leader, node.extra_status = None, {"role": "new"}
     result = cluster.run("status")
     assert result.exit_code == 3
-    assert result.stdout.endswith("When all of them run, type this once: raftstore bootstrap\n")
+    assert result.stdout.endswith("type this once when all of them run: raftstore bootstrap\n")
+    assert "If they had one, do not bootstrap" in result.stdout
     assert "No node has a majority" not in result.stdout
 
 

@@ -72,7 +72,10 @@ class Membership:
         """Say what a node waits for that does not belong to a running cluster yet."""
         problem = self.why_no_bootstrap()
         if problem is None:
-            return f"{self._core.node_id} waits for the cluster to begin; run 'raftstore bootstrap' once"
+            return (
+                f"{self._core.node_id} waits for the cluster to begin; if it had one, check that its data volume is "
+                "mounted, and only for a new cluster run 'raftstore bootstrap' once"
+            )
         return f"{self._core.node_id} waits for the cluster to begin, but {problem}"
 
     def why_no_bootstrap(self) -> str | None:
@@ -97,7 +100,8 @@ class Membership:
             if core.raft.is_connected(node_id) and core.raft.peers[node_id].cluster_id:
                 return (
                     f"{node_id} belongs to a cluster already; if that cluster serves, add {core.node_id} with "
-                    "'raftstore member add', and if it does not, give every node an empty data directory"
+                    "'raftstore member add'; if it does not, check that all data volumes are mounted, and see "
+                    "'raftstore recover'; only to discard all its data, give every node an empty data directory"
                 )
         try:
             core.file_config.check_founding()

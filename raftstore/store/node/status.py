@@ -119,6 +119,8 @@ def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
         "members": [] if cluster_map is None else list(cluster_map.node_ids),
         "cluster_id": raft.cluster_id,
         "voters": sorted(raft.seats),
+        "unseated": _unseated(runtime),
+        "data_dir": str(runtime.config.node(runtime.node_id).data_dir),
         "not_rejoined": _not_rejoined(runtime),
         "map_version": 0 if cluster_map is None else cluster_map.version,
         "level": 0 if cluster_map is None else cluster_map.level,
@@ -133,6 +135,7 @@ def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
         "commit_index": raft.commit_index,
         "applied_index": raft.last_applied,
         "last_index": raft.journal.last_index,
+        "last_term": raft.journal.last_term,
         "quorum": raft.has_quorum,
         "ready": not_ready is None,
         "not_ready": not_ready,
@@ -171,6 +174,14 @@ def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
         "strategy": runtime.config.strategy,
         "mapping": sticky_mapping(runtime.config),
     }
+
+
+def _unseated(runtime: Runtime) -> list[str]:
+    """Return the voters, of this node and its connected peers, whose seats belong to other data directories."""
+    raft = runtime.core.raft
+    running = {peer: raft.peers[peer].store_id for peer in raft.peer_ids if raft.is_connected(peer)}
+    running[runtime.node_id] = raft.store_id
+    return sorted(voter for voter, store_id in raft.seats.items() if running.get(voter, store_id) != store_id)
 
 
 def _not_rejoined(runtime: Runtime) -> list[str]:
