@@ -35,7 +35,7 @@ _file = click.argument("file", type=TypedPath(path_type=Path, dir_okay=False))
 
 @snapshot.command()
 @_file
-@click.option("--local", is_flag=True, help="Save what the node knows, without asking the others. It may be old.")
+@click.option("--local", is_flag=True, help="Save what one node knows, by default the newest. It may be old.")
 @api_command
 def save(target: Target, file: Path, local: bool) -> None:
     """Save all sessions, nodes and settings of the cluster to FILE, which must not exist.
@@ -49,7 +49,7 @@ def save(target: Target, file: Path, local: bool) -> None:
       raftstore snapshot save monday.snap
     """
     target = replace(target, on_unknown_key=_warn)
-    saved = asyncio.run(download_backup(target, file, local=local))
+    saved = asyncio.run(download_backup(target, file, local=local, progress=print_progress))
     if isinstance(saved, UnreadBackup):
         _show_unread(target, saved)
     else:
@@ -76,26 +76,36 @@ _above = click.option(
     metavar="N",
     help="Let all epochs and versions begin above N. You need this only if the clock was set back.",
 )
+_confirm = click.option("--confirm", metavar="WORDS", help=f'For scripts: "{CONFIRMATION}", so that nobody is asked.')
 _end_sessions = click.option("--end-sessions", is_flag=True, help="End all sessions. Otherwise clients can reattach.")
 
 
 @snapshot.command("restore")
 @_file
+@_confirm
 @_above
 @_end_sessions
 @_restoring
-def restore_file(target: Target, file: Path, above: int, end_sessions: bool) -> None:
+def restore_file(target: Target, file: Path, above: int, end_sessions: bool, confirm: str | None) -> None:
     """Bootstrap a new cluster with the state in FILE, after the former cluster has stopped for good.
 
     Run this for one node only. The new cluster serves when all other nodes of cluster.conf have started with empty
-    data directories.
+    data directories. If a proxy still accepts connections for a former node, you have to confirm that the node is down.
 
     \b
       raftstore snapshot restore monday.snap --node vpn-1
     """
     target = with_own_data(target)
     [node] = target.nodes
-    restored = restore_cluster(target.config, node.id, file, above=above, end_sessions=end_sessions)
+    restored = restore_cluster(
+        target.config,
+        node.id,
+        file,
+        above=above,
+        end_sessions=end_sessions,
+        confirm=confirm or _ask,
+        progress=print_progress,
+    )
     _show_changed_settings(target, restored.changed_settings)
     click.echo(f"{node.id} is restored. Start it: {_start_command(target)}")
     if restored.waits_for:
@@ -106,7 +116,7 @@ def restore_file(target: Target, file: Path, above: int, end_sessions: bool) -> 
 
 
 @click.command()
-@click.option("--confirm", metavar="WORDS", help=f'For scripts: "{CONFIRMATION}", so that nobody is asked.')
+@_confirm
 @_above
 @_end_sessions
 @_restoring
@@ -123,23 +133,23 @@ def recover(target: Target, above: int, end_sessions: bool, confirm: str | None)
     \b
       raftstore recover --node vpn-1
     """
-
-    def ask() -> str:
-        return str(click.prompt(f'Type "{CONFIRMATION}" to go on', err=True))
-
     target = with_own_data(target)
     [node] = target.nodes
     if service := service_of(target):
         with locked(node.data_dir / "lock", f"{node.id} still runs. Stop it first: systemctl stop {service}"):
             pass
     recovered = recover_cluster(
-        target.config, node.id, confirm=confirm or ask, above=above, end_sessions=end_sessions, progress=print_progress
+        target.config, node.id, confirm=confirm or _ask, above=above, end_sessions=end_sessions, progress=print_progress
     )
     _show_changed_settings(target, recovered.changed_settings)
     click.echo(
         f"{node.id} can go on. Its old data is in {recovered.old_data_dir}. Start it: {_start_command(target)}\n"
         "Then start the other nodes with empty data directories. Keep their old ones elsewhere."
     )
+
+
+def _ask() -> str:
+    return str(click.prompt(f'Type "{CONFIRMATION}" to go on', err=True))
 
 
 def _start_command(target: Target) -> str:

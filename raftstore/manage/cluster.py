@@ -22,7 +22,16 @@ from raftstore.compat.config import PLAIN_TCP
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.errors import RaftstoreError
 from raftstore.manage.errors import RENEW, NoNodeAnswersError, ProcedureError
-from raftstore.manage.views import EMBEDDED, NOT_IN_FILE, NobodyAtSocket, Unanswered, View, lease_of, member_ids
+from raftstore.manage.views import (
+    EMBEDDED,
+    NOT_IN_FILE,
+    NobodyAtSocket,
+    Unanswered,
+    View,
+    lease_of,
+    log_ends,
+    member_ids,
+)
 from raftstore.status import Status
 from raftstore.system.text_files import expanded
 
@@ -43,20 +52,33 @@ class _Flaws(NamedTuple):
 
     has_no_majority: bool
     is_avoided: bool
+    is_behind: bool  # Without a majority, a node knows only what is in its own log.
     is_witness: bool
     is_draining: bool
     is_not_ready: bool
 
     @classmethod
-    def of(cls, status: Status, *, is_avoided: bool) -> _Flaws:
+    def of(cls, status: Status, *, is_avoided: bool, has_newest_log: bool = True) -> _Flaws:
         lease = lease_of(status, status["node"])
+        has_no_majority = not status.get("quorum") or bool(status.get("stopped"))
         return cls(
-            has_no_majority=not status.get("quorum") or bool(status.get("stopped")),
+            has_no_majority=has_no_majority,
             is_avoided=is_avoided,
+            is_behind=has_no_majority and not has_newest_log,
             is_witness=bool(status.get("is_witness")),
             is_draining=lease is not None and lease["draining"],
             is_not_ready=not status.get("ready"),
         )
+
+
+def _least_flawed(statuses: dict[str, Status], avoid: str | None) -> str:
+    ends = log_ends(statuses)
+    newest = max(ends.values())
+    flaws = {
+        name: _Flaws.of(status, is_avoided=name == avoid, has_newest_log=ends[name] == newest)
+        for name, status in statuses.items()
+    }
+    return min(flaws, key=flaws.__getitem__)
 
 
 @dataclass(frozen=True)
@@ -155,8 +177,9 @@ class Cluster:
     async def connect(self, avoid: str | None = None) -> AsyncIterator[Client]:
         """Use this with `async with` to get a client of the node `node_id`, or of the first one that is ready.
 
-        If none is ready, this takes the one that can do most. The node `avoid` is taken only if no other one has a
-        majority. NoNodeAnswersError says for each node why it did not answer.
+        If none is ready, this takes the one that can do most, and without a majority the one with the newest log. The
+        node `avoid` is taken only if no other one has a majority. NoNodeAnswersError says for each node why it did
+        not answer.
         """
         node = self.nodes[0] if len(self.nodes) == 1 else await self._choose_node(avoid)
         try:
@@ -172,17 +195,17 @@ class Cluster:
 
     async def _choose_node(self, avoid: str | None) -> NodeConfig:
         silent: dict[str, Unanswered] = {}
-        flawed: dict[NodeConfig, _Flaws] = {}
+        flawed: dict[str, Status] = {}
         for node in sorted(self.nodes, key=lambda node: node.id == avoid):
             status = await self.status_of(node)
             if isinstance(status, Unanswered):
                 silent[node.id] = status
                 continue
-            flawed[node] = _Flaws.of(status, is_avoided=node.id == avoid)
-            if not any(flawed[node]):
+            if not any(_Flaws.of(status, is_avoided=node.id == avoid)):
                 return node
+            flawed[node.id] = status
         if flawed:
-            return min(flawed, key=flawed.__getitem__)
+            return self.config.node(_least_flawed(flawed, avoid))
         reasons = [f"{name} ({unanswered.reason})" for name, unanswered in silent.items()]
         if any(unanswered.certificate_expired for unanswered in silent.values()):
             raise NoNodeAnswersError(reasons, RENEW)

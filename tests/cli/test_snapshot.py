@@ -10,6 +10,7 @@ import msgpack
 import pytest
 
 from raftstore import manage, ops
+from raftstore.client import Client
 from raftstore.config import ClusterConfig
 from raftstore.config.tables import AuditTable
 from raftstore.errors import Unavailable
@@ -268,3 +269,28 @@ def test_a_program_restores_and_recovers_without_the_command_line(conf, saved, c
     assert recovered.old_data_dir.is_dir()
     assert "sessions get two owners" in messages[1]
     assert capsys.readouterr() == ("", "")
+
+
+@pytest.mark.parametrize(
+    ("second", "third", "newest"),
+    [
+        ({"last_term": 2, "last_index": 50}, {"last_term": 2, "last_index": 49}, "vpn-2"),
+        ({"last_term": 2, "last_index": 50}, {"last_term": 3, "last_index": 45}, "vpn-3"),
+        ({"last_index": 50}, {"last_term": 3, "last_index": 45}, "vpn-2"),  # An older release reports no term.
+    ],
+)
+def test_a_local_backup_without_a_majority_is_that_of_the_newest_log(
+    cluster, saved, monkeypatch, second, third, newest
+):
+    asked = []
+
+    async def pieces(client, consistency):
+        asked.append((await client.status())["node"])
+        yield saved.read_bytes()
+
+    monkeypatch.setattr(Client, "snapshot", pieces)
+    for node, end in zip(cluster.nodes.values(), ({"last_term": 2, "last_index": 7}, second, third), strict=True):
+        node.leader = None
+        node.extra_status = end
+    result = cluster.run("snapshot", "save", "--local", str(saved.with_name("local.snap")))
+    assert (result.exit_code, asked) == (0, [newest]) and f"the copy of {newest}" in result.stderr

@@ -13,19 +13,21 @@ If the former nodes come back all the same, they stop when they meet the new clu
 (raftstore/members/lineage.py). That is a second line of defence only, because they may never meet it.
 """
 
-import getpass
 import os
 import secrets
 import shutil
 import socket
+import ssl
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
 from raftstore.config import Address, ClusterConfig, NodeConfig
+from raftstore.doctor.tcp_ports import probing_context
 from raftstore.errors import CorruptionError
 from raftstore.manage.backup.saving import DISK, SavedState, load_backup, stopped_node
 from raftstore.manage.errors import ProcedureError
@@ -43,9 +45,11 @@ from raftstore.store.storage import identity as identities
 from raftstore.store.storage.replaced_mark import has_replaced_mark
 from raftstore.store.storage.start_mark import is_unused, remove_mark
 from raftstore.system.disk import Disk
+from raftstore.system.users import user_and_host
 
 CONFIRMATION = "the others are gone"  # what a person has to say before `recover_cluster` does anything
 PROBE_TIMEOUT_S = 1.0
+HANDSHAKE_TIMEOUT_S = 5.0  # A busy node must not be taken for a silent port.
 
 
 class Restored(NamedTuple):
@@ -67,7 +71,14 @@ class Recovered(NamedTuple):
 
 
 def restore_cluster(
-    config: ClusterConfig, node_id: str, file: Path, *, above: int = 0, end_sessions: bool = False
+    config: ClusterConfig,
+    node_id: str,
+    file: Path,
+    *,
+    above: int = 0,
+    end_sessions: bool = False,
+    confirm: str | Callable[[], str] = "",
+    progress: Progress = silent,
 ) -> Restored:
     """Make the data directory of a new cluster from a backup, after the former cluster has stopped for good.
 
@@ -75,7 +86,8 @@ def restore_cluster(
     Clients can reattach to their sessions, unless `end_sessions` is set. All epochs and versions begin above `above`,
     which you need only if the clock was set back.
 
-    Raises ProcedureError, and changes nothing, if the node has data or if another node still answers.
+    Raises ProcedureError, and changes nothing, if the node has data or if another node still answers. If its port
+    accepts connections without a node's TLS handshake, as a proxy does, `confirm` is needed as for `recover_cluster`.
     """
     node = _founder(config, node_id)
     with suppress(CorruptionError):
@@ -84,8 +96,9 @@ def restore_cluster(
         if not is_unused(DISK, str(directory)):
             raise ProcedureError(f"{directory} is not empty. Move its content away if nobody needs this node's data.")
     saved = load_backup(file)
-    if not config.is_sticky:
-        _refuse_if_others_answer(config, node, saved.cluster_map.members)
+    if not config.is_sticky and (unclear := _probe_others(config, node, saved.cluster_map.members)):
+        progress(_about_open_ports(unclear))
+        _require_confirmation(confirm)
     changed_settings = _keeping_privacy(config, saved).differences(saved.cluster_map)
     _replace_directory(config, node, saved, above, end_sessions)
     others = [] if config.is_sticky else [other for other in config.node_ids if other != node.id]
@@ -118,15 +131,14 @@ def recover_cluster(
         node.audit_dir, cluster=config.cluster, node_id=node.id, bounds=config.audit, on_trouble=troubles.__setitem__
     )
     with stopped_node(node.data_dir, trail=trail) as found:
-        _refuse_if_others_answer(config, node, found.cluster_map.members)
+        if unclear := _probe_others(config, node, found.cluster_map.members):
+            progress(_about_open_ports(unclear))
         index, term = found.end
         progress(f"the log of {node.id} ends with entry {index} of term {term}")
         if has_replaced_mark(DISK, str(node.data_dir)):
             progress(f"{node.id} has met a cluster that was restored from its own, and that may know more.")
         progress(f"If a node other than {node.id} still serves clients, sessions get two owners.")
-        words = confirm if isinstance(confirm, str) else confirm()
-        if words != CONFIRMATION:
-            raise ProcedureError(f'nothing was changed, because the words were not "{CONFIRMATION}".')
+        _require_confirmation(confirm)
         if "AUDIT_MISMATCH" not in troubles:  # Otherwise the end of the log was never committed.
             trail.close(0)
         for kind, detail in troubles.items():
@@ -138,8 +150,12 @@ def recover_cluster(
 
 
 def _founder(config: ClusterConfig, node_id: str) -> NodeConfig:
-    """Return the configuration of the node that bootstraps the new cluster."""
+    """Return the configuration of the node that bootstraps the new cluster, with the real path of its data directory.
+
+    A link then stays as it is, and the new directory is made on the disk to which it leads.
+    """
     node = config.node(node_id)
+    node = replace(node, data_dir=Path(os.path.realpath(node.data_dir)))
     if node.data_dir.is_mount():
         raise ProcedureError(
             f"{node.data_dir} is a mount point, which cannot be renamed. Make a directory in it, move the files of "
@@ -157,7 +173,7 @@ def _replace_directory(
     """
     place = str(node.data_dir)
     made = f"{node.data_dir}.restoring-{secrets.token_hex(4)}"
-    who = f"{getpass.getuser()} on {socket.gethostname()}"
+    who = user_and_host()
     wall_ms = time.time_ns() // 1_000_000
     try:
         make_directory(DISK, made, config, node.id, found, aside is not None, who, wall_ms, above, end_sessions)
@@ -249,14 +265,47 @@ def _keeping_public_addresses(config: ClusterConfig, first: ClusterMap, former: 
     return addressed(first, {**kept, **in_file})
 
 
-def _refuse_if_others_answer(config: ClusterConfig, node: NodeConfig, members: tuple[Member, ...]) -> None:
+def _require_confirmation(confirm: str | Callable[[], str]) -> None:
+    words = confirm if isinstance(confirm, str) else confirm()
+    if words != CONFIRMATION:
+        raise ProcedureError(f'nothing was changed, because the words were not "{CONFIRMATION}".')
+
+
+def _probe_others(config: ClusterConfig, node: NodeConfig, members: tuple[Member, ...]) -> list[str]:
+    """Return the other nodes whose ports are open although no node answers there. Raises ProcedureError if one does.
+
+    Without a valid certificate nobody can tell a node from a proxy, so each open port counts as a node.
+    """
     places = {(m.node_id, m.address) for m in members} | {(n.id, str(n.peer)) for n in config.nodes}
-    answering = sorted({other for other, address in places if other != node.id and _accepts_connections(address)})
+    open_ports = [(other, address) for other, address in places if other != node.id and _accepts_connections(address)]
+    tls = probing_context(config, [node]) if open_ports else None
+    answering = sorted({other for other, address in open_ports if tls is None or _is_node(address, tls)})
     if answering:
         raise ProcedureError(
             f"these nodes still answer: {', '.join(answering)}. If a majority can be started, start it, and nothing is "
             "lost. Otherwise stop these nodes, and recover from the one whose log is the newest."
+            + ("" if tls else f" To tell a node from a proxy, this command needs a valid {node.cert}.")
         )
+    return sorted({other for other, _ in open_ports})
+
+
+def _about_open_ports(node_ids: list[str]) -> str:
+    return (
+        f"Something accepts connections for {', '.join(node_ids)}, but completes no TLS handshake as a node. That may "
+        "be a proxy, or a node that hangs or has a bad certificate. Go on only if you know that no such node runs."
+    )
+
+
+def _is_node(address: str, tls: ssl.SSLContext) -> bool:
+    """Whether the other side shows a certificate of the cluster's CA."""
+    try:
+        with socket.create_connection(Address.parse(address), HANDSHAKE_TIMEOUT_S) as connection:
+            secured = tls.wrap_socket(connection)
+    except OSError:
+        return False
+    with secured, suppress(OSError):
+        secured.unwrap()  # To hang up without this would look like a failed handshake.
+    return True
 
 
 def _accepts_connections(address: str) -> bool:

@@ -12,6 +12,7 @@ from raftstore.config import NodeConfig
 from raftstore.errors import CorruptionError, FormatError
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import DamagedBackupError, ProcedureError
+from raftstore.manage.progress import Progress, silent
 from raftstore.members import LEVEL_MAX, ClusterMap
 from raftstore.store.audit.trail import AuditTrail
 from raftstore.store.converted import read_conversion
@@ -63,8 +64,8 @@ async def save_backup(cluster: Cluster, file: Path, *, local: bool = False) -> S
     """Save all sessions, nodes and settings to a new file that only this user can read, and return what it holds.
 
     The read is linearizable, so it needs a majority. With `local` the node saves what it knows, which may be stale.
-    After an error there is no file. The exception is FormatError: the node runs another release, which can use the
-    file, so it stays.
+    Without a majority that is the node with the newest log. After an error there is no file. The exception is
+    FormatError: the node runs another release, which can use the file, so it stays.
     """
     saved = await download_backup(cluster, file, local=local)
     if isinstance(saved, UnreadBackup):
@@ -72,7 +73,9 @@ async def save_backup(cluster: Cluster, file: Path, *, local: bool = False) -> S
     return saved
 
 
-async def download_backup(cluster: Cluster, file: Path, *, local: bool = False) -> SavedState | UnreadBackup:
+async def download_backup(
+    cluster: Cluster, file: Path, *, local: bool = False, progress: Progress = silent
+) -> SavedState | UnreadBackup:
     """Do what `save_backup` does, but succeed if the file is whole and only its content is of another release.
 
     FormatError then means that even the frame is unknown, so that nothing proves that the download is complete.
@@ -80,6 +83,9 @@ async def download_backup(cluster: Cluster, file: Path, *, local: bool = False) 
     saved: SavedState | UnreadBackup | FormatError
     with _new_file(file) as output:
         async with cluster.connect() as client:
+            if local:
+                status = await client.status()
+                progress(f"This saves the copy of {status['node']}, which may be old.")
             async for piece in client.snapshot(consistency="local" if local else "linearizable"):
                 output.write(piece)
             output.flush()

@@ -14,8 +14,6 @@ in full once more. So the machine fences the former processes as it does after a
 
 from __future__ import annotations
 
-import getpass
-import socket
 import time
 from collections.abc import Callable, Collection, Iterable
 from contextlib import ExitStack, suppress
@@ -36,6 +34,7 @@ from raftstore.store.formats import FIRST_DATA_FORMAT
 from raftstore.store.ownership.records import TERMINATED
 from raftstore.store.storage.identity import check_format, format_version
 from raftstore.system.disk import Disk, OsDisk
+from raftstore.system.users import user_and_host
 
 _DISK = OsDisk()
 
@@ -255,7 +254,7 @@ def _make_new_files(disk: Disk, config: ClusterConfig, directory: _Directory, fo
     wall_ms = time.time_ns() // 1_000_000
     if node.id == founder:
         assert former is not None and replayed is not None
-        who = f"{getpass.getuser()} on {socket.gethostname()}"
+        who = user_and_host()
         store_id = make_founder(disk, stage, config, former, replayed.state.machine, who, wall_ms)
     else:
         store_id = make_follower(disk, stage, config, node, wall_ms)
