@@ -51,9 +51,11 @@ def identify(info: ExtraInfo, tls: TlsContexts | None, node: Node) -> ApiUser | 
 
 def caller_of(request: web.Request) -> ApiConnection:
     """Return the connection on which the request has come. It knows the user."""
-    if request.transport is None:
+    # A closed transport loses its protocol before aiohttp hears of the end.
+    connection = None if request.transport is None else request.transport.get_protocol()
+    if connection is None:
         raise ConnectionResetError  # The caller has left.
-    return cast("ApiConnection", request.transport.get_protocol())
+    return cast("ApiConnection", connection)
 
 
 def asked(node: Node, request: web.Request) -> Node:
