@@ -230,7 +230,10 @@ class Cluster:
         if any(named) or os.path.exists(self.config.tls_dir / f"{OPERATOR}.key"):
             return None
         here = [node for node in self.config.nodes if os.path.exists(node.key)]
-        return here[0] if len(here) == 1 else None
+        if len(here) > 1 and os.path.exists(self.config.ca_path.with_suffix(".key")):
+            return None  # `init` was run here, so the operator's certificate is missing by mistake.
+        # A pod may have the keys of all nodes in one secret, or all nodes may have theirs under the same path.
+        return min(here, key=lambda node: node.id != self.node_id, default=None)
 
     @functools.cached_property
     def _tls(self) -> ssl.SSLContext:

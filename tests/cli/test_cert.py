@@ -184,3 +184,13 @@ def test_config_check_says_who_is_revoked_and_which_line_is_unclear(cluster: Pat
     (tmp_path / "revoked").write_text("alice, bob\n")
     result = cli("config", "check", str(cluster))
     assert result.exit_code == 1 and "Revoked: alice, bob." in result.stdout and "revoked: line 1: " in result.stderr
+
+
+def test_a_pod_with_the_keys_of_all_nodes_uses_one_of_them(tmp_path: Path) -> None:
+    """One secret is often mounted in all pods. It has neither the operator's key nor that of the CA."""
+    assert cli("init", str(tmp_path)).exit_code == 0
+    for name in ("operator.pem", "operator.key", "ca.key"):
+        (tmp_path / name).unlink()
+    cluster = Target(tmp_path / "cluster.conf")
+    assert cluster.identity[1].name == "vpn-1.key"
+    assert cluster.at("vpn-2").identity[1].name == "vpn-2.key"
