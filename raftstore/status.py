@@ -193,6 +193,9 @@ class Status(GatewayStatus):
     counters: dict[str, int]  #: Counts since the start of this process. `/metrics` shows the same ones.
     histograms: dict[str, HistogramStatus]  #: The latencies "op_latency_seconds" and "log_sync_seconds".
     certificate_end_ms: int | None  #: When this node's certificate expires, as Unix time. None without TLS.
+    certificate_renew_ms: NotRequired[int | None]  #: When it or a CA above it is due for renewal, as Unix time.
+    authority_renew_ms: NotRequired[int | None]  #: The same for the trusted CA alone.
+    link_problems: NotRequired[list[str]]  #: The links to other nodes that keep stalling, each as a sentence.
     authority: str | None  #: The CA that has signed this node's certificate. None without TLS.
     authorities: list[str] | None  #: All CAs that this node trusts. None without TLS.
     revoked: NotRequired[list[str]]  #: Whose certificates this node refuses. A long list ends with how many more.

@@ -69,6 +69,10 @@ class SimLinks:
         self._beat_at = 0
 
     # --- the node's side -------------------------------------------------------------------------------------
+    def problems(self) -> list[str]:
+        """The simulated network has no MTU."""
+        return []
+
     async def start(self) -> None:
         self.network.listening[self.node_id] = self
         self._is_started = True

@@ -428,11 +428,11 @@ groups:
           summary: '{{ $labels.instance }} refuses connections of other nodes'
           description: 'Strangers connect, or a certificate is wrong. The log says more.'
       - alert: RaftstoreCertificateEnds
-        expr: 'raftstore_certificate_end_timestamp_seconds - time() < 30 * 86400'
+        expr: 'raftstore_certificate_end_timestamp_seconds - time() < 30 * 86400 unless raftstore_certificate_renew_timestamp_seconds > time()'
         labels: { severity: ticket }
         annotations:
           summary: 'The certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}'
-          description: 'Renew it with `raftstore cert renew`.'
+          description: 'Renew it with `raftstore cert renew`. `raftstore status` says if its CA is due instead.'
       - alert: RaftstoreAuditTooSlow
         expr: 'raftstore_audit_backlog_events > 100000'
         labels: { severity: ticket }

@@ -10,12 +10,13 @@ from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.doctor.report import AS_ROOT, Check, Verdict
 from raftstore.errors import TransportError
 from raftstore.store.transport.certs import read_revoked, revoked_path
+from raftstore.store.transport.key_modes import advice_on_mode
 from raftstore.store.transport.tls import (
-    RENEW_BEFORE,
     TlsFiles,
     certificates_in,
     check_contents,
     client_context,
+    format_time,
     server_context,
     why_refused,
 )
@@ -47,12 +48,12 @@ def check_certificate(config: ClusterConfig, node: NodeConfig) -> Check:
         return Check("certificate", Verdict.PROBLEM, str(problem), "" if os.path.exists(node.cert) else remedy)
     if certificate.not_valid_before_utc.timestamp() < revoked_before:
         return Check("certificate", Verdict.PROBLEM, f"{node.cert} is revoked", renew)
-    if checked.end - now >= RENEW_BEFORE:
-        return Check("certificate", Verdict.OK, f"{node.cert} is valid until {checked.end:%Y-%m-%d}")
-    if checked.end < certificate.not_valid_after_utc:
-        detail = f"{config.ca_path} expires on {checked.end:%Y-%m-%d}"
+    if now < checked.renew_at:
+        return Check("certificate", Verdict.OK, f"{node.cert} is valid until {format_time(checked.end)}")
+    if now >= checked.authority_renew_at:
+        detail = f"{config.ca_path} expires on {format_time(checked.authority_end)}"
         return Check("certificate", Verdict.WARNING, detail, "Run `raftstore cert rotate-ca` where ca.key is.")
-    return Check("certificate", Verdict.WARNING, f"{node.cert} expires on {checked.end:%Y-%m-%d}", renew)
+    return Check("certificate", Verdict.WARNING, f"{node.cert} expires on {format_time(checked.end)}", renew)
 
 
 def _check_key(files: TlsFiles) -> Check:
@@ -64,8 +65,8 @@ def _check_key(files: TlsFiles) -> Check:
         return Check("key", Verdict.PROBLEM, str(problem), "Copy the key that was made with the certificate.")
     if refusal:
         return Check("key", Verdict.PROBLEM, refusal, "Have the certificate issued again.")
-    if os.stat(files.key).st_mode & 0o077:
-        return Check("key", Verdict.WARNING, f"other users may read {files.key}", f"Run `chmod 600 {files.key}`.")
+    if advice := advice_on_mode(files.key):
+        return Check("key", Verdict.WARNING, f"other users may read {files.key}", advice)
     return Check("key", Verdict.OK, f"{files.key} belongs to the certificate")
 
 

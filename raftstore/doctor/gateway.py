@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing
@@ -20,6 +19,7 @@ from raftstore.errors import ConfigError
 from raftstore.gate import BpfDeniedError, find_obstacle
 from raftstore.gate_order import describe, programs_before
 from raftstore.store.admin.health_port import BODIES
+from raftstore.store.transport.key_modes import advice_on_mode
 from raftstore.system.programs import which
 from raftstore.wireguard.clients.keys import read_key
 from raftstore.wireguard.kernel import inspection
@@ -171,8 +171,8 @@ def _check_key(path: str) -> Iterator[Check]:
     except ConfigError:
         yield Check("key", Verdict.PROBLEM, f"{path} holds no WireGuard key", remedy)
     else:
-        if os.stat(path).st_mode & 0o077:
-            yield Check("key", Verdict.WARNING, f"other users may read {path}", f"Run `chmod 600 {path}`.")
+        if advice := advice_on_mode(path):
+            yield Check("key", Verdict.WARNING, f"other users may read {path}", advice)
         else:
             yield Check("key", Verdict.OK, f"{path} holds a WireGuard key")
 

@@ -27,7 +27,7 @@ from raftstore.system.durations import format_duration
 from raftstore.system.wording import counted
 
 CROWD = 0.7  # `raftstore status` warns when living sessions take more than this part of sessions.sessions_max
-CERTIFICATE_SOON_MS = 30 * 86_400_000  # how long before its end `raftstore status` speaks of a certificate
+CERTIFICATE_SOON_MS = 30 * 86_400_000  # for nodes of earlier releases, which do not report when a renewal is due
 UNRELEASED_SHOWN = 3  # sessions that a node could not give up, for each node
 DISPUTE = re.compile(r"the probe from \S+ to (?P<target>\S+) fails at the step [^:]+")  # how such a warning begins
 
@@ -79,7 +79,7 @@ def _about_service(name: str, view: View, *, is_member: bool) -> str:
 
 def _remarks_on_node(name: str, status: Status) -> Iterator[str]:
     """What a node says about itself that deserves attention although it serves."""
-    for warning in (*status.get("warnings", []), *status.get("revoked_problems", [])):
+    for warning in (*status.get("warnings", []), *status.get("revoked_problems", []), *status.get("link_problems", [])):
         if not DISPUTE.match(warning):
             yield f"{name} warns: {warning}"
     if unserved := about_unserved(name, status):
@@ -89,10 +89,7 @@ def _remarks_on_node(name: str, status: Status) -> Iterator[str]:
     refused = [(client, known["problem"]) for client, known in status.get("clients", {}).items() if "problem" in known]
     for session_id, problem in refused[:UNRELEASED_SHOWN]:
         yield f"{name} cannot serve session {session_id}: {problem}"
-    end_ms = status.get("certificate_end_ms")
-    if end_ms and end_ms < time.time() * 1_000 + CERTIFICATE_SOON_MS:
-        end = f"{datetime.fromtimestamp(end_ms / 1_000, UTC):%Y-%m-%d}"
-        yield f"The certificate of {name} is valid until {end}. Renew it: raftstore cert renew {name}."
+    yield from _about_certificate(name, status)
     drain = status.get("drain")
     if drain and "empty_in_ms" in drain:  # The sessions of a sticky node cannot move.
         empty_in = format_duration(drain["empty_in_ms"])
@@ -111,6 +108,19 @@ def _about_disputes(statuses: Mapping[str, Status]) -> Iterator[str]:
                 wordings[probe] = dispute.string
     for probe, names in reporters.items():
         yield f"{' and '.join(names)} {'warns' if len(names) == 1 else 'warn'}: {wordings[probe]}"
+
+
+def _about_certificate(name: str, status: Status) -> Iterator[str]:
+    """Warn when the node's certificate or its CA is due for renewal."""
+    end_ms = status.get("certificate_end_ms")
+    if not end_ms:
+        return
+    now_ms = time.time() * 1_000
+    if (authority_ms := status.get("authority_renew_ms")) and authority_ms <= now_ms:
+        yield f"The CA of {name} expires soon. Replace it: raftstore cert rotate-ca."
+    elif (status.get("certificate_renew_ms") or end_ms - CERTIFICATE_SOON_MS) <= now_ms:
+        end = f"{datetime.fromtimestamp(end_ms / 1_000, UTC):%Y-%m-%d %H:%M} UTC"
+        yield f"The certificate of {name} is valid until {end}. Renew it: raftstore cert renew {name}."
 
 
 def _about_former_gateways(status: Status) -> str:

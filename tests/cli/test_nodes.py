@@ -376,6 +376,23 @@ def test_status_says_in_time_that_a_certificate_ends(cluster: FakeCluster) -> No
     assert "renew vpn-2" not in shown
 
 
+def test_status_warns_of_a_certificate_when_its_node_says_that_it_is_due(cluster: FakeCluster) -> None:
+    now_ms, hour_ms = time.time() * 1_000, 3_600_000
+    fresh = {"certificate_end_ms": now_ms + 20 * hour_ms, "certificate_renew_ms": now_ms + 17 * hour_ms}
+    due = fresh | {"certificate_renew_ms": now_ms - hour_ms}
+    cluster.nodes["vpn-1"].extra_status = fresh
+    cluster.nodes["vpn-2"].extra_status = due
+    cluster.nodes["vpn-3"].extra_status = due | {"authority_renew_ms": now_ms - hour_ms}
+    shown = " ".join(cluster.run("status").stdout.split())
+    assert [name for name in cluster.nodes if f"cert renew {name}" in shown] == ["vpn-2"]
+    assert "The CA of vpn-3 expires soon. Replace it: raftstore cert rotate-ca." in shown
+
+
+def test_status_shows_the_problems_of_a_link(cluster: FakeCluster) -> None:
+    cluster.nodes["vpn-1"].extra_status = {"link_problems": ["check the MTU"]}
+    assert "vpn-1 warns: check the MTU" in cluster.run("status").stdout
+
+
 def test_a_node_that_was_added_and_never_started_is_not_gone(cluster: FakeCluster) -> None:
     """It has no vote yet, and the cluster has never heard of it. A witness that is gone has a vote."""
     cluster.stop("vpn-3")

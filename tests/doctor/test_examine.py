@@ -21,8 +21,10 @@ from click.testing import CliRunner
 from raftstore import ClusterConfig, Node
 from raftstore.cli.main import main
 from raftstore.doctor import Check, Report, Verdict, clock, disk, examine, tcp_ports
+from raftstore.doctor.certificates import check_certificate
 from raftstore.store.storage.identity import Identity, write_identity
 from raftstore.store.storage.replaced_mark import write_replaced_mark
+from raftstore.store.transport import certs
 from raftstore.store.transport.certs import LEAF_LIFE, Issued, issue_node
 from raftstore.system.disk import OsDisk
 from raftstore.testing.files import free_ports, temporary_directory, write_cluster
@@ -164,6 +166,20 @@ def test_a_certificate_that_expires_is_named(directory: Path, days_left: int, ve
     reissue(config, days_left)
     check = saying(examine(config, "vpn-1"), "expire")
     assert check.verdict is verdict and "cert renew vpn-1" in check.detail + check.remedy
+
+
+@pytest.mark.parametrize(("ca_days_left", "remedy"), [(100, ""), (10, "cert rotate-ca")])
+def test_a_new_certificate_of_one_day_is_fine_unless_its_ca_is_due(
+    directory: Path, monkeypatch: pytest.MonkeyPatch, ca_days_left: int, remedy: str
+) -> None:
+    config = cluster(directory)
+    node = config.node("vpn-1")
+    ca = certs.create_ca(config.cluster, now=datetime.now(UTC) - certs.CA_LIFE + timedelta(days=ca_days_left))
+    ca.write(config.ca_path, directory / "ca.key", overwrite=True)
+    monkeypatch.setattr(certs, "LEAF_LIFE", timedelta(days=1))
+    issue_node(ca, config.cluster, node.id).write(node.cert, node.key, overwrite=True)
+    check = check_certificate(config, node)
+    assert check.verdict is (Verdict.WARNING if remedy else Verdict.OK) and remedy in check.remedy
 
 
 def test_wrong_certificate_files_are_named(directory: Path) -> None:

@@ -18,7 +18,7 @@ from raftstore.manage.progress import Progress, silent
 from raftstore.members.revoked_names import beyond
 from raftstore.store.transport import certs
 from raftstore.store.transport.certs import Issued, issue_client, issue_node
-from raftstore.store.transport.tls import RENEW_BEFORE, certificates_in
+from raftstore.store.transport.tls import certificates_in, renewal_time
 
 
 def read_ca(config: ClusterConfig, key: Path | None = None, *, progress: Progress = silent) -> Issued:
@@ -31,7 +31,7 @@ def read_ca(config: ClusterConfig, key: Path | None = None, *, progress: Progres
         )
     ca = Issued.read(config.ca_path, key or beside)
     end = ca.certificates[0].not_valid_after_utc
-    if end - datetime.now(UTC) < RENEW_BEFORE:
+    if datetime.now(UTC) >= renewal_time(ca.certificates[0]):
         progress(f"The CA expires on {end:%Y-%m-%d}. Replace it soon: raftstore cert rotate-ca")
     return ca
 

@@ -43,6 +43,7 @@ _GAUGES: tuple[tuple[str, str, str, float], ...] = (
     ("sessions_max", "raftstore_sessions_max", "How many sessions there can be, including those that have ended", 1),
     ("floor", "raftstore_floor", "The greatest version of all sessions that were forgotten", 1),
     ("certificate_end_ms", "raftstore_certificate_end_timestamp_seconds", "When this node needs a new one", 0.001),
+    ("certificate_renew_ms", "raftstore_certificate_renew_timestamp_seconds", "When its renewal is due", 0.001),
     ("event_seq", "raftstore_audit_events", "Audit events since the bootstrap", 1),
 )
 # The status has these among its counters, although they can fall.

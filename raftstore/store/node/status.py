@@ -6,6 +6,7 @@ application see the same. The functions run on the node's event loop, unless the
 
 from __future__ import annotations
 
+from datetime import datetime
 from typing import TYPE_CHECKING
 
 from raftstore.compat.mapping import sticky_mapping
@@ -158,7 +159,10 @@ def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
             "op_latency_seconds": core.replica.commit_latency.as_dict(),
             "log_sync_seconds": runtime.persistence.sync_latency.as_dict(),
         },
-        "certificate_end_ms": None if certificates is None else round(certificates.checked.end.timestamp() * 1_000),
+        "certificate_end_ms": None if certificates is None else _unix_ms(certificates.checked.end),
+        "certificate_renew_ms": None if certificates is None else _unix_ms(certificates.checked.renew_at),
+        "authority_renew_ms": None if certificates is None else _unix_ms(certificates.checked.authority_renew_at),
+        "link_problems": runtime.links.problems(),
         "authority": None if certificates is None else certificates.checked.authority,
         "authorities": None if certificates is None else list(certificates.checked.trusted),
         "revoked": in_file.told_names(also=in_cluster),
@@ -182,6 +186,10 @@ def _unseated(runtime: Runtime) -> list[str]:
     running = {peer: raft.peers[peer].store_id for peer in raft.peer_ids if raft.is_connected(peer)}
     running[runtime.node_id] = raft.store_id
     return sorted(voter for voter, store_id in raft.seats.items() if running.get(voter, store_id) != store_id)
+
+
+def _unix_ms(time: datetime) -> int:
+    return round(time.timestamp() * 1_000)
 
 
 def _not_rejoined(runtime: Runtime) -> list[str]:

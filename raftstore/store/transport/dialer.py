@@ -20,6 +20,7 @@ from raftstore.store.transport.counters import LinkEvent
 from raftstore.store.transport.hello import dials_first
 from raftstore.store.transport.interfaces import Endpoint
 from raftstore.store.transport.sockets import Resolved, connect, handshake_failure, hang_up, in_words
+from raftstore.store.transport.stalls import CHECK_MTU
 from raftstore.system.descriptors import SHORTAGE
 
 if TYPE_CHECKING:
@@ -155,4 +156,6 @@ class Dialer:
             links.count(LinkEvent.FD_EXHAUSTED)
         if self.has_failed_for_long():
             text = f"this node cannot reach {address} and keeps trying: {in_words(problem)}"
+            if isinstance(problem, ConnectionAbortedError):  # TCP has connected, but the TLS handshake timed out.
+                text += f"; unless that node hangs, {CHECK_MTU}"
             links.notices.say(f"link to {self._peer_id}", text)

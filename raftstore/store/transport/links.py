@@ -44,6 +44,7 @@ from raftstore.store.transport.hello import (
 from raftstore.store.transport.interfaces import Endpoint, LinkHandler, LinkLimits, PeerInfo
 from raftstore.store.transport.listener import Listener
 from raftstore.store.transport.sockets import Resolver, in_words
+from raftstore.store.transport.stalls import CHECK_MTU, Stalls
 from raftstore.store.transport.tls import TlsContexts, TlsFiles, start_of
 from raftstore.system.clock import Clock
 
@@ -96,6 +97,7 @@ class PeerLinks:
         self._files = tls
         self.rng = random.Random(local.incarnation)
         self.notices = Notices()
+        self.stalls = Stalls()
         self._stranger_notices = Notices()  # on its own, so that strangers cannot suppress lines about peers
         self.resolver = Resolver(limits.handshake_timeout_ms / 1000)
         self._listener: Listener | None = None
@@ -207,6 +209,10 @@ class PeerLinks:
             return None
         return PeerInfo(link.peer.incarnation, link.address, link.rtt_us, link.queued_bytes)
 
+    def problems(self) -> list[str]:
+        """Return a sentence for each link that keeps stalling."""
+        return self.stalls.problems(self.clock.now_ns())
+
     def certificate_start(self, node_id: str) -> float:
         """Return the `notBefore` of this node's certificate, or of the one with which a peer is connected.
 
@@ -230,6 +236,7 @@ class PeerLinks:
         """
         former = self._peers
         self._peers = {peer_id: addresses[peer_id] for peer_id in sorted(addresses) if peer_id != self.node_id}
+        self.stalls.keep_only(self._peers)
         for connection in self._connections:
             peer_id = connection.peer.node_id if connection.peer else connection.dialed
             if peer_id in former and peer_id not in self._peers:
@@ -335,7 +342,13 @@ class PeerLinks:
         elif self.current.get(peer.node_id) is connection:
             del self.current[peer.node_id]
             level = logging.INFO if reason in _ORDINARY_ENDS else logging.WARNING
-            self.notices.say(_subject(peer.node_id), f"the connection has ended, {reason}", level=level)
+            text = f"the connection has ended, {reason}"
+            if reason is LinkEvent.IDLE_PEER and peer.node_id in self._peers:
+                now_ns = self.clock.now_ns()
+                self.stalls.record(peer.node_id, now_ns)
+                if self.stalls.is_stalling(peer.node_id, now_ns):
+                    text += f" again; {CHECK_MTU}"
+            self.notices.say(_subject(peer.node_id), text, level=level)
             self.handler.peer_disconnected(peer.node_id, reason)
 
     # --- inside

@@ -16,7 +16,7 @@ import os
 import ssl
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -31,6 +31,7 @@ from raftstore.errors import TransportError
 from raftstore.members.revoked_names import NOBODY
 from raftstore.store.transport.certs import CLIENT_URI, GATEWAY, NODE_URI, OPERATOR, READ, has_name_of_our_ca, node_uri
 from raftstore.store.transport.chains import chain_to, extension_of, may_sign
+from raftstore.store.transport.key_modes import advice_on_mode
 from raftstore.store.transport.loading import load_authorities, load_identity, reason_of
 from raftstore.store.transport.pem import certificates_in as certificates_in
 from raftstore.store.transport.revocations import (
@@ -45,7 +46,9 @@ from raftstore.system.text_files import expanded
 
 log = logging.getLogger("raftstore.transport")
 
-RENEW_BEFORE = timedelta(days=30)  # how long before the end the log asks for a new certificate, once a day
+RENEW_BEFORE = timedelta(days=30)  # Warnings begin at most this long before a certificate expires.
+# They also wait for this last share of its lifetime. Automatic renewers usually act when a third is left.
+RENEW_SHARE = 0.1
 DAY_S = 86_400
 AGAIN_S = 60  # so soon files that cannot be used are tried again, because a clock or their permissions may be wrong
 
@@ -53,6 +56,10 @@ _ROUND_TRIPS = 3  # The longest handshake of TLS 1.3 has so many.
 _WRONG_DATES = (9, 10)  # X509_V_ERR_CERT_NOT_YET_VALID and X509_V_ERR_CERT_HAS_EXPIRED
 _WRONG_PURPOSE = 26  # X509_V_ERR_INVALID_PURPOSE
 _PURPOSE_ADVICE = "a node needs serverAuth and clientAuth in extendedKeyUsage, and digitalSignature in keyUsage"
+
+
+class CertificateDatesError(TransportError):
+    """A certificate has expired or is not valid yet. A renewal or a corrected clock fixes that."""
 
 
 class PeerName(NamedTuple):
@@ -76,6 +83,9 @@ class Checked(NamedTuple):
     end: datetime  # when the node needs new ones at the latest
     authority: str  # the CA that has signed the node's certificate, as `short` shows it
     trusted: tuple[str, ...]  # all CAs whose certificates the node accepts
+    renew_at: datetime  # from when on the certificate or any CA above it is due for renewal
+    authority_renew_at: datetime  # the same for the trusted CA alone
+    authority_end: datetime  # when that CA expires
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,6 +170,7 @@ class TlsContexts:
         self._node_id = node_id
         self._seen = self._stamps()
         self._check_at_s = 0.0  # when to read the files even if none has changed
+        self._is_reload_requested = False
         self._readings = 0
         self.revocations = Revocations()  # of the file
         self._long_list: _LongList | None = None  # while one is being read
@@ -174,6 +185,10 @@ class TlsContexts:
         """Return the context for a connection that this node is about to open."""
         self._refresh()
         return self._client
+
+    def request_reload(self) -> None:
+        """Let the next use read all files, even if none looks changed. Many requests in a row cost one reload."""
+        self._is_reload_requested = True
 
     def look_again(self) -> int:
         """Read all files again if one has changed, also the list of revoked certificates.
@@ -218,9 +233,11 @@ class TlsContexts:
             found, self._long_list = self._long_list.found, None
             self._take_revocations(found or self.revocations)
         stamps = self._stamps()
-        if stamps == self._seen and time.time() < self._check_at_s:
-            return
         has_changed = stamps != self._seen
+        is_requested = self._is_reload_requested
+        if not has_changed and not is_requested and time.time() < self._check_at_s:
+            return
+        self._is_reload_requested = False
         self._seen = stamps  # first, so that a bad file is not logged each time
         self._check_at_s = time.time() + AGAIN_S
         try:
@@ -230,6 +247,8 @@ class TlsContexts:
         else:
             if has_changed:
                 log.info("the certificate files have changed and were read again")
+            elif is_requested:
+                log.info("reloaded the certificate files, which are valid until %s", format_time(self.checked.end))
 
     def _read(self, *, is_starting: bool) -> None:
         """Read all files. The list of revoked certificates comes first, because it counts even if another is bad."""
@@ -246,7 +265,9 @@ class TlsContexts:
             log.warning("%s", refusal)  # It is no error, because a node without peers serves with it.
         self.start = own_certificates(self._files.cert)[0].not_valid_before_utc.timestamp()  # of its certificate
         self._server, self._client = contexts
-        self._check_at_s = time.time() + DAY_S
+        now_s = time.time()
+        times_s = (self.checked.renew_at.timestamp(), self.checked.end.timestamp(), now_s + DAY_S)
+        self._check_at_s = min(time_s for time_s in times_s if time_s > now_s)
 
     def _take_revocations(self, found: Revocations) -> None:
         self._readings += 1
@@ -301,25 +322,60 @@ def why_refused(files: TlsFiles, server: ssl.SSLContext, client: ssl.SSLContext)
 def check_contents(files: TlsFiles, cluster: str, node_id: str, now: datetime) -> Checked:
     """Check who has signed the certificate, its dates and its name. Only a TLS context shows whether the key fits."""
     with suppress(OSError):
-        if os.stat(expanded(files.key)).st_mode & 0o077:
-            log.warning("%s: other users may read this private key (run chmod 600 on it)", files.key)
-    shown = own_certificates(files.cert)
+        if advice := advice_on_mode(expanded(files.key)):
+            log.warning("%s: other users may read this private key. %s", files.key, advice)
     authorities = certificates_in(files.ca)
-    chain = chain_to(authorities, shown)
-    if not chain:
-        advice = f"'raftstore cert renew {node_id}' makes one; an intermediate CA must follow it in its file"
-        raise TransportError(f"{files.cert}: this certificate was not signed by {files.ca} ({advice})")
-    cert, *intermediates, ca = chain
-    check_dates(files.ca, ca, "rotate-ca", now)
-    for link in intermediates:
-        check_dates(f"{files.cert}, intermediate CA {short(link)}", link, f"renew {node_id}", now)
-    check_dates(files.cert, cert, f"renew {node_id}", now)
+    chain = _chain(files, authorities, node_id)
+    for link in chain:
+        check_dates(link.path, link.cert, link.command, now)
+    ca = chain[0].cert
+    cert = chain[-1].cert
     wanted = node_uri(cluster, node_id)
     if uris_in(cert) != [wanted]:
         names = ", ".join(uris_in(cert)) or "no node"
         advice = f"use the certificate of {node_id}, which has that as the only URI in its subjectAltName"
         raise TransportError(f"{files.cert}: this certificate names {names}, not {wanted} ({advice})")
-    return Checked(min(link.not_valid_after_utc for link in chain), short(ca), tuple(map(short, authorities)))
+    return Checked(
+        end=min(link.cert.not_valid_after_utc for link in chain),
+        authority=short(ca),
+        trusted=tuple(map(short, authorities)),
+        renew_at=min(renewal_time(link.cert) for link in chain),
+        authority_renew_at=renewal_time(ca),
+        authority_end=ca.not_valid_after_utc,
+    )
+
+
+def check_usable(files: TlsFiles, node_id: str, now: datetime) -> None:
+    """Raise TransportError unless the files fit together and are valid now. This logs nothing, so callers may poll.
+
+    The error is a CertificateDatesError if a certificate of the chain has expired or is not valid yet.
+    """
+    for link in _chain(files, certificates_in(files.ca), node_id):
+        _check_validity(link.path, link.cert, link.command, now)
+    server_context(files)
+
+
+class _ChainLink(NamedTuple):
+    """One certificate of a node's chain."""
+
+    path: str | Path
+    cert: x509.Certificate
+    command: str  # of `raftstore cert`, which replaces it
+
+
+def _chain(files: TlsFiles, authorities: Sequence[x509.Certificate], node_id: str) -> list[_ChainLink]:
+    """Return the trusted CA, any intermediate CAs, and last the node's certificate."""
+    chain = chain_to(authorities, own_certificates(files.cert))
+    if not chain:
+        advice = f"'raftstore cert renew {node_id}' makes one; an intermediate CA must follow it in its file"
+        raise TransportError(f"{files.cert}: this certificate was not signed by {files.ca} ({advice})")
+    cert, *intermediates, ca = chain
+    renew = f"renew {node_id}"
+    return [
+        _ChainLink(files.ca, ca, "rotate-ca"),
+        *(_ChainLink(f"{files.cert}, intermediate CA {short(link)}", link, renew) for link in intermediates),
+        _ChainLink(files.cert, cert, renew),
+    ]
 
 
 def is_authority_of_format_1(ca_path: str | Path) -> bool:
@@ -335,15 +391,34 @@ def is_authority_of_format_1(ca_path: str | Path) -> bool:
 
 
 def check_dates(path: str | Path, cert: x509.Certificate, command: str, now: datetime) -> None:
-    """Raise TransportError unless the certificate is valid now. `command` of `raftstore cert` makes a new one."""
-    end = f"{cert.not_valid_after_utc:%Y-%m-%d}"
-    if now > cert.not_valid_after_utc:
-        raise TransportError(f"{path}: this certificate expired on {end} (use 'raftstore cert {command}')")
-    if now < cert.not_valid_before_utc:
-        start = f"{cert.not_valid_before_utc:%Y-%m-%d %H:%M} UTC"
-        raise TransportError(f"{path}: this certificate is not valid before {start} (set this machine's clock)")
-    if cert.not_valid_after_utc - now < RENEW_BEFORE:
+    """Raise TransportError unless the certificate is valid now, and log a warning if it is due for renewal.
+
+    `command` of `raftstore cert` makes a new one.
+    """
+    _check_validity(path, cert, command, now)
+    if now >= renewal_time(cert):
+        end = format_time(cert.not_valid_after_utc)
         log.warning("%s: this certificate expires on %s (use 'raftstore cert %s')", path, end, command)
+
+
+def _check_validity(path: str | Path, cert: x509.Certificate, command: str, now: datetime) -> None:
+    if now > cert.not_valid_after_utc:
+        end = format_time(cert.not_valid_after_utc)
+        raise CertificateDatesError(f"{path}: this certificate expired on {end} (use 'raftstore cert {command}')")
+    if now < cert.not_valid_before_utc:
+        start = format_time(cert.not_valid_before_utc)
+        raise CertificateDatesError(f"{path}: this certificate is not valid before {start} (set this machine's clock)")
+
+
+def renewal_time(cert: x509.Certificate) -> datetime:
+    """Return when the warnings about this certificate begin."""
+    lifetime = cert.not_valid_after_utc - cert.not_valid_before_utc
+    return cert.not_valid_after_utc - min(RENEW_BEFORE, lifetime * RENEW_SHARE)
+
+
+def format_time(time_utc: datetime) -> str:
+    """Format a time of a certificate. It includes the minute, because some certificates last only hours."""
+    return f"{time_utc:%Y-%m-%d %H:%M} UTC"
 
 
 def renewal_of(cert: x509.Certificate) -> str:

@@ -19,7 +19,8 @@ from raftstore.ops import Operation
 from raftstore.session_ops import SESSION_OPS
 from raftstore.store.admin import audit_stream, server
 from raftstore.store.admin.callers import ApiConnection, ConnectionSlots
-from raftstore.store.transport.certs import issue_node
+from raftstore.store.admin.roles import check_role
+from raftstore.store.transport.certs import READ, issue_node
 from raftstore.store.transport.tls import ApiUser, client_context
 from raftstore.testing.waiting import until
 from raftstore.types import Binding
@@ -243,6 +244,8 @@ def test_the_metrics_say_when_the_certificate_ends(tmp_path: Path) -> None:
         async with serving(tmp_path) as served:
             served.node.extra_status = {"certificate_end_ms": 1_797_933_600_000}
             assert "raftstore_certificate_end_timestamp_seconds 1.7979336e+09" in (await served.text("/metrics"))[1]
+            served.node.extra_status = {"certificate_renew_ms": 1_797_933_600_000}
+            assert "raftstore_certificate_renew_timestamp_seconds 1.7979336e+09" in (await served.text("/metrics"))[1]
 
     asyncio.run(main())
 
@@ -281,3 +284,10 @@ def test_one_certificate_cannot_use_up_what_others_need(
                 waiting.cancel()
 
     run_on(loop, main())
+
+
+def test_a_caller_whose_transport_has_just_closed_counts_as_gone() -> None:
+    """uvloop forgets the protocol of a transport before aiohttp hears that the connection is lost."""
+    request = Mock(**{"transport.get_protocol.return_value": None})
+    with pytest.raises(ConnectionResetError):
+        check_role(request, "vpn-1", READ)

@@ -135,6 +135,28 @@ def test_a_peer_that_says_nothing_is_dropped_as_idle(run: Run, pki: Pki) -> None
     run(main)
 
 
+def test_a_link_that_keeps_stalling_after_its_hello_names_the_mtu(
+    run: Run, pki: Pki, caplog: pytest.LogCaptureFixture
+) -> None:
+    """That is how a path looks that passes the small packets of a handshake, and drops large ones."""
+
+    async def main() -> None:
+        b = make(pki, "b", AB)
+        async with running(b):
+            for count in (1, 2, 3):
+                assert "MTU" not in caplog.text
+                mute = await Stranger.connect(b.bound, pki.node("a"))
+                mute.hello("a")
+                await until(lambda count=count: b.handler.downs() == [LinkEvent.IDLE_PEER] * count)
+                await mute.close()
+            assert "MTU" in caplog.text
+            [problem] = b.links.stalls.problems(b.links.clock.now_ns())
+            assert "link to a" in problem and "MTU" in problem
+            assert b.links.stalls.problems(b.links.clock.now_ns() + 3_600 * 10**9) == []
+
+    run(main)
+
+
 def test_an_idle_link_between_living_nodes_stays(run: Run, pki: Pki) -> None:
     """Heartbeats alone keep a link up, and the handler does not see them."""
 

@@ -13,6 +13,7 @@ import time
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -21,7 +22,7 @@ from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
 from cryptography.hazmat.primitives.serialization import load_pem_private_key as load_key
 
 from raftstore.errors import TransportError
-from raftstore.store.transport import revocations
+from raftstore.store.transport import certs, revocations
 from raftstore.store.transport.certs import OPERATOR, READ, Issued, create_ca, issue_client, issue_node, read_revoked
 from raftstore.store.transport.tls import TlsContexts, TlsFiles, check_files, client_context, renewal_of, server_context
 from raftstore.testing.waiting import PATIENCE_S, wait_until
@@ -122,6 +123,42 @@ def test_a_certificate_near_its_end_is_said(pki: Pki, caplog: pytest.LogCaptureF
     assert "vpn-1.pem: this certificate expires on" in caplog.text
 
 
+@pytest.mark.parametrize(("hours_left", "warns"), [(23, False), (3, False), (2, True)])
+def test_a_certificate_of_one_day_is_due_in_its_last_tenth(
+    pki: Pki, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, hours_left: int, warns: bool
+) -> None:
+    monkeypatch.setattr(certs, "LEAF_LIFE", timedelta(days=1))
+    monkeypatch.setattr(certs, "BACKDATE", timedelta(0))
+    now = datetime.now(UTC)
+    files = pki.put("daily", issue_node(pki.ca, CLUSTER, "vpn-1", now=now))
+    checked = check_files(files, CLUSTER, "vpn-1", now=now + timedelta(hours=24 - hours_left))
+    assert ("expires on" in caplog.text) is warns
+    assert checked.end - checked.renew_at == timedelta(hours=2.4)
+
+
+def test_a_running_node_checks_a_short_lived_certificate_when_it_is_due(
+    pki: Pki, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A daily check would miss the hours in which the warning helps."""
+    monkeypatch.setattr(certs, "LEAF_LIFE", timedelta(hours=10))
+    monkeypatch.setattr(certs, "BACKDATE", timedelta(0))
+    contexts = TlsContexts(pki.put("hourly", issue_node(pki.ca, CLUSTER, "vpn-1")), CLUSTER, "vpn-1")
+    first = contexts.server()
+    began = time.time()
+    monkeypatch.setattr(time, "time", lambda: began + 8.9 * 3_600)
+    assert contexts.server() is first
+    monkeypatch.setattr(time, "time", lambda: began + 9.1 * 3_600)
+    assert contexts.server() is not first
+
+
+def test_a_reload_reads_files_that_look_unchanged_once(pki: Pki) -> None:
+    contexts = TlsContexts(pki.node("vpn-1"), CLUSTER, "vpn-1")
+    first = contexts.server()
+    contexts.request_reload()
+    second = contexts.server()
+    assert second is not first and contexts.server() is second
+
+
 def test_the_advice_for_the_next_certificate_keeps_name_and_role(pki: Pki) -> None:
     """Without the role, an operator who followed it would be able only to read."""
     issued = {
@@ -139,6 +176,34 @@ def test_a_key_that_others_may_read_is_said(pki: Pki, caplog: pytest.LogCaptureF
     os.chmod(files.key, 0o644)
     check_files(files, CLUSTER, "vpn-1")
     assert "chmod 600" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("mode", "is_owner", "is_read_only", "advice"),
+    [
+        (0o440, False, False, None),  # The node reads the key through its group.
+        (0o440, True, True, None),
+        (0o440, True, False, "chmod 600"),
+        (0o660, False, False, "chmod 600"),
+        (0o444, False, True, "ount it with mode 0400 or 0440"),
+    ],
+)
+def test_a_key_may_be_shared_with_a_group_as_containers_do(
+    pki: Pki,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    mode: int,
+    is_owner: bool,
+    is_read_only: bool,
+    advice: str | None,
+) -> None:
+    files = pki.put("mounted", issue_node(pki.ca, CLUSTER, "vpn-1"))
+    os.chmod(files.key, mode)
+    user = os.geteuid() + (not is_owner)
+    monkeypatch.setattr(os, "geteuid", lambda: user)
+    monkeypatch.setattr(os, "statvfs", lambda path: SimpleNamespace(f_flag=os.ST_RDONLY * is_read_only))
+    check_files(files, CLUSTER, "vpn-1")
+    assert caplog.text == "" if advice is None else advice in caplog.text
 
 
 def test_changed_files_are_read_again_and_bad_ones_ignored(pki: Pki, caplog: pytest.LogCaptureFixture) -> None:
