@@ -8,6 +8,8 @@ of these words, and with the session as JSON on its standard input:
 - `release`: end with status 0 when no packet of this client passes any more, and none of an attempt to connect.
 - `reset`: do the same for all clients. There is no session then. It also stands in for the releases of many sessions,
   if no client may stay.
+- `check`, only if the program declares it: change nothing, and end with status 0 if the VPN answers. A failure is only
+  a warning, because the clients most likely still pass, and moving them would need the VPN to answer.
 
 **Why no other gateway carries a client while this one does.** Others may begin in four cases:
 
@@ -26,6 +28,10 @@ of these words, and with the session as JSON on its standard input:
   crash the deadline ends with the lease. The next process does not know the clients that the VPN still has. So it shuts
   the gate, and opens it only when `reset` has removed them. The API serves the VPN's scripts after that.
 
+**If `reset` fails at the start, or a lost session cannot be released,** the gateway resigns (`lifecycle.py`). Its gate
+is shut and its node asks for no lease, so to the others it looks like a lost gateway that still votes. Only `_guard`
+opens the gate. It does not run before a `reset` has succeeded, and it opens nothing while a lost session is left.
+
 **Without a gate** a VPN whose node is killed or hangs goes on. So this node reports that before it is ready, and others
 take its sessions over only when an operator orders it. Such a node releases all clients when its lease ends.
 """
@@ -39,9 +45,10 @@ from typing import Any, NamedTuple
 
 from raftstore.errors import RaftstoreError
 from raftstore.gate import Gate
+from raftstore.gateway.checks import Check
 from raftstore.gateway.deadline import GateDeadline, Look
 from raftstore.gateway.health import GatewayHealth, Trouble
-from raftstore.gateway.hook_program import HookError, HookProgram
+from raftstore.gateway.hook_program import HookError, HookMissingError, HookProgram
 from raftstore.gateway.lifecycle import Lifecycle
 from raftstore.gateway.loops import COMPARE_S, GUARD_S, Loops
 from raftstore.gateway.sessions import GatewaySessions
@@ -51,11 +58,14 @@ from raftstore.types import Session, SessionState
 
 PROGRAMS_AT_ONCE = 32  # of `acquire`, and as many of `release`. The other calls wait for their turn.
 LOST_AT_ONCE = 256  # first attempts to release lost sessions. The gate shuts if they take longer than the lease lasts.
-RELEASE_TRIES = 3  # If a lost session is not released by then, the node stops, so that others serve all its clients.
+RELEASE_TRIES = 3  # If a lost session is not released by then, the gateway gives up, so that others take over.
+CHECK_INTERVAL_S = 10.0  # between two calls of `check`. A VPN may write lines to its log for each one.
+CHECK_FALL = 2  # Consecutive failures of `check` before the node warns.
 KEEP_S = 15.0  # for how long clients stay behind a shut gate. Then they have given up, and their detach was refused.
 OUTAGES = (LEASE_LAPSED, "LOOP_STALLED")  # With these reasons of `on_fenced`, a session may still belong to this node.
 NOT_ACQUIRED = "NOT_ACQUIRED"  # why a session that no gateway could serve is detached
 DEVICES = "the devices"  # what `_care` is called in the log
+VPN_ADVICE = "Check that the VPN runs, and that no other program holds its management socket"
 PAGE = 1_000  # how many sessions are renewed or bound again at once
 
 log = logging.getLogger("raftstore.hook")
@@ -70,7 +80,7 @@ class GatedPlace(NamedTuple):
 
 
 class HookHealth(GatewayHealth):
-    """The health of a hook. It cannot ask its VPN, so it judges by its devices and its disk."""
+    """The health of a hook. It judges by its devices and its disk."""
 
     def why_refusing(self) -> str | None:
         """Return why the gate cannot be attached, or None."""
@@ -101,6 +111,7 @@ class Hook:
         self._lifecycle = Lifecycle(store, self._loops, self._deadline, empty=self._reset, close=self.close)
         self._health = HookHealth(store, self._loops, self._deadline, self._lifecycle)
         self._program = HookProgram(program)
+        self._vpn_check = Check(fall=CHECK_FALL)
         self._places = places
         self._is_reset = asyncio.Event()  # false before the first `reset` has ended, and during one for lost sessions
         self._resetting = asyncio.Lock()
@@ -149,16 +160,34 @@ class Hook:
     def _status(self) -> GatewayStatus:
         refused = self._refused.copy()
         status = GatewayStatus(clients={session_id: {"problem": why} for session_id, why in refused.items()})
-        if warnings := self._deadline.warnings() + self._health.own_warnings():
+        if warnings := self._deadline.warnings() + self._health.own_warnings() + self._vpn_warnings():
             status["warnings"] = warnings
         return status | self._health.status()
 
+    def _vpn_warnings(self) -> list[str]:
+        fault = self._vpn_check.fault
+        if fault is None:
+            return []
+        return [f"its hook cannot reach the VPN, so no client here can be moved or ended: {fault.why}. {VPN_ADVICE}"]
+
     async def start(self) -> None:
-        """Remove the clients of an earlier process, and begin. The node must run."""
+        """Remove the clients of an earlier process, and begin. The node must run.
+
+        If the program fails, a gateway that may resign does so and keeps trying. Any other one raises HookError.
+        """
         await self._deadline.take_gate()
         if self.gate is not None:
             self.gate.shut()
             await asyncio.to_thread(self._attach_gate, self.gate)
+        try:
+            await self._reset_and_serve()
+        except HookError as problem:
+            if isinstance(problem, HookMissingError) or not self._lifecycle.may_resign:
+                raise
+            self._lifecycle.give_up(f"it cannot start: {problem}. {VPN_ADVICE}")
+            self._loops.insist("its start", self._reset_and_serve)
+
+    async def _reset_and_serve(self) -> None:
         await self._reset()
         self._is_reset.set()
         loops = self._loops
@@ -168,6 +197,8 @@ class Hook:
         loops.repeat("bindings after an outage", self._bind_kept, GUARD_S)
         loops.repeat("its health", self._follow_health, GUARD_S)
         loops.repeat("moves to other gateways", self._evacuate, COMPARE_S)
+        if self._program.declares("check"):
+            loops.repeat("the VPN", self._check_vpn, CHECK_INTERVAL_S)
         self._health.start()
 
     async def stop(self, *, drain: bool = False) -> None:
@@ -301,7 +332,9 @@ class Hook:
             self._leaving.add(session_id)
             self._spawn(self._release_lost(session_id))
         cleared = self._deadline.cleared(Look(until_ns, logged=logged), self._leaving)
-        if cleared is not None and not self._lifecycle.is_stopping:
+        if not self._leaving:
+            self._lifecycle.resume()
+        if cleared is not None and not self._lifecycle.is_stopping and self._lifecycle.resignation is None:
             self._deadline.advance(cleared)
 
     async def _review_kept(self, *, has_lease: bool) -> None:
@@ -350,7 +383,8 @@ class Hook:
         try:
             await self._program.call("release", {"session_id": session_id} if session is None else session.as_dict())
         except Exception as problem:  # Whatever it is, the client may still be in the VPN.
-            log.warning("%s has lost session %s and cannot release it: %s", self.node.node_id, session_id, problem)
+            if failures < RELEASE_TRIES:  # A gateway that has resigned keeps trying, and its status says so.
+                log.warning("%s has lost session %s and cannot release it: %s", self.node.node_id, session_id, problem)
             self._lost[session_id] = failures + 1
             if failures + 1 >= RELEASE_TRIES:
                 self._lifecycle.give_up(f"session {session_id} cannot be released: {problem}")
@@ -374,6 +408,17 @@ class Hook:
         self._unacquired = {s for s in self._unacquired if await self._attached_here(s)}
         if self.gate is not None and not await asyncio.to_thread(self.gate.is_attached):
             await asyncio.to_thread(self._attach_gate, self.gate)
+
+    async def _check_vpn(self) -> None:
+        """Ask whether the VPN answers. After a failure `Loops` logs the error, and tries again sooner."""
+        if self._program.running:
+            return  # The VPN may take one caller at a time, and a release must not wait for a check.
+        try:
+            await self._program.call("check")
+        except HookError as problem:
+            self._vpn_check.note(str(problem))
+            raise
+        self._vpn_check.note(None)
 
     async def _follow_health(self) -> None:
         self._health.check()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import tempfile
 from collections.abc import Mapping
 
@@ -11,6 +12,10 @@ import orjson
 from raftstore.errors import RaftstoreError
 from raftstore.store.gateway_api import RELEASE_MAX_S
 from raftstore.system.programs import start_program, wait_or_kill
+
+DECLARATION_BYTES_MAX = 65_536  # A program declares its optional words within so many bytes from its start.
+
+_DECLARATION = re.compile(rb"raftstore-hook-words:([ \t\w,]*)")
 
 
 class HookError(RaftstoreError):
@@ -28,9 +33,29 @@ class HookProgram:
         self._path = path
         # To start a process blocks the event loop, on which the node may run too. So the loop turns between two starts.
         self._starting = asyncio.Lock()
+        self.running = 0  # how many calls have not ended
+
+    def declares(self, word: str) -> bool:
+        """Return whether the program's text lists this word behind `raftstore-hook-words:`.
+
+        The program is not asked, because one that was written before a word existed might take it for `reset`.
+        """
+        try:
+            with open(self._path, "rb") as file:
+                declaration = _DECLARATION.search(file.read(DECLARATION_BYTES_MAX))
+        except OSError:
+            return False  # A binary may be executable without being readable. A missing one fails at its first call.
+        return declaration is not None and word.encode() in re.findall(rb"\w+", declaration[1])
 
     async def call(self, what: str, session: Mapping[str, object] | None = None) -> None:
         """Return when the program has done this. Raises HookError if it fails or takes longer than RELEASE_MAX_S."""
+        self.running += 1
+        try:
+            await self._run(what, session)
+        finally:
+            self.running -= 1
+
+    async def _run(self, what: str, session: Mapping[str, object] | None) -> None:
         async with self._starting:
             process = await self._start(what, b"" if session is None else orjson.dumps(session) + b"\n")
         try:

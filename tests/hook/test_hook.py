@@ -12,7 +12,7 @@ from typing import Any, cast
 import pytest
 import uvloop
 
-from raftstore import Binding, Node, Reason, Rejected, SessionState, Unavailable, local_cluster
+from raftstore import Binding, Node, RaftstoreError, Reason, Rejected, SessionState, Unavailable, local_cluster
 from raftstore.gate import Gate
 from raftstore.gateway import hook
 from raftstore.hook import GatedPlace, Hook, HookError
@@ -55,10 +55,10 @@ class TestGate(FakeGate):
 class Vpn:
     """A node with its hook and its script."""
 
-    def __init__(self, node: Node, directory: Path, *, has_gate: bool = True) -> None:
+    def __init__(self, node: Node, directory: Path, *, has_gate: bool = True, script: str = SCRIPT) -> None:
         self.node, self.wall = node, TestGate()
         self.script = directory / node.node_id
-        self.script.write_text(SCRIPT)
+        self.script.write_text(script)
         self.script.chmod(0o755)
         places = [GatedPlace("tun0"), GatedPlace("eth0", 1194)] if has_gate else []
         self.hook = Hook(node, str(self.script), places, cast(Callable[[str], Gate], lambda name: self.wall))
@@ -234,6 +234,65 @@ def test_a_node_gives_up_if_a_lost_session_stays_in_the_vpn(tmp_path: Path) -> N
                 assert "session alice cannot be released" in await first.hook.wait_failed()
                 assert first.wall.opened == opened
             assert first.calls("begin").count("release alice") >= hook.RELEASE_TRIES
+
+    asyncio.run(main())
+
+
+def test_a_failing_check_warns_and_costs_no_client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A program that does not declare the word never gets it."""
+    monkeypatch.setattr(hook, "CHECK_INTERVAL_S", 0.05)
+
+    async def main() -> None:
+        async with local_cluster(3, timing=TIMING) as nodes:
+            new = Vpn(nodes["vpn-1"], tmp_path, script=f"{SCRIPT}# raftstore-hook-words: check\n")
+            released = Vpn(nodes["vpn-2"], tmp_path)
+            await asyncio.gather(new.hook.start(), released.hook.start())
+            await new.node.create("alice", binding=PHONE)
+            with new.when("check-fails"):
+                await until(lambda: new.node.status().get("warnings"))
+                [warning] = new.node.status()["warnings"]
+                assert "cannot reach the VPN" in warning and "check` failed with exit status 3" in warning
+                assert new.node.status()["fitness"] == "healthy"
+                await until(lambda: new.node.status()["ready"] and new.node.owns("alice"))
+            await until(lambda: not new.node.status().get("warnings"))
+            assert "release alice" not in new.calls("begin") and released.calls("begin") == ["reset"]
+            await asyncio.gather(new.hook.stop(), released.hook.stop())
+
+    asyncio.run(main())
+
+
+def test_a_node_whose_reset_fails_votes_behind_a_shut_gate_until_it_succeeds(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with local_cluster(3, timing=TIMING) as nodes:
+            vpn = Vpn(nodes["vpn-1"], tmp_path)
+            vpn.hook._lifecycle.keeps_vote = True
+            vpn.wall.deadline_ns = now() + 60 * 10**9
+            with vpn.when("reset-fails"):
+                await vpn.hook.start()
+                await nodes["vpn-3"].stop()
+                await until(lambda: not vpn.node.lease_until_ns and vpn.calls("begin").count("reset") > 1)
+                await until(
+                    lambda: nodes["vpn-2"].attach("alice", binding=PHONE), forgiven=(RaftstoreError,)
+                )  # needs both votes
+                assert "reset` failed" in vpn.hook.why_not_serving() and vpn.wall.deadline_ns == 0
+            await until(lambda: now() < vpn.wall.deadline_ns and vpn.node.status()["ready"])
+            await vpn.hook.stop()
+
+    asyncio.run(main())
+
+
+def test_a_node_that_cannot_release_a_lost_session_votes_until_it_can(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with gateways(tmp_path) as (first, second, _):
+            first.hook._lifecycle.keeps_vote = True
+            await first.node.create("alice", binding=PHONE)
+            with first.when("release-fails"):
+                await second.node.terminate("alice", expected_version=1, operator=True)
+                await until(lambda: "goes on voting" in (first.hook.why_not_serving() or ""))
+                await until(lambda: first.calls("begin").count("release alice") > hook.RELEASE_TRIES)
+                assert first.wall.deadline_ns == 0 and not first.hook.has_given_up
+            await until(lambda: now() < first.wall.deadline_ns and first.node.status()["ready"])
+            assert "release alice" in first.calls()
 
     asyncio.run(main())
 
