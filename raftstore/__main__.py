@@ -5,6 +5,7 @@ import sys
 
 from raftstore import calm_collector
 from raftstore.cli.main import main
+from raftstore.system.signals import survive_routine_signals
 
 
 def run() -> None:
@@ -13,6 +14,8 @@ def run() -> None:
     Python would search all imported modules for garbage, several times during the imports and once more at the end.
     That would be a fifth of the time that a short command takes.
     """
+    if sys.argv[1:2] == ["run"]:
+        survive_routine_signals()  # before the slow imports of a node
     calm_collector()
     _escape_what_the_locale_lacks()
     try:

@@ -71,6 +71,15 @@ def gateway_options(command: Callable[..., None]) -> Callable[..., None]:
 
 @click.command()
 @gateway_options
+@click.option(
+    "--health-port",
+    type=click.IntRange(0, 65_535),
+    default=0,
+    envvar="RAFTSTORE_HEALTH_PORT",
+    show_default=False,
+    metavar="PORT",
+    help="Answer /livez and /readyz by plain HTTP on this port of all addresses. [default: RAFTSTORE_HEALTH_PORT]",
+)
 @click.option("--debug-faults", is_flag=True, help="Let the API cut connections to nodes. For demonstrations only.")
 @click.option("--log-level", type=click.Choice(LOG_LEVELS), default="info", help="How much to log.")
 @click.option("--log-format", type=click.Choice(LOG_FORMATS), default="text", help="Log text or JSON objects.")
@@ -83,6 +92,7 @@ def run(
     hook: str | None,
     gates: list[GatedPlace],
     announce: str | None,
+    health_port: int,
     debug_faults: bool,
     log_level: str,
     log_format: str,
@@ -91,9 +101,10 @@ def run(
     """Run one node in the foreground.
 
     SIGTERM or SIGINT (Ctrl-C) starts a graceful shutdown: the node gives up its sessions, hands over the leadership and
-    closes its files. Another signal, more than a second later, ends it at once. If the node fails for good, the exit
+    closes its files. A second one, more than a second later, ends it at once. If the node fails for good, the exit
     status is 1 and the last line says why. If its gateway gives up for a reason that may pass, the exit status is 75,
-    and a restart may help. The node waits for an address, a network device, a DNS server or a clock that is late.
+    and a restart may help. The node waits for an address, a network device, a DNS server or a clock that is late, and
+    for the renewal of an expired certificate. SIGHUP reloads the certificates. SIGUSR1 and SIGUSR2 are ignored.
 
     With a table [wireguard] in cluster.conf the node is a gateway, unless it is a witness. That needs root rights. In
     the modes "floating" and "balanced" it always drains before it stops.
@@ -121,7 +132,14 @@ def run(
         # A stop without a drain would cost the clients all the time that a cloud or a balancer needs.
         drain = drain or (gateway is not None and config.wireguard.mode != SHARED)
     work = serve(
-        config, node.id, drain=drain, debug_faults=debug_faults, insecure=insecure, gateway=gateway, devices=devices
+        config,
+        node.id,
+        drain=drain,
+        debug_faults=debug_faults,
+        insecure=insecure,
+        gateway=gateway,
+        devices=devices,
+        health_port=health_port,
     )
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         try:

@@ -1,4 +1,4 @@
-"""How `raftstore run` waits for what is not ready yet at boot: the clock, and the network devices of a gateway.
+"""How `raftstore run` waits for what is not ready yet at boot: a valid certificate, and a gateway's network devices.
 
 The node does not run meanwhile. It would hold a lease for clients that it cannot serve, so no other gateway could take
 them. A gateway that may resign waits without a lease instead, and its node votes (`raftstore/gateway/lifecycle.py`).
@@ -11,14 +11,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import socket
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
-from pathlib import Path
 
 from raftstore.errors import TransportError
-from raftstore.store.transport.tls import certificates_in
+from raftstore.store.transport.tls import CertificateDatesError, TlsFiles, check_usable
 
 log = logging.getLogger("raftstore.cli.boot")  # Operators filter their logs by this name.
 
@@ -38,13 +38,26 @@ class Boot:
         self._last_reason = ""
         self._pause_s = PAUSE_MIN_S
 
-    async def wait_for_clock(self, certificate: Path) -> None:
-        """Wait while the node's certificate is not valid yet, as on a machine without a battery before NTP has run."""
-        while not self._stop.is_set() and (start := _valid_from(certificate)) is not None:
-            if start <= datetime.now(UTC):
+    async def wait_for_certificate(self, files: TlsFiles) -> None:
+        """Wait while a certificate of the node has expired or is not valid yet, until a renewer or NTP has fixed that.
+
+        A renewer replaces one file after the other. So once this waits, it also waits while the files do not match.
+        Otherwise such files get one more look, and then the start of the node reports them.
+        """
+        is_waiting = False
+        for look in itertools.count():
+            try:
+                check_usable(files, self._node_id, datetime.now(UTC))
                 return
-            self._report(f"{certificate} is not valid before {start:%Y-%m-%d %H:%M} UTC (set this machine's clock)")
+            except TransportError as problem:
+                is_waiting = is_waiting or isinstance(problem, CertificateDatesError)
+                if is_waiting:
+                    self._report(str(problem))
+                elif look > 0:
+                    return
             await self._sleep(POLL_S)
+            if self._stop.is_set():
+                return
 
     async def wait_after(self, problem: str, devices: Sequence[str]) -> None:
         """Wait until another start makes sense, after one has failed for a reason that may pass."""
@@ -72,14 +85,6 @@ class Boot:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._stop.wait()
-
-
-def _valid_from(certificate: Path) -> datetime | None:
-    """Return when a certificate becomes valid, or None if it cannot be read. The start of the node reports that."""
-    try:
-        return certificates_in(certificate)[0].not_valid_before_utc
-    except TransportError:
-        return None
 
 
 def _devices_exist(devices: Sequence[str]) -> bool:

@@ -6,7 +6,6 @@ import asyncio
 import logging
 import os
 import resource
-import signal
 import socket
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
@@ -19,11 +18,13 @@ from raftstore.gateway.api import engine_of
 from raftstore.hook import Hook, HookError, HookMissingError
 from raftstore.service.boot import Boot
 from raftstore.service.resumer import Resumer
+from raftstore.service.signals import Signals
 from raftstore.status import GatewayStatus
 from raftstore.store.admin.health_port import HealthPort
 from raftstore.store.admin.server import DESCRIPTORS_MAX, AdminServer
 from raftstore.store.node.node import Node
 from raftstore.store.storage.pinned_disk import DIRECTORY_CHANGED
+from raftstore.store.transport.tls import TlsFiles
 from raftstore.system.gc_tuning import calm_collector
 from raftstore.system.programs import NotReadyYet
 
@@ -31,7 +32,6 @@ log = logging.getLogger("raftstore.cli.run")  # Operators filter their logs by t
 
 READY_POLL_S = 0.05
 LATE_POLLS = 120  # 6 s, because a normal start can take two leases
-SAME_SIGNAL_S = 1.0  # a process can get one stop twice: in its own name and as a part of its process group
 
 
 class GaveUpError(RaftstoreError):
@@ -48,6 +48,7 @@ async def serve(
     beside: Callable[[Node], AbstractAsyncContextManager[object]] = nullcontext,
     gateway: Callable[[Node], Gateway | Hook] | None = None,
     devices: Sequence[str] = (),
+    health_port: int = 0,
 ) -> str | None:
     """Run the node and its API until a signal comes, or until the node has failed for good.
 
@@ -55,24 +56,27 @@ async def serve(
     What is only not ready yet is waited for. If a gateway stops although its node is sound, GaveUpError is raised.
     A gateway behind the kernel's gate does not stop while its node belongs to a cluster, because the vote is needed.
 
-    It takes over the process: it handles SIGTERM and SIGINT, raises the limit of file descriptors, and tunes the
-    garbage collector. So call it once, in the main thread. With `drain` the sessions move away before the node stops.
+    It takes over the process: it handles signals, raises the limit of file descriptors, and tunes the garbage
+    collector. So call it once, in the main thread. With `drain` the sessions move away before the node stops.
 
     `beside` is entered for as long as the node runs. `gateway` makes the gateway that serves the node's clients, and
-    `devices` are the network devices that it needs.
+    `devices` are the network devices that it needs. A `health_port` answers `/livez` and `/readyz` by plain HTTP.
     """
     stop = asyncio.Event()
-    _stop_on_signals(stop)
+    signals = Signals(stop)
     calm_collector()
     raise_descriptor_limit()
     boot = Boot(node_id, stop, lambda status: _notify(f"STATUS={status}"))
     watchdog = asyncio.create_task(_feed_watchdog())
-    health_port = HealthPort(config, node_id)
+    probes = HealthPort(config, node_id, health_port)
+    own = config.node(node_id)
     try:
-        await health_port.open()  # first, so that a port that is in use stops the start before anything is changed
-        if not insecure:
-            await boot.wait_for_clock(config.node(node_id).cert)
-        while not stop.is_set():
+        await probes.open()  # first, so that a port that is in use stops the start before anything is changed
+        while True:
+            if not insecure:
+                await boot.wait_for_certificate(TlsFiles(config.ca_path, own.cert, own.key))
+            if stop.is_set():
+                return None
             node = Node(config, node_id, insecure=insecure, own_thread=False, wait_for_address=True)
             try:
                 serving = await _start(node, gateway)
@@ -80,15 +84,15 @@ async def serve(
                 await boot.wait_after(str(problem), devices)
             else:
                 boot.end()
-                health_port.node = node
+                probes.node = signals.node = node
                 async with (
                     nullcontext() if isinstance(serving, Node) or insecure else _examined(node, serving, devices)
                 ):
                     return await _serve_until(stop, node, serving, beside, drain=drain, debug_faults=debug_faults)
-        return None
     finally:
         watchdog.cancel()
-        await health_port.close()
+        await probes.close()
+        signals.close()
 
 
 async def _start(node: Node, gateway: Callable[[Node], Gateway | Hook] | None) -> Node | Gateway | Hook:
@@ -101,6 +105,8 @@ async def _start(node: Node, gateway: Callable[[Node], Gateway | Hook] | None) -
     serving = gateway(node)
     if isinstance(serving, Gateway):
         engine_of(serving).lifecycle.keeps_vote = True
+    else:
+        serving._lifecycle.keeps_vote = True
     await node.start(wait_ms=None)
     try:
         serving.old_gate = Gate.left_behind(node.node_id)
@@ -175,24 +181,6 @@ def raise_descriptor_limit() -> None:
     wanted = DESCRIPTORS_MAX if hard == resource.RLIM_INFINITY else min(hard, DESCRIPTORS_MAX)
     if soft != resource.RLIM_INFINITY and soft < wanted:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-
-
-def _stop_on_signals(stop: asyncio.Event) -> None:
-    loop = asyncio.get_running_loop()
-    first_s = 0.0
-
-    def on_signal(number: signal.Signals) -> None:
-        nonlocal first_s
-        if not stop.is_set():
-            first_s = loop.time()
-            log.info("%s came, so the node shuts down gracefully", number.name)
-            stop.set()
-        elif loop.time() - first_s > SAME_SIGNAL_S:
-            log.warning("%s came again, so the process ends at once", number.name)
-            os._exit(1)
-
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, on_signal, number)
 
 
 async def _notify_when_ready(node: Node) -> None:

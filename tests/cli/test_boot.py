@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import configparser
 import contextlib
+import signal
 import sys
 import time
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -16,7 +18,7 @@ import pytest
 from raftstore import Binding, Node
 from raftstore.errors import TransportError
 from raftstore.service import boot
-from raftstore.store.transport.certs import BACKDATE, Issued, issue_node
+from raftstore.store.transport.certs import BACKDATE, LEAF_LIFE, Issued, issue_node
 from raftstore.system import programs
 from raftstore.system.programs import which
 from raftstore.testing.devices import make_device, why_no_tunnel
@@ -164,6 +166,56 @@ def test_a_node_waits_until_its_certificate_is_valid(machine) -> None:
     node.logs("is not valid before")
     issue_node(ca, node.config.cluster, "vpn-1").write(files.cert, files.key, overwrite=True)
     node.logs("waits no longer")
+
+
+def probe(port: int, path: str) -> int:
+    with contextlib.closing(HTTPConnection("127.0.0.1", port, timeout=WAIT_S)) as connection:
+        connection.request("GET", path)
+        return connection.getresponse().status
+
+
+def test_a_node_waits_for_the_renewal_of_its_certificate_and_is_alive_meanwhile(machine) -> None:
+    """The renewer writes the certificate and the key one after the other, and then sends SIGHUP."""
+    peer_port, health_port = free_ports(2)
+    node = machine(keys={"peer": f"127.0.0.1:{peer_port}"})
+    files = node.config.node("vpn-1")
+    ca = Issued.read(node.directory / "ca.pem", node.directory / "ca.key")
+    long_ago = datetime.now(UTC) - LEAF_LIFE - timedelta(days=1)
+    issue_node(ca, node.config.cluster, "vpn-1", now=long_ago).write(files.cert, files.key, overwrite=True)
+    node.run("--health-port", str(health_port))
+    node.logs(f"{WAITS}: {files.cert}: this certificate expired")
+    assert (probe(health_port, "/livez"), probe(health_port, "/readyz")) == (200, 503)
+
+    new_key_file = node.directory / "new.key"
+    issue_node(ca, node.config.cluster, "vpn-1").write(files.cert, new_key_file, overwrite=True)
+    node.logs("must hold the private key")
+    node.processes["vpn-1"].send_signal(signal.SIGHUP)
+    node.logs("received SIGHUP")
+    new_key_file.replace(files.key)
+    node.logs("waits no longer")
+    asyncio.run(node.bootstrap())
+    wait_until(lambda: (probe(health_port, "/livez"), probe(health_port, "/readyz")) == (200, 200))
+
+
+def test_signals_of_other_tools_end_no_node_and_sighup_reloads_its_certificates(machine) -> None:
+    node = machine()
+    node.run()
+    process = node.processes["vpn-1"]
+
+    def is_running_python_code() -> bool:
+        caught = Path(f"/proc/{process.pid}/status").read_text().partition("SigCgt:")[2].split()[0]
+        return bool(int(caught, 16) >> (signal.SIGUSR2 - 1) & 1)
+
+    def has_reloaded() -> bool:
+        for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
+            process.send_signal(number)
+        assert node.running(), node.log("vpn-1")
+        return "reloaded the certificate files" in node.log("vpn-1")
+
+    wait_until(is_running_python_code)
+    wait_until(has_reloaded, within_s=WAIT_S)  # The signals keep arriving during the whole start.
+    assert "ignores SIGUSR1" in node.log("vpn-1")
+    assert node.stop() == 0
 
 
 def test_attempts_that_fail_alike_are_logged_once_and_come_ever_more_seldom(monkeypatch, caplog) -> None:

@@ -27,11 +27,12 @@ class Machine(Loop):
         stack.callback(self.close)
         self.host, self._directory, self._stack = host, directory, stack
 
-    def open(self, node_id="vpn-1", port=PORT):
+    def open(self, node_id="vpn-1", port=PORT, own_port=0):
         nodes = loopback_nodes(["vpn-1", "vpn-2", "witness"])
         nodes["witness"]["role"] = "witness"
         wireguard = {"address": "192.0.2.1", "clients": ["10.8.0.0/24"], "health_port": port}
-        made = HealthPort(write_config(self._directory / "cluster.conf", nodes, wireguard=wireguard), node_id)
+        config = write_config(self._directory / "cluster.conf", nodes, wireguard=wireguard)
+        made = HealthPort(config, node_id, own_port)
         self._stack.callback(lambda: self.run(made.close()))
         self.run(made.open())
         return made
@@ -74,6 +75,25 @@ def test_it_tells_whether_the_gateway_is_ready_and_no_more(machine, address):
     assert machine.ask(READYZ[:7], READYZ[7:], address=address) == (200, b"ok\n")
     assert machine.ask(b"GET /readyz HTTP/1.0\n\n", address=address) == (200, b"ok\n")
     assert machine.ask(READYZ + READYZ, address=address) == (200, b"ok\n")
+
+
+def test_liveness_does_not_depend_on_readiness(machine):
+    livez = b"GET /livez HTTP/1.1\r\n\r\n"
+    port = machine.open()
+    assert machine.ask(livez) == (200, b"ok\n")  # A restart would not help a node that waits at boot.
+    port.node = node_with(False)
+    port.node.alive = lambda: [("loop", True, "")]
+    assert machine.ask(livez) == (200, b"ok\n")
+    port.node.alive = lambda: [("loop", True, ""), ("disk", False, "")]
+    assert machine.ask(livez) == (503, b"not ok\n")
+
+
+@pytest.mark.parametrize(
+    ("node_id", "port", "own_port"), [("witness", 0, PORT), ("vpn-1", PORT, PORT), ("vpn-1", PORT, PORT + 1)]
+)
+def test_any_node_can_have_a_port_and_that_of_wireguard_stays(machine, node_id, port, own_port):
+    machine.open(node_id, port, own_port)
+    assert machine.ask(READYZ)[0] == 503
 
 
 def test_it_serves_nothing_else(machine):

@@ -8,7 +8,7 @@
     answers.py        how outcomes and errors become answers, whose types are in `bodies.py`
     openapi.py        the description that is made of the routes, with its schemas from `components.py`
     metrics.py        the page for Prometheus
-    health_port.py    `/readyz` by plain HTTP, on a port of its own
+    health_port.py    `/livez` and `/readyz` by plain HTTP, on a port of its own
 
 The routes and their handlers are in `sessions.py`, `nodes.py`, `cluster.py`, `audit_stream.py` and `audit_files.py`.
 

@@ -1,6 +1,6 @@
-"""Answers `GET /readyz` by plain HTTP, for load balancers whose health checks cannot show a certificate.
+"""Answers `GET /livez` and `GET /readyz` by plain HTTP, for load balancers and probes that have no certificate.
 
-Anybody who reaches the port may ask. So the answer says only whether the gateway is ready, and no caller gets further
+Anybody who reaches the port may ask. So the answer says only whether the check passes, and no caller gets further
 than to one request: each one stays a stranger to the `Listener`, which bounds their number and their rate.
 """
 
@@ -28,57 +28,67 @@ PROBE_BYTES_MAX = 4_096  # A longer request gets the status 431.
 PROBE_TIMEOUT_S = 3.0  # A connection to `health_port` is closed after this time.
 BODIES = {HTTPStatus.OK: "ok\n", HTTPStatus.SERVICE_UNAVAILABLE: "not ok\n"}
 
-_READYZ = re.compile(rb"GET /readyz(\?\S*)? HTTP/1\.[01]\r?\n")
+_LIVEZ = b"/livez"
+_REQUEST = re.compile(rb"GET (/livez|/readyz)(\?\S*)? HTTP/1\.[01]\r?\n")
 _END_OF_HEAD = re.compile(rb"\n\r?\n")
 
 log = logging.getLogger("raftstore.admin")
 
 
 class HealthPort:
-    """The port that `wireguard.health_port` names, on all addresses. Without that key, or at a witness, there is none.
+    """Listens on all addresses, at `own_port` and, unless the node is a witness, at `wireguard.health_port`.
 
-    It says "not ready" until `node` is set.
+    A port of 0 means none. Until `node` is set the process is alive but not ready, because a restart would not help a
+    node that waits at boot.
     """
 
-    def __init__(self, config: ClusterConfig, node_id: str) -> None:
+    def __init__(self, config: ClusterConfig, node_id: str, own_port: int = 0) -> None:
         self.node: Node | None = None
-        self._listener: Listener | None = None
-        if config.wireguard is not None and config.wireguard.health_port and config.node(node_id).role != WITNESS:
-            self._listener = Listener(
+        settings = {own_port: "--health-port"}
+        if config.wireguard is not None and config.node(node_id).role != WITNESS:
+            settings[config.wireguard.health_port] = "wireguard.health_port"
+        self._listeners = [
+            Listener(
                 f"the health port of {node_id}",
-                "wireguard.health_port",
-                Endpoint(_every_address(), config.wireguard.health_port),
-                partial(_Probe, self._is_ready),
+                setting,
+                Endpoint(_every_address(), port),
+                partial(_Probe, self._passes),
                 tls=None,
                 limits=AcceptLimits(strangers_max=PROBES_AT_ONCE_MAX),
                 count=lambda event: None,
                 notices=Notices(log),
                 stranger_notices=Notices(log),
             )
+            for port, setting in settings.items()
+            if port
+        ]
 
     async def open(self) -> None:
-        """Begin to answer. Raises TransportError if the port is in use."""
-        if self._listener is not None:
-            await self._listener.start()
+        """Begin to answer. Raises TransportError if a port is in use."""
+        for listener in self._listeners:
+            await listener.start()
 
     async def close(self) -> None:
         """Answer no more."""
-        if self._listener is not None:
-            await self._listener.close()
+        for listener in self._listeners:
+            await listener.close()
 
-    def _is_ready(self) -> bool:
+    def _passes(self, path: bytes) -> bool:
+        if self.node is None:
+            return path == _LIVEZ
         try:
-            return self.node is not None and all(is_good for _, is_good, _ in self.node.ready())
+            checks = self.node.alive() if path == _LIVEZ else self.node.ready()
         except RaftstoreError:  # The node has stopped.
             return False
+        return all(is_good for _, is_good, _ in checks)
 
 
 class _Probe(Accepted):
     """One connection, which ends with its first answer."""
 
-    def __init__(self, is_ready: Callable[[], bool]) -> None:
+    def __init__(self, passes: Callable[[bytes], bool]) -> None:
         super().__init__()
-        self._is_ready = is_ready
+        self._passes = passes
         self._head = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -93,12 +103,13 @@ class _Probe(Accepted):
             self._answer(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)
 
     def _status(self) -> HTTPStatus:
-        if not _READYZ.match(self._head):
+        request = _REQUEST.match(self._head)
+        if request is None:
             return HTTPStatus.NOT_FOUND
-        return HTTPStatus.OK if self._is_ready() else HTTPStatus.SERVICE_UNAVAILABLE
+        return HTTPStatus.OK if self._passes(request[1]) else HTTPStatus.SERVICE_UNAVAILABLE
 
     def _answer(self, status: HTTPStatus) -> None:
-        body = BODIES.get(status, "this port answers only GET /readyz\n")
+        body = BODIES.get(status, "this port answers only GET /livez and GET /readyz\n")
         fields = f"Content-Type: text/plain\r\nContent-Length: {len(body)}\r\nConnection: close"
         self._transport.write(f"HTTP/1.1 {status.value} {status.phrase}\r\n{fields}\r\n\r\n{body}".encode())
         self._transport.close()

@@ -145,8 +145,8 @@ class HealthHandlers(Handlers):
         "/readyz",
         READ,
         _HEALTHY,
-        description="This check is for load balancers. For those that cannot show a certificate, a WireGuard gateway "
-        'also answers it by plain HTTP on `wireguard.health_port`, only with "ok" or "not ok".',
+        description="This check is for load balancers. For those that cannot show a certificate, a node also answers "
+        'it by plain HTTP on `--health-port` and `wireguard.health_port`, only with "ok" or "not ok".',
         takes=_VERBOSE,
         errors=(_UNHEALTHY,),
     )

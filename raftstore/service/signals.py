@@ -1,0 +1,54 @@
+"""What each signal does to `raftstore run`."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import signal
+
+from raftstore.store.node.node import Node
+from raftstore.system.signals import survive_routine_signals
+
+log = logging.getLogger("raftstore.cli.run")  # Operators filter their logs by this name.
+
+SAME_SIGNAL_S = 1.0  # a process can get one stop twice: in its own name and as a part of its process group
+
+
+class Signals:
+    """Handles the signals of the process on the running event loop. SIGTERM and SIGINT set `stop`."""
+
+    def __init__(self, stop: asyncio.Event) -> None:
+        self.node: Node | None = None  # once it has started
+        self._stop = stop
+        self._first_stop_s = 0.0
+        self._loop = loop = asyncio.get_running_loop()
+        loop.add_signal_handler(signal.SIGHUP, self._reload)
+        for number in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(number, self._shut_down, number)
+        for number in (signal.SIGUSR1, signal.SIGUSR2):
+            loop.add_signal_handler(number, log.info, "the node ignores %s", number.name)
+
+    def close(self) -> None:
+        """Keep routine signals harmless until the process exits. A closing loop would restore their defaults."""
+        for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
+            self._loop.remove_signal_handler(number)
+        survive_routine_signals()
+
+    def _reload(self) -> None:
+        if self.node is None:
+            log.info("received SIGHUP during the start, which uses the current certificates anyway")
+        elif (certificates := self.node._runtime.links.certificates) is None:
+            log.info("received SIGHUP, but this node uses no certificates")
+        else:
+            log.info("received SIGHUP, so the node reloads its certificates (a change of cluster.conf needs a restart)")
+            certificates.request_reload()
+
+    def _shut_down(self, number: signal.Signals) -> None:
+        if not self._stop.is_set():
+            self._first_stop_s = self._loop.time()
+            log.info("%s came, so the node shuts down gracefully", number.name)
+            self._stop.set()
+        elif self._loop.time() - self._first_stop_s > SAME_SIGNAL_S:
+            log.warning("%s came again, so the process ends at once", number.name)
+            os._exit(1)
