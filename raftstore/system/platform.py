@@ -1,9 +1,10 @@
 """The one module that knows on which system and which Python this process runs.
 
-A node needs Linux. The operator's commands also run elsewhere, so every module must be importable there. Code that both
-use takes the calls that differ from here. Code that only a node reaches may use Linux directly, inside its functions.
+A node needs Linux. The operator's commands are also meant for laptops, so every module must be importable
+elsewhere. Code that both use takes the calls that differ from here. Code that only a node reaches may use Linux
+directly, inside its functions.
 
-The branches for macOS follow its manual pages. They were only tested with an imitation on Linux.
+The branches for macOS were only tested with an imitation on Linux.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ if sys.platform == "linux":
     TCP_KEEPIDLE = socket.TCP_KEEPIDLE
 else:
     CLOCK_WITH_SLEEP = time.CLOCK_MONOTONIC  # No lease is counted with it, because no node runs here.
-    TCP_KEEPIDLE = getattr(socket, "TCP_KEEPALIVE", None) or getattr(socket, "TCP_KEEPIDLE", 0)
+    TCP_KEEPIDLE = getattr(socket, "TCP_KEEPALIVE", 0)  # its name on macOS. Only a node sets the option.
 
 _FULL_SYNC: int | None = getattr(fcntl, "F_FULLFSYNC", None)  # On macOS, fsync leaves the data in the drive's cache.
 _MFD_CLOEXEC = 1
@@ -39,10 +40,7 @@ class PlatformError(ConfigError):
 def require_linux() -> None:
     """Raise PlatformError unless this is Linux."""
     if not IS_LINUX:
-        raise PlatformError(
-            f"a node needs Linux, and this system is {sys.platform}; "
-            "only the commands that manage a cluster work here, such as init, bundle and status"
-        )
+        raise _needs_linux()
 
 
 def require_node_platform() -> None:
@@ -109,15 +107,26 @@ def create_memory_file(name: str) -> int:
 
 
 def open_directory_handle(path: str | os.PathLike[str]) -> int:
-    """Return a descriptor that /proc/self/fd resolves to this directory. Raises OSError if there is none."""
-    if sys.platform == "linux":
-        return os.open(path, os.O_PATH | os.O_DIRECTORY)
-    else:  # noqa: RET505 - mypy checks the branch of one platform
+    """Return a descriptor through which /proc/self/fd leads to this directory, for a path that is too long otherwise.
+
+    Raises OSError if the directory cannot be opened, or if the system has no such shortcut.
+    """
+    if sys.platform != "linux":
         raise OSError(errno.ENAMETOOLONG, os.strerror(errno.ENAMETOOLONG), os.fspath(path))
+    return os.open(path, os.O_PATH | os.O_DIRECTORY)
 
 
 def peer_user_id(connection: socket.socket) -> int:
     """Return the id of the user at the other end of a Unix socket. Only a node asks, so this needs Linux."""
+    if sys.platform != "linux":
+        raise _needs_linux()
     credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
     _, user_id, _ = _PEER_CREDENTIALS.unpack(credentials)
     return int(user_id)
+
+
+def _needs_linux() -> PlatformError:
+    return PlatformError(
+        f"a node needs Linux, and this system is {sys.platform}; "
+        "use it only for the commands that manage a cluster, such as init, bundle and status"
+    )

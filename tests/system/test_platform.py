@@ -3,6 +3,7 @@
 No Mac runs these tests. They imitate one: `sys.platform` says "darwin", and Python lacks the names that only Linux has.
 """
 
+import asyncio
 import errno
 import fcntl
 import os
@@ -15,6 +16,7 @@ from raftstore.system import platform
 from raftstore.system.atomic_files import write_atomically
 from raftstore.system.disk import OsDisk
 from raftstore.testing.child import python_environment
+from raftstore.testing.processes import LocalProcesses
 
 IMITATION = """
 import asyncio, ctypes, os, socket, sys, sysconfig, time, urllib.request, uuid, zoneinfo
@@ -60,6 +62,17 @@ def test_an_operator_writes_bundles(tmp_path):
     (tmp_path / "gw" / "vpn-2.bundle").unlink()
     assert python(IMITATION + COMMAND, "bundle", cwd=tmp_path / "gw").stderr == ""
     assert (tmp_path / "gw" / "vpn-2.bundle").exists()
+
+
+def test_an_operator_saves_a_snapshot_of_a_node_on_linux(tmp_path):
+    async def main():
+        async with LocalProcesses(1) as nodes:
+            for command in ("session create alice --ttl 1h --node vpn-1", f"snapshot save {tmp_path}/a.snap"):
+                done = await asyncio.to_thread(python, IMITATION + COMMAND, *command.split(), cwd=nodes.directory)
+                assert done.returncode == 0, done.stderr
+
+    asyncio.run(main())
+    assert python(IMITATION + COMMAND, "snapshot", "inspect", "a.snap", cwd=tmp_path).returncode == 0
 
 
 def test_a_socket_with_a_long_path_is_only_unreachable(cluster):
