@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import atexit
+import io
 import json
 import logging
+import os
+import select
 import sys
 from datetime import UTC, datetime
+from functools import partial
 
+from raftstore.system.log_queue import LOG_QUEUE, LogWriter
 from raftstore.system.times import format_timestamp
 
 LOG_LEVELS = ("debug", "info", "warning", "error")
@@ -40,11 +46,59 @@ class JsonFormatter(logging.Formatter):
         return json.dumps(line)
 
 
+class QueuedStderr(io.TextIOBase):
+    """Takes the place of `sys.stderr`, so that no thread waits for a reader that has stalled.
+
+    The node's own queue covers only its threads and its loggers. This one also covers other libraries, warnings,
+    tracebacks and the last line of the command. Its thread holds no lock while it waits, so the process can always end.
+    """
+
+    encoding = "utf-8"
+    errors = "backslashreplace"
+
+    def __init__(self, descriptor: int, formatter: logging.Formatter) -> None:
+        self._descriptor = descriptor
+        self._formatter = formatter
+        self._writer = LogWriter(self._report_drops)
+
+    def fileno(self) -> int:
+        return self._descriptor
+
+    def writable(self) -> bool:
+        return True
+
+    def write(self, text: str) -> int:
+        if data := text.encode(self.encoding, self.errors):
+            self._writer.put(partial(self._write_all, data))
+        return len(text)
+
+    def drain(self) -> None:
+        """Wait a bounded time until everything is written. `flush` does not, because `logging` calls it each time."""
+        LOG_QUEUE.flush()
+        self._writer.flush()
+
+    def _write_all(self, data: bytes) -> None:
+        while data:
+            try:
+                data = data[os.write(self._descriptor, data) :]
+            except BlockingIOError:  # Another process that shares the pipe has made it non-blocking.
+                select.select([], [self._descriptor], [])
+            except OSError:  # The reader has gone, or its disk is full. There is no other place to say so.
+                return
+
+    def _report_drops(self, count: int) -> None:
+        message = "%d log records were dropped, because the reader of stderr is too slow or blocked"
+        record = logging.LogRecord("raftstore.node", logging.WARNING, __file__, 0, message, (count,), None)
+        self._write_all(f"{self._formatter.format(record)}\n".encode())
+
+
 def configure_logging(node_id: str, level: str, form: str) -> None:
     """Log everything to stderr as "text" or "json", from raftstore and from every library in this process."""
+    text_format = f"%(asctime)s {node_id} %(levelname)s %(name)s: %(message)s"
+    formatter = JsonFormatter(node_id) if form == "json" else TextFormatter(text_format)
+    if sys.stderr is not None and sys.stderr is sys.__stderr__:  # A stream that the program has chosen stays.
+        sys.stderr = queued = QueuedStderr(sys.stderr.fileno(), formatter)
+        atexit.register(queued.drain)
     handler = logging.StreamHandler(sys.stderr)
-    if form == "json":
-        handler.setFormatter(JsonFormatter(node_id))
-    else:
-        handler.setFormatter(TextFormatter(f"%(asctime)s {node_id} %(levelname)s %(name)s: %(message)s"))
+    handler.setFormatter(formatter)
     logging.basicConfig(level=level.upper(), handlers=[handler], force=True)

@@ -39,13 +39,13 @@ class LogQueue:
         """Begin empty. A forked child does so too, because the parent logs its own records."""
         self._lock = threading.RLock()
         self._nodes: dict[object, threading.Thread | None] = {}  # with the program's thread that each one runs on
-        self._writer: _Writer | None = None
+        self._writer: LogWriter | None = None
 
     def open(self, node: object, *, runs_here: bool) -> None:
         """Queue the records of a node until `close`. With `runs_here` its event loop is on the calling thread."""
         with self._lock:
             if not self._nodes:
-                self._writer = _Writer()
+                self._writer = LogWriter(_warn_of_drops)
             self._nodes[node] = threading.current_thread() if runs_here else None
         for name, logger in list(logging.root.manager.loggerDict.items()):
             if isinstance(logger, logging.Logger) and name.partition(".")[0] in PACKAGES:
@@ -75,7 +75,7 @@ class LogQueue:
     def flush(self) -> None:
         """Block until the handlers have the queued records, for up to LOG_FLUSH_MAX_S."""
         if (writer := self._writer) is not None:
-            wait([writer.mark()], LOG_FLUSH_MAX_S)
+            writer.flush()
 
     def take(self, logger: logging.Logger, record: logging.LogRecord) -> bool:
         """Queue or drop the record if this is a node's thread, and return whether it is.
@@ -85,7 +85,7 @@ class LogQueue:
         writer, thread = self._writer, threading.current_thread()
         if writer is None or not (isinstance(thread, NodeThread) or thread in list(self._nodes.values())):
             return False
-        writer.put(logger, record)
+        writer.put(partial(contextvars.copy_context().run, logger.handle, record))
         return True
 
 
@@ -98,19 +98,25 @@ class _Diversion(logging.Filter):
         return not LOG_QUEUE.take(self._logger, record)
 
 
-class _Writer:
-    """The thread that calls the handlers, and what waits for it."""
+def _warn_of_drops(count: int) -> None:
+    log.warning("%d log records were dropped, because a log handler is too slow or blocked", count)
 
-    def __init__(self) -> None:
+
+class LogWriter:
+    """A thread that writes log records, and their bounded queue. It calls `report_drops` where some are missing."""
+
+    def __init__(self, report_drops: Callable[[int], None]) -> None:
+        self._report = report_drops
         self._jobs: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
         self._dropped = 0
         self._reported = 0
         self._is_report_queued = False
         start_thread(threading.Thread(target=self._run, name="raftstore-logging", daemon=True))
 
-    def put(self, logger: logging.Logger, record: logging.LogRecord) -> None:
+    def put(self, write: Callable[[], object]) -> None:
+        """Queue the call that writes one record, or drop it if the queue is full. This never waits."""
         if self._jobs.qsize() < LOG_QUEUE_MAX:
-            self._jobs.put(partial(contextvars.copy_context().run, logger.handle, record))
+            self._jobs.put(write)
             return
         self._dropped += 1
         if not self._is_report_queued:  # The report takes the place of the first record that is missing.
@@ -124,7 +130,12 @@ class _Writer:
         self._jobs.put(partial(reached.set_result, None))
         return reached
 
+    def flush(self) -> None:
+        """Block until the queued records are written, for up to LOG_FLUSH_MAX_S."""
+        wait([self.mark()], LOG_FLUSH_MAX_S)
+
     def close(self) -> None:
+        """Let the thread end after the queued records."""
         self._jobs.put(None)
 
     def _run(self) -> None:
@@ -139,7 +150,7 @@ class _Writer:
         self._is_report_queued = False
         if count := self._dropped - self._reported:
             self._reported += count
-            log.warning("%d log records were dropped, because a log handler is too slow or blocked", count)
+            self._report(count)
 
 
 LOG_QUEUE = LogQueue()
