@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import IO
 
 from raftstore.config import ClusterConfig, NodeConfig
+from raftstore.doctor import reserve
 from raftstore.doctor.certificates import check_certificates
 from raftstore.doctor.client_ranges import check_ranges_are_free
 from raftstore.doctor.clock import check_clock
@@ -147,6 +148,8 @@ def _gateway_jobs(
     replacing: Server | None,
 ) -> Iterator[Job]:
     gateway = next((node for node in own if node.role != WITNESS), None)
+    if gateway is not None and (config.wireguard is not None or gated_devices):
+        yield Job(reserve.NAME, partial(reserve.check_reserve, gateway), reserve.SHOWN_BY)
     if gateway is not None and config.wireguard is not None:
         old = None if replacing is None else OldServer(replacing, config.wireguard, gateway.id)
         yield from wireguard_jobs(config.wireguard, gateway.id, has_gate=has_gate, old=old)

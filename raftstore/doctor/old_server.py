@@ -16,7 +16,7 @@ from raftstore.wireguard.clients.keys import public_key, read_key
 from raftstore.wireguard.kernel import inspection
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.findings import Finding, Severity
-from raftstore.wireguard.kernel.firewall.checks import findings_of, read_firewall
+from raftstore.wireguard.kernel.firewall.checks import findings_of, list_firewall
 from raftstore.wireguard.kernel.firewall.forecast import Forecast
 from raftstore.wireguard.server_files.hiding import shown
 from raftstore.wireguard.server_files.model import Command, Server
@@ -64,7 +64,7 @@ class OldServer:
         exits = [name for name in inspection.exits(settings) if name != device]
         at_start = _by_text(self._server.commands, device)
         at_stop = _by_text(self._server.stop_commands, device)
-        tables, unread = read_firewall()
+        tables, unread = list_firewall().parse()
         forecast = Forecast(tables, at_start, at_stop)
         known = {finding.problem for finding in findings_of(tables, replace(settings, device=device), exits)}
         found = findings_of(forecast.tables, settings, exits)

@@ -1,22 +1,28 @@
-"""Runs commands that change the network, such as `ip`, and asks the kernel about a device."""
+"""Runs other programs, such as `ip` or a hook, and asks the kernel about a device."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import fcntl
 import os
+import pickle
 import re
 import shutil
 import signal
 import socket
 import struct
 import subprocess
-from collections.abc import Mapping, Sequence
-from typing import IO
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from typing import IO, TypeVar
 
 from raftstore.errors import RaftstoreError
 from raftstore.system import error_texts
+from raftstore.system.priority import without_reserve
+
+T = TypeVar("T")
 
 COMMAND_TIMEOUT_S = 30.0  # A call of `ip`, `tc` or `wg` that takes longer is killed, and raises CommandError.
 KILLED_WAIT_S = 0.5  # A process that hangs in the kernel does not end when it is killed.
@@ -25,6 +31,14 @@ HARDWARE_ADDRESS = 0x8927  # SIOCGIFHWADDR
 
 PACKAGES = {"ip": "iproute2", "tc": "iproute2", "wg": "wireguard-tools", "ping": "iputils-ping", "nft": "nftables"}
 _KEY = re.compile(r"[A-Za-z0-9+/]{42,}=")  # as WireGuard writes it
+_INTERPRETER = re.compile(rb"#![ \t]*([^ \t\n\0]+)")
+_FIRST_LINE_BYTES = 256  # as many as the kernel reads of a script
+_CALL = """
+import pickle, sys
+sys.path[:] = pickle.load(sys.stdin.buffer)
+function, arguments = pickle.load(sys.stdin.buffer)
+pickle.dump(function(*arguments), sys.stdout.buffer)
+"""
 
 
 class CommandError(RaftstoreError):
@@ -55,7 +69,8 @@ def require(program: str) -> str:
 def run(*command: str, text: str = "", ignore: Sequence[str] = (), within: Sequence[str] = ()) -> str:
     """Run a command with `text` as its input, and return what it prints.
 
-    `within` is another command, which runs this one in another place, such as a network namespace.
+    `within` is another command, which runs this one in another place, such as a network namespace, or at
+    another priority.
 
     Raises CommandError if the command reports a problem that contains none of the texts in `ignore`. The message
     never has a key. It quotes nothing of the standard output, where `wg` prints the private one.
@@ -89,16 +104,41 @@ def run(*command: str, text: str = "", ignore: Sequence[str] = (), within: Seque
     raise CommandError(f"`{shown}` failed: {problem}")
 
 
+def call_in_child(function: Callable[..., T], *arguments: object) -> T:
+    """Call a module's function in a new Python process without the node's reserve, and return its result.
+
+    This is for work whose size the machine decides. In a thread, it could hold the GIL for longer than a lease lasts.
+    The call blocks, and raises CommandError if the function or its process fails.
+    """
+    call = pickle.dumps(sys.path) + pickle.dumps((function, arguments))
+    command = [*without_reserve(), sys.executable, "-I", "-c", _CALL]
+    try:
+        done = subprocess.run(
+            command, input=call, capture_output=True, check=False, timeout=COMMAND_TIMEOUT_S, start_new_session=True
+        )
+    except subprocess.TimeoutExpired:
+        raise NotReadyYet(f"a child process did not end within {COMMAND_TIMEOUT_S:.0f} seconds") from None
+    except OSError as problem:
+        raise CommandError(f"a child process cannot be started: {problem}") from None
+    if done.returncode or not done.stdout:
+        said = done.stderr.decode(errors="replace").splitlines() or [f"exit status {done.returncode}"]
+        raise CommandError(f"a child process failed: {_without_keys(said[-1])}")
+    result: T = pickle.loads(done.stdout)  # noqa: S301 - our own child has written it
+    return result
+
+
 async def start_program(
     *command: str, stdin: IO[bytes] | int, env: Mapping[str, str] | None = None
 ) -> asyncio.subprocess.Process:
-    """Start a program in a session of its own, or raise OSError. If this is cancelled, kill that session.
+    """Start a program in a session of its own and without the node's reserve, or raise OSError.
 
-    The program runs for some turns of the event loop before asyncio returns it. If asyncio were cancelled meanwhile, it
-    would kill the program, but not what the program has started.
+    If this is cancelled, it kills that session. The program runs for some turns of the event loop before asyncio
+    returns it. If asyncio were cancelled meanwhile, it would kill the program, but not what the program has started.
     """
+    if prefix := without_reserve():
+        _check_startable(command[0])
     starting = asyncio.create_task(
-        asyncio.create_subprocess_exec(*command, stdin=stdin, env=env, start_new_session=True)
+        asyncio.create_subprocess_exec(*prefix, *command, stdin=stdin, env=env, start_new_session=True)
     )
     try:
         return await asyncio.shield(starting)
@@ -109,6 +149,19 @@ async def start_program(
         if not starting.cancelled() and starting.exception() is None:
             await _kill_session(starting.result())
         raise
+
+
+def _check_startable(program: str) -> None:
+    """Raise the OSError that starting the program would. Behind `nice` it would look like a failure of the program."""
+    path = shutil.which(program) or program
+    needed = [path]
+    with contextlib.suppress(OSError), open(path, "rb") as file:  # A program need not be readable.
+        if script := _INTERPRETER.match(file.read(_FIRST_LINE_BYTES)):
+            needed.append(os.fsdecode(script[1]))
+    for each in needed:
+        if not os.access(each, os.X_OK):
+            code = errno.EACCES if os.path.exists(each) else errno.ENOENT
+            raise OSError(code, os.strerror(code), each)
 
 
 async def wait_or_kill(process: asyncio.subprocess.Process) -> int:

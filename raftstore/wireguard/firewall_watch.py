@@ -9,8 +9,9 @@ from raftstore.config import WireguardTable
 from raftstore.gateway.checks import Check
 from raftstore.store.gateway_api import Fitness
 from raftstore.wireguard.kernel import inspection
-from raftstore.wireguard.kernel.changes import ROUTING, KernelChanges, Schedule
+from raftstore.wireguard.kernel.changes import PAUSE_S, ROUTING, KernelChanges, Schedule
 from raftstore.wireguard.kernel.findings import Finding, Severity
+from raftstore.wireguard.kernel.firewall import firewall_findings, list_firewall
 from raftstore.wireguard.kernel.firewall.iptables import has_legacy_tables
 from raftstore.wireguard.kernel.firewall.model import Packet
 from raftstore.wireguard.kernel.notifications import Subject
@@ -18,6 +19,9 @@ from raftstore.wireguard.kernel.notifications import Subject
 CONFIRM_AFTER_S = 1.0  # A firewall that is being loaded may drop everything for a moment.
 # A probe may have passed just before a rule was made. After so many further looks, a later one has met the rule.
 REFUTING_LOOKS = 7
+# fail2ban changes a large firewall all the time. So the pause after a look grows by a second for so many characters of
+# the listing, which are about 75 rules, until only the sweeps remain.
+LISTED_CHARS_PER_S = 25_000
 
 
 class FirewallWatch:
@@ -56,11 +60,14 @@ class FirewallWatch:
         return next((str(finding) for finding in findings if finding.severity is Severity.UNHEALTHY), None)
 
     async def _look(self) -> tuple[list[Finding], set[Finding]]:
-        read = await asyncio.to_thread(inspection.check_firewall, self._settings)
+        listing = await asyncio.to_thread(list_firewall)
+        self.schedule.pause_s = max(PAUSE_S, listing.size / LISTED_CHARS_PER_S)
+        exits = await asyncio.to_thread(inspection.exits, self._settings)
+        read = await asyncio.to_thread(firewall_findings, listing, self._settings, exits)
         alarms = _alarms(read)
         if not alarms or not (passed := self._passed()):
             return read, set()
-        findings = await asyncio.to_thread(inspection.check_firewall, self._settings, passed)
+        findings = await asyncio.to_thread(firewall_findings, listing, self._settings, exits, passed)
         return findings, alarms.difference(findings)
 
 

@@ -23,6 +23,7 @@ SHOWN_BY = {
     "the gateway's look at its links": "tests/wireguard/test_rivals.py",
     "the gateway that answers for the virtual IP": "tests/wireguard/test_rivals.py",
     "the gateway's look at the firewall": "tests/wireguard/test_firewalls.py",
+    "the stalls of the node's loop": "tests/manage/test_remarks.py",
     OWN_PORT: "tests/wireguard/test_health_port.py",
     OTHER_PORT: "tests/doctor/test_watch.py",
 }

@@ -139,6 +139,21 @@ def test_a_firewall_and_a_router_that_come_later_are_noticed_without_a_sweep(ben
     assert gateway.problem() is None and not gateway.peers()
 
 
+def test_a_large_firewall_is_parsed_in_a_child_process_and_read_less_often(bench, monkeypatch):
+    gateway = bench.gateway
+    bench.start()
+    monkeypatch.setattr("raftstore.wireguard.kernel.firewall.nftables._rules", None)  # This process cannot parse now.
+    bans = "".join(f"ip saddr 198.18.{n // 256}.{n % 256} drop\n" for n in range(2_000))
+    chain = f"chain in {{\ntype filter hook input priority 0; policy drop\n{bans}}}"
+    gateway.host.run("nft", "-f", "-", text=f"table inet bans {{\n{chain}\n}}")
+    bench.round()
+    assert "drops what clients send" in gateway.problem()
+    gateway.sh("nft add rule inet bans in accept")
+    assert not [program for program in bench.round() if "ruleset" in program]
+    bench.round(60)
+    assert gateway.problem() is None
+
+
 def test_what_sends_no_notification_is_restored_by_the_clock(bench):
     gateway = bench.gateway
     bench.start(sweeps=("GLANCE_EVERY_S", "CLIENTS_EVERY_S"))

@@ -61,7 +61,7 @@ class Schedule:
     ) -> None:
         self._changes = changes
         self._subjects = subjects
-        self._pause_s = PAUSE_S if pause_s is None else pause_s
+        self.pause_s = PAUSE_S if pause_s is None else pause_s
         self.sweep_s = SWEEP_S if sweep_s is None else sweep_s
         self._seen: int | None = None  # the count of changes when the last look began, if that has settled them
         self._is_hurried = False
@@ -80,7 +80,7 @@ class Schedule:
         rested_s = time.monotonic() - self._ended_s
         if self._is_hurried or rested_s >= self.sweep_s:
             return True
-        return rested_s >= self._pause_s and self._seen != self._changes.count(self._subjects)
+        return rested_s >= self.pause_s and self._seen != self._changes.count(self._subjects)
 
     @contextlib.contextmanager
     def looking(self) -> Iterator[None]:

@@ -13,6 +13,7 @@ from typing import Generic, TypeVar
 from raftstore.config import Address, WireguardTable
 from raftstore.config.tables import IPV4_MTU_MIN, IPV6_MTU_MIN
 from raftstore.system import error_texts
+from raftstore.system.priority import at_normal_priority
 from raftstore.system.programs import CommandError, run
 from raftstore.wireguard.clients.keys import public_key
 from raftstore.wireguard.kernel.placeholder import PLACEHOLDER_KEYS
@@ -115,7 +116,9 @@ class Device:
             except CommandError as problem:
                 if not error_texts.says(problem, error_texts.UNKNOWN_DEVICE_TYPE):
                     raise
-                run("wireguard-go", name)
+                # A flood of packets must not take the CPU from the node. It keeps the node's OOM score, because all
+                # clients depend on it.
+                run("wireguard-go", name, within=at_normal_priority())
         self._number = socket.if_nametoindex(name)
 
     @property

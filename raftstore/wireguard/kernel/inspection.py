@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from ipaddress import ip_address, ip_network
 from typing import Literal
 
@@ -21,8 +21,7 @@ from raftstore.system.programs import CommandError, NotReadyYet, run
 from raftstore.wireguard.clients.keys import public_key, read_key
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.findings import Finding, Severity
-from raftstore.wireguard.kernel.firewall import firewall_findings
-from raftstore.wireguard.kernel.firewall.model import Packet
+from raftstore.wireguard.kernel.firewall import firewall_findings, list_firewall
 from raftstore.wireguard.kernel.routes import machine_routes
 from raftstore.wireguard.kernel.senders import SenderWatch, without_senders
 from raftstore.wireguard.kernel.source_routes import source_routes_of
@@ -192,12 +191,9 @@ def check_filters(settings: WireguardTable, read_links: ReadLinks = kernel.links
     return found
 
 
-def check_firewall(settings: WireguardTable, passed: Collection[Packet] = ()) -> list[Finding]:
-    """Look whether the firewall drops the clients' packets, or the connections that move here.
-
-    `passed` are kinds of packets that are known to get through.
-    """
-    return firewall_findings(settings, exits(settings), passed)
+def check_firewall(settings: WireguardTable) -> list[Finding]:
+    """Look whether the firewall drops the clients' packets, or the connections that move here."""
+    return firewall_findings(list_firewall(), settings, exits(settings))
 
 
 def check_forwarding(settings: WireguardTable) -> list[Finding]:

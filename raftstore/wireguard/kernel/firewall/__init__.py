@@ -4,6 +4,6 @@ So the answer needs no traffic and is known before the first client arrives. Not
 Begin at `checks.py`.
 """
 
-from raftstore.wireguard.kernel.firewall.checks import firewall_findings
+from raftstore.wireguard.kernel.firewall.checks import firewall_findings, list_firewall
 
-__all__ = ["firewall_findings"]
+__all__ = ["firewall_findings", "list_firewall"]

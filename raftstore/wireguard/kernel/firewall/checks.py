@@ -9,17 +9,23 @@ from typing import NamedTuple
 
 from raftstore.config import WireguardTable
 from raftstore.config.tables import FLOATING
-from raftstore.system.programs import CommandError
+from raftstore.system.priority import without_reserve
+from raftstore.system.programs import CommandError, call_in_child, run, which
 from raftstore.wireguard.kernel.findings import Finding, Severity
 from raftstore.wireguard.kernel.firewall import iptables, nftables
 from raftstore.wireguard.kernel.firewall.model import Packet, RuleTable
 from raftstore.wireguard.kernel.state import EVERYWHERE, Network, covers, ip_versions, links
+
+# A longer listing, as fail2ban causes it, is parsed in a child process. This is about 300 rules.
+IN_PROCESS_MAX_CHARS = 100_000
 
 _DNS_PORT = 53
 _POLICY = "to-vpn"  # what the advice calls its policy of firewalld
 _GUIDE = 'the page "Firewalls" of the manual shows how to keep that'
 # Another release of a program may print what is not expected here. That must not keep a gateway from serving.
 _UNREADABLE = (CommandError, ValueError, LookupError, TypeError, AttributeError)
+
+_Parser = Callable[[str], list[RuleTable]]
 
 
 class Drop(NamedTuple):
@@ -32,29 +38,67 @@ class Drop(NamedTuple):
         return f"the firewall (chain {self.chain} of {self.table.program})"
 
 
+class Listing(NamedTuple):
+    """The machine's rules as its programs have printed them."""
+
+    texts: list[tuple[_Parser, str]]
+    unread: list[Finding]  # one, if a program has failed
+
+    @property
+    def size(self) -> int:
+        """The number of characters, on which the cost of a look depends."""
+        return sum(len(text) for _, text in self.texts)
+
+    def parse(self) -> tuple[list[RuleTable], list[Finding]]:
+        """Return the tables, and a finding if some cannot be read."""
+        tables: list[RuleTable] = []
+        unread = self.unread
+        for parse, text in self.texts:
+            try:
+                tables += parse(text)
+            except _UNREADABLE as problem:
+                unread = [_unread(problem)]
+        return tables, unread
+
+
+def list_firewall() -> Listing:
+    """Ask the programs that are installed for the rules. That takes seconds if there are very many."""
+    # iptables comes first. `nft` also lists its tables, but does not understand all of them and must not change them.
+    sources: list[tuple[Sequence[str], _Parser]] = [
+        *((iptables.list_command(version), partial(iptables.parse_tables, version)) for version in ip_versions()),
+        (nftables.LIST_COMMAND, nftables.parse_tables),
+    ]
+    texts = []
+    unread = []
+    for command, parse in sources:
+        try:
+            if which(command[0]) is not None:
+                texts.append((parse, run(*command, within=without_reserve())))
+        except CommandError as problem:
+            unread = [_unread(problem)]
+    return Listing(texts, unread)
+
+
 def firewall_findings(
-    settings: WireguardTable, exits: Collection[str], passed: Collection[Packet] = ()
+    listing: Listing, settings: WireguardTable, exits: Collection[str], passed: Collection[Packet] = ()
 ) -> list[Finding]:
     """Return what the firewall certainly drops. `exits` are the devices by which clients' packets may leave.
 
     A table that seems to drop one of the packets that have `passed` is misread, and is left out.
     """
-    tables, unread = read_firewall()
+    if listing.size <= IN_PROCESS_MAX_CHARS:
+        return _judge(listing, settings, exits, passed)
+    try:
+        return call_in_child(_judge, listing, settings, list(exits), list(passed))
+    except CommandError as problem:
+        return [_unread(problem)]
+
+
+def _judge(
+    listing: Listing, settings: WireguardTable, exits: Collection[str], passed: Collection[Packet]
+) -> list[Finding]:
+    tables, unread = listing.parse()
     return findings_of(tables, settings, exits, passed) + unread
-
-
-def read_firewall() -> tuple[list[RuleTable], list[Finding]]:
-    """Return the machine's tables, and a finding if some cannot be read."""
-    tables: list[RuleTable] = []
-    unread: list[Finding] = []
-    # iptables comes first. `nft` also lists its tables, but does not understand all of them and must not change them.
-    readers: list[Callable[[], list[RuleTable]]] = [partial(iptables.read_tables, version) for version in ip_versions()]
-    for read in (*readers, nftables.read_tables):
-        try:
-            tables += read()
-        except _UNREADABLE as problem:
-            unread = [_unread(problem)]
-    return tables, unread
 
 
 def findings_of(

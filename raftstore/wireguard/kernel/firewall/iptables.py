@@ -7,7 +7,6 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from ipaddress import ip_network
 
-from raftstore.system.programs import run, which
 from raftstore.wireguard.kernel.firewall.model import (
     Answer,
     Chain,
@@ -23,6 +22,7 @@ from raftstore.wireguard.kernel.firewall.model import (
 )
 from raftstore.wireguard.kernel.state import TABLES
 
+_PROGRAMS = {4: "iptables", 6: "ip6tables"}
 _HOOKS = {"INPUT": "input", "FORWARD": "forward"}
 VERDICTS = {
     "ACCEPT": RuleVerdict.ACCEPT,
@@ -37,15 +37,15 @@ _PROTOCOLS = {"6": "tcp", "17": "udp"}
 _WORD = re.compile(r'"(?:\\.|[^"\\])*"|\S+')
 
 
-def read_tables(version: int) -> list[RuleTable]:
-    """Return the table "filter" for this IP version, which may be empty, or none if iptables is not installed."""
-    program = "iptables" if version == 4 else "ip6tables"
-    if which(f"{program}-save") is None:
-        return []
-    # With `-t filter` the program would load the kernel's module for that table.
-    saved = run(f"{program}-save")
+def list_command(version: int) -> tuple[str, ...]:
+    """Return the command that lists the rules. With `-t filter` it would load the kernel's module for that table."""
+    return (f"{_PROGRAMS[version]}-save",)
+
+
+def parse_tables(version: int, saved: str) -> list[RuleTable]:
+    """Return the table "filter", which may be empty, from what `list_command` has printed."""
     found = re.search(r"^\*filter$(.*?)^COMMIT$", saved, re.MULTILINE | re.DOTALL)
-    table = parse_table(program, version, "" if found is None else found[1])
+    table = parse_table(_PROGRAMS[version], version, "" if found is None else found[1])
     table.has_dnat = re.search(r" -j (DNAT|REDIRECT|NETMAP)\b", saved) is not None
     return [table]
 

@@ -8,7 +8,6 @@ from functools import partial
 from ipaddress import ip_network
 from typing import Any
 
-from raftstore.system.programs import run, which
 from raftstore.wireguard.kernel.firewall.model import (
     Answer,
     Chain,
@@ -24,6 +23,8 @@ from raftstore.wireguard.kernel.firewall.model import (
     unknown,
 )
 
+LIST_COMMAND = ("nft", "--json", "--terse", "list", "ruleset")
+
 _VERSIONS = {"ip": (4,), "ip6": (6,), "inet": (4, 6)}
 _VERDICTS = {
     "accept": RuleVerdict.ACCEPT,
@@ -38,12 +39,10 @@ _WITHOUT_EFFECT = {"counter", "log", "comment"}
 _PROTOCOLS: dict[int | str, str] = {6: "tcp", 17: "udp"}  # `nft` prints numbers if there is no /etc/protocols.
 
 
-def read_tables() -> list[RuleTable]:
-    """Return the tables of nftables, or none if `nft` is not installed."""
-    if which("nft") is None:
-        return []
+def parse_tables(listed: str) -> list[RuleTable]:
+    """Return the tables from what `LIST_COMMAND` has printed."""
     tables: dict[tuple[str, str], RuleTable] = {}
-    for entry in json.loads(run("nft", "--json", "--terse", "list", "ruleset"))["nftables"]:
+    for entry in json.loads(listed)["nftables"]:
         [(kind, item)] = entry.items()
         family = item.get("family")
         if kind == "table" and family in _VERSIONS and "dormant" not in item.get("flags", ()):
