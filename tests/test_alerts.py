@@ -310,3 +310,13 @@ def test_a_silent_sticky_node_pages_unless_it_was_drained(tmp_path, real, sessio
     before = changed(real, [sticky | {"cluster_id": name} for name in NODES])
     recording = recorded(tmp_path, before, changed(before, ({}, {}, AWAY)), PAGE_WITHIN_S)
     recording.assert_raised([*alerts, "RaftstoreSilent"])
+
+
+@pytest.mark.parametrize(
+    ("renew_ms", "alerts"),
+    [(20 * 3_600_000, []), (1, ["RaftstoreCertificateEnds"]), (None, ["RaftstoreCertificateEnds"])],
+    ids=["fresh", "due", "an earlier release"],
+)
+def test_a_certificate_of_one_day_alerts_only_when_it_is_due(tmp_path, real, renew_ms, alerts):
+    views = changed(real, ({}, {}, {"certificate_end_ms": 86_400_000, "certificate_renew_ms": renew_ms}))
+    recorded(tmp_path, views, views, PAGE_WITHIN_S).assert_raised(alerts)
