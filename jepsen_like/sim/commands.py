@@ -76,8 +76,8 @@ time_limit_option = click.option(
 @click.option(
     "--gateway-timing",
     is_flag=True,
-    help="Use the timing of gateways, instead of the one that the seed chooses. With --short-lease it is what "
-    "`raftstore init --wireguard` writes.",
+    help="Use the timing of gateways, instead of the one that the seed chooses. With --short-lease it is the "
+    "timing `dedicated`.",
 )
 @click.option(
     "--short-lease",

@@ -101,7 +101,7 @@ def with_gateways(plan: Plan, mode: str | None = None) -> Plan:
 
 
 def with_gateway_timing(plan: Plan) -> Plan:
-    """The plan with the timing that `init --wireguard` writes. Programs keep to the time that docs/hook.md allows."""
+    """The plan with the logged lease of gateways. Programs keep to the time that docs/hook.md allows."""
     change_ms = min(plan.change_ms, GATEWAY_LEASE_MS * 2 // 3)
     return replace(plan, timing={**plan.timing, **GATEWAY_TIMING}, change_ms=change_ms)
 

@@ -23,6 +23,7 @@ from raftstore.cli.target import (
 from raftstore.compat.config import digest_of
 from raftstore.compat.notices import print_once
 from raftstore.config import ClusterConfig, NodeConfig
+from raftstore.config.timings import SHORTHAND, expand_shorthand, timing_of
 from raftstore.config.wireguard import doubt_about_mtu
 from raftstore.errors import ConfigError, TransportError
 from raftstore.manage.bundles.writing import bundle_path, stale_bundles
@@ -102,8 +103,11 @@ def show_settings(target: Target) -> None:
     """
     now = asyncio.run(read_cluster_map(target, progress=print_progress))
     values = settings_of(now)
-    version = f"This is version {now.version} of the cluster map."
-    show(target.output, {"version": now.version, "settings": values}, table_of_one(values.items()), version)
+    timing = timing_of(values)
+    notes = [] if timing is None else [f'The timing is "{timing.name}", for {timing.purpose}.']
+    notes.append(f"This is version {now.version} of the cluster map.")
+    told = {"version": now.version, "settings": values, "timing": None if timing is None else timing.name}
+    show(target.output, told, table_of_one(values.items()), *notes)
 
 
 @config.command("set")
@@ -112,9 +116,11 @@ def show_settings(target: Target) -> None:
 def set_settings(target: Target, pairs: tuple[str, ...]) -> None:
     """Change settings that all nodes share, while the cluster serves.
 
-    Several keys change at the same moment, because some of them must fit together.
+    Several keys change at the same moment, because some of them must fit together. The key `timing` sets the
+    leases and Raft's timeouts by name: dedicated, busy or distant, from the fastest takeover to the most tolerant.
 
     \b
+      raftstore config set timing busy
       raftstore config set timing.lease_ttl_ms 2000
       raftstore config set sessions.ttl_max_ms 30d
       raftstore config set timing.election_timeout_min_ms 500 timing.election_timeout_max_ms 1000
@@ -128,8 +134,19 @@ def set_settings(target: Target, pairs: tuple[str, ...]) -> None:
     changed = {key: _typed_value(key, value) for key, value in zip(words[::2], words[1::2], strict=True)}
     now = asyncio.run(change_settings(target, changed, progress=print_progress))
     values = settings_of(now)
-    news = table_of_one((key, values[key]) for key in changed)
+    news = table_of_one((key, values[key]) for key in expand_shorthand(changed))
     show(target.output, {"version": now.version, "settings": values}, news)
+    if SHORTHAND in changed:
+        _warn_of_stall_limit(target.config.with_settings(values))
+
+
+def _warn_of_stall_limit(config: ClusterConfig) -> None:
+    limit_ms = config.timing.loop_stall_max_ms
+    if limit_ms < config.timing.short_lease_ms:
+        print_progress(
+            f"{config.source} sets timing.loop_stall_max_ms to {limit_ms}, so a longer pause still costs a node its "
+            "sessions. Remove that key on each node and restart it. Then the limit follows the timing."
+        )
 
 
 def _typed_value(key: str, text: str) -> int | str:

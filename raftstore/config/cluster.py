@@ -11,7 +11,14 @@ from typing import Any, Self
 from raftstore.compat import config as compat
 from raftstore.config.file import ConfigFile
 from raftstore.config.reading import ConfigReader, NodeConfig
-from raftstore.config.tables import SHARED_CHOICES, SHARED_KEYS, TABLES, Tables, WireguardTable
+from raftstore.config.tables import (
+    SHARED_CHOICES,
+    SHARED_KEYS,
+    TABLES,
+    Tables,
+    WireguardTable,
+    with_fitting_stall_limit,
+)
 from raftstore.errors import ConfigError
 from raftstore.members import (
     LEARNER,
@@ -46,6 +53,7 @@ class ClusterConfig(Tables):
     deprecated: tuple[compat.Deprecated, ...] = field(
         default=(), compare=False
     )  # what the file should not say any more
+    stall_limit_follows: bool = field(default=False, compare=False)  # whether the file leaves out `loop_stall_max_ms`
 
     digest = compat.digest
     machine_params = compat.machine_params
@@ -187,6 +195,8 @@ class ClusterConfig(Tables):
         for table, key in SHARED_KEYS:
             if (name := f"{table}.{key}") in settings:
                 changed[table] = replace(changed.get(table, getattr(self, table)), **{key: settings[name]})
+        if self.stall_limit_follows and "timing" in changed:
+            changed["timing"] = with_fitting_stall_limit(changed["timing"])
         return replace(self, **changed)
 
     def differences(self, cluster_map: ClusterMap) -> list[str]:

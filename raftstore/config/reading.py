@@ -30,7 +30,9 @@ from raftstore.config.tables import (
     StorageTable,
     TimingTable,
     WireguardTable,
+    with_fitting_stall_limit,
 )
+from raftstore.config.timings import SHORTHAND
 from raftstore.config.wireguard import read_wireguard
 from raftstore.errors import ConfigError
 from raftstore.members import LEARNER, MEMBERS_MAX, ROLES, VOTER, WITNESS
@@ -119,6 +121,9 @@ class ConfigReader:
             values[name] = self.table(name, kind, data.get(name, {}))
         if "heartbeat_interval_ms" not in data.get("timing", {}):
             values["timing"] = _with_fitting_heartbeat(values["timing"])
+        values["stall_limit_follows"] = "loop_stall_max_ms" not in data.get("timing", {})
+        if values["stall_limit_follows"]:
+            values["timing"] = with_fitting_stall_limit(values["timing"])
         self.check_timing(values["timing"])
         self.check_bounds(values["sessions"], values["limits"], values["storage"])
         values["nodes"] = self.nodes(data.get("node"), values)
@@ -202,6 +207,9 @@ class ConfigReader:
 
     def table(self, name: str, kind: type[_T], data: object) -> _T:
         """Return one table, such as [timing], with every value checked against its range in `tables.py`."""
+        if name == SHORTHAND and isinstance(data, str):
+            remedy = "Write [timing] and its keys. `raftstore init --timing` and `raftstore config set` take a name."
+            raise self.fail(name, "this file cannot name a timing", remedy)
         if not isinstance(data, Mapping):
             raise self.fail(name, "this must be a table", f"Write [{name}] on a line of its own.")
         specs = {f.name: f for f in fields(kind)}  # type: ignore[arg-type]  # every kind is a dataclass

@@ -7,7 +7,7 @@ with these tables.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from typing import Any, get_type_hints
 
 from raftstore.compat import config as compat
@@ -43,6 +43,11 @@ class TimingTable:
     clock_resume_max_ms: int = _num(86_400_000, 0, 3_153_600_000_000, shared=True)
     loop_stall_max_ms: int = _num(1_000, 200, 60_000)
     short_lease_ms: int = _num(0, 0, 300_000, shared=True)
+
+
+def with_fitting_stall_limit(timing: TimingTable) -> TimingTable:
+    """Lengthen the default `loop_stall_max_ms` to the short lease, so that it allows each pause that the lease does."""
+    return replace(timing, loop_stall_max_ms=max(TimingTable().loop_stall_max_ms, timing.short_lease_ms))
 
 
 SHORT_LEASE_MIN_MS = 100  # 0 is allowed too, and means that there is none

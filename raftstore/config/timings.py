@@ -15,7 +15,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from raftstore.config.tables import SHORT_LEASE_TIMING
+from raftstore.config.tables import SHORT_LEASE_TIMING, TimingTable
+from raftstore.errors import ConfigError
+
+SHORTHAND = "timing"  # the setting whose value is the name of a timing
+# So many round trips must fit into the election timeout and into the short lease. The leader insists on five (see
+# raftstore/store/core/answer_times.py), and a lost packet costs two more.
+ROUND_TRIPS_MIN = 7
 
 
 class Timing(NamedTuple):
@@ -46,7 +52,7 @@ BUSY = Timing(
 # Each lost packet holds a TCP connection up for a round trip plus 200 ms, and for twice that if it is lost again.
 DISTANT = Timing(
     "distant",
-    "sites up to 250 ms apart, links that lose packets, and pauses of 2 s",
+    "sites up to 200 ms apart, and links that lose packets",
     {
         "lease_ttl_ms": 10_000,
         "election_timeout_min_ms": 1_500,
@@ -58,3 +64,48 @@ DISTANT = Timing(
 
 TIMINGS = {timing.name: timing for timing in (DEDICATED, BUSY, DISTANT)}  # the fastest first
 GATEWAY_DEFAULT = BUSY  # what `raftstore init --wireguard` writes
+
+
+def expand_shorthand(changes: Mapping[str, int | str]) -> dict[str, int | str]:
+    """Return the changes with the keys of a named timing in place of its name. Keys that are given too take precedence.
+
+    Raises ConfigError if no timing has that name.
+    """
+    others = dict(changes)
+    if SHORTHAND not in others:
+        return others
+    name = others.pop(SHORTHAND)
+    timing = TIMINGS.get(str(name).lower())
+    if timing is None:
+        raise ConfigError(f"{SHORTHAND}: there is no timing {name!r}. Use one of: {', '.join(TIMINGS)}")
+    return {**timing.settings, **others}
+
+
+def timing_of(settings: Mapping[str, int | str]) -> Timing | None:
+    """Return the named timing that these settings of a cluster map have, if any."""
+    return next((timing for timing in TIMINGS.values() if timing.settings.items() <= settings.items()), None)
+
+
+def keys_of(table: TimingTable) -> dict[str, int]:
+    """Return the values of the keys that a named timing sets."""
+    return {key: getattr(table, key) for key in DEDICATED.keys}
+
+
+def round_trip_max_ms(keys: Mapping[str, int]) -> int:
+    """Return the longest round trip between voters that these keys of [timing] allow."""
+    lease_ms = keys["short_lease_ms"] or keys["lease_ttl_ms"]
+    return min(keys["election_timeout_min_ms"], lease_ms) // ROUND_TRIPS_MIN
+
+
+def slower_timing(keys: Mapping[str, int], *, round_trip_ms: int = 0) -> Timing | None:
+    """Return the fastest timing that allows this round trip, and survives more than these keys of [timing] do."""
+    round_trip_ms = max(round_trip_ms, round_trip_max_ms(keys))
+    for timing in TIMINGS.values():
+        if _pause_max_ms(timing.keys) > _pause_max_ms(keys) and round_trip_max_ms(timing.keys) >= round_trip_ms:
+            return timing
+    return None
+
+
+def _pause_max_ms(keys: Mapping[str, int]) -> int:
+    """Return roughly how much of a lease is left when its renewal is due."""
+    return keys["short_lease_ms"] * 4 // 5 or keys["lease_ttl_ms"] * 2 // 3

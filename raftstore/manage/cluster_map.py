@@ -8,11 +8,21 @@ from typing import Any, cast
 
 from raftstore.client import Client
 from raftstore.config import ClusterConfig
+from raftstore.config.timings import SHORTHAND, expand_shorthand
 from raftstore.errors import TransportError, Unavailable
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, reporting, silent
-from raftstore.members import LATER_SETTINGS, ClusterMap, Member, addressed, known_at, plain_settings, settings_in_force
+from raftstore.members import (
+    LATER_SETTINGS,
+    SHORT_LEASE_LEVEL,
+    ClusterMap,
+    Member,
+    addressed,
+    known_at,
+    plain_settings,
+    settings_in_force,
+)
 from raftstore.members.public_addresses import PUBLIC_ADDRESSES_LEVEL
 from raftstore.types import Reason
 
@@ -52,12 +62,21 @@ async def change_settings(
     fit together. If they do not, nothing changes. After "level" is raised, no node can go back to the release before.
     A setting that comes with the new level has the value of cluster.conf from that moment on, unless `changes` has one.
     So have the public addresses of the nodes.
+
+    The key "timing" takes "dedicated", "busy" or "distant", and stands for the keys of that timing.
     """
+    timing_name = changes.get(SHORTHAND)
+    changes = expand_shorthand(changes)
 
     def edit(now: ClusterMap) -> ClusterMap | None:
         values = dict(changes)
         level = cast(int, values.pop("level", now.level))  # It is checked with the rest of the map.
         if type(level) is int:
+            if timing_name is not None and max(level, now.level) < SHORT_LEASE_LEVEL:
+                raise RefusedError(
+                    f"A named timing needs protocol level {SHORT_LEASE_LEVEL}, but the cluster uses level {now.level}. "
+                    f"After the upgrade, type: raftstore config set level {SHORT_LEASE_LEVEL} timing {timing_name}"
+                )
             in_file = known_at(level, cluster.config.settings())
             new = (in_file.keys() & LATER_SETTINGS.keys()) - settings_in_force(now).keys()
             values = {name: in_file[name] for name in new} | values

@@ -372,7 +372,6 @@ class LeaseKeeper:
         self._clock = core.clock
         self._owned: Owned = core.owned
         self._replica = core.replica
-        self._loop_stall_max_ns = core.config.timing.loop_stall_max_ms * 1_000_000
         self._busy = False  # whether a renewal is on its way
         self._renew_due_ns = 0
         self._may_ask = False  # whether the last tick has found a quorum
@@ -411,10 +410,15 @@ class LeaseKeeper:
             self.logged = LoggedLease(0, self._replica.early_ends)
             self.renew_soon()
         if keeps_up:
-            self._awake_until_ns = now + self._loop_stall_max_ns
+            self._awake_until_ns = now + self._loop_stall_max_ns()
         self._extend(0)
         self._may_ask = has_quorum
         self.renew_if_due(now)
+
+    def _loop_stall_max_ns(self) -> int:
+        """Return the limit in force, which may change with the cluster map. It never extends the lease."""
+        stall_max_ms: int = self._core.config.timing.loop_stall_max_ms
+        return stall_max_ms * 1_000_000
 
     def next_renewal_ns(self) -> int | None:
         """Return when to call `renew_if_due`, or None if the next tick is soon enough."""
@@ -475,7 +479,7 @@ class LeaseKeeper:
         self.logged, self._granted = self._granted, None
         # The node takes operations from now on. A caller who gets a binding must find that `owns` is true.
         now_ns = self._clock.now_ns()
-        self._awake_until_ns = now_ns + self._loop_stall_max_ns
+        self._awake_until_ns = now_ns + self._loop_stall_max_ns()
         self._extend(self._earlier_end_ns())
         if self._core.short_lease.pulses.until_ns() <= now_ns:
             self._core.short_lease.pulse_now()

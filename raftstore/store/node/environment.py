@@ -66,6 +66,10 @@ class Watchdog:
         """Watch no more."""
         self._stop.set()
 
+    def set_limit(self, stall_max_ms: int) -> None:
+        """Use this limit from now on, because the timing of the cluster may change."""
+        self._stall_max_ns = stall_max_ms * 1_000_000
+
     def look(self) -> None:
         """Compare the time with the loop's last sign of life."""
         pulse_ns = self._last_pulse_ns()

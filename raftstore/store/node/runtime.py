@@ -184,7 +184,7 @@ class Runtime(Admission):
         self.core.mark_replaced = persistence.mark_replaced
         self._watchdog = self.environment.watchdog(
             clock=self.clock,
-            stall_max_ms=self.config.timing.loop_stall_max_ms,
+            stall_max_ms=self.core.config.timing.loop_stall_max_ms,
             last_pulse_ns=lambda: self.core.last_pulse_ns,
             on_stall=self._stalled,
         )
@@ -206,6 +206,7 @@ class Runtime(Admission):
         while self.core.stopped is None:
             await asyncio.sleep(1 / LOOKS_PER_S)
             try:
+                self._watchdog.set_limit(self.core.config.timing.loop_stall_max_ms)
                 self.audit.write_soon()
                 self.persistence.tick()
                 self.takeovers.tick()
