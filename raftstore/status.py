@@ -28,6 +28,7 @@ class PeerStatus(PeerReplication):
     incarnation: str | None  #: The random name of the peer's process, or None without a connection.
     address: str | None  #: The address of the connection, or None without one.
     rtt_us: int | None  #: The last round-trip time in microseconds, or None before the first one is measured.
+    rtt_min_us: NotRequired[int | None]  #: The shortest of the last five, or None before. Not in older releases.
     queued_bytes: int | None  #: How much waits to be sent to the peer, or None without a connection.
 
 
@@ -114,6 +115,15 @@ class TrafficStatus(TypedDict):
     unanswered_clients: int  #: How many clients have been asking for at least 8 s and have got nothing.
 
 
+class GateClosures(TypedDict):
+    """How often and how long the gate was shut in the last hour while the gateway had clients, since its start."""
+
+    count: int  #: How often.
+    total_ms: int  #: For how long in total.
+    longest_ms: int  #: The longest closure, or 0.
+    last_ago_ms: int | None  #: The time since the end of the last one, or None if there was none.
+
+
 ProbeStep = Literal["handshake", "tunnel", "forwarding", "virtual_ip", "return_path"]
 # A step that "fails" counts against the gateway. One that is "closed" fails at all gateways, and may be meant to.
 # One that is "disputed" fails for a reason that may lie with the prober or the network. That is only a warning.
@@ -146,6 +156,7 @@ class GatewayStatus(TypedDict, total=False):
     fitness: str  #: "healthy", "strained", "doubtful" or "unable". Not in older releases.
     trouble: str | None  #: Why it is not healthy, or None. Not in older releases.
     probed: dict[ProbeStep, ProbeResult]  #: How the others' probes of this gateway end. Only with WireGuard and probes.
+    gate_closures: GateClosures  #: The outages of the last hour. Only with a gate, and not in older releases.
     traffic: TrafficStatus  #: Whether its clients get answers. Only with WireGuard, and not in older releases.
 
 
@@ -208,6 +219,7 @@ class Status(GatewayStatus):
     unreleased: list[UnreleasedSession]  #: The sessions that the program could not release.
     drain: DrainProgress | None  #: How far the last drain is, or None if there was none.
     stopped: str | None  #: Why this node has stopped serving for good, or None.
+    timing: NotRequired[dict[str, int]]  #: The leases and Raft's times in force, by key. Not in older releases.
     strategy: str  #: "shared" or "sticky".
     mapping: NotRequired[dict[str, object] | None]  #: Deprecated: the weights of a sticky cluster, for old routers.
 

@@ -57,7 +57,9 @@ from typing import Generic, NamedTuple, TypeVar
 
 from raftstore.errors import InvalidArgument
 from raftstore.gate import FOR_GOOD, Gate, GateError
+from raftstore.gateway.closures import ClosureLog
 from raftstore.gateway.user_space import UserSpaceGate
+from raftstore.status import GatewayStatus
 from raftstore.store.gateway_api import GatewayApi, LoggedLease
 from raftstore.system.clock import SystemClock
 
@@ -125,6 +127,8 @@ class GateDeadline:
         self.departures: Departures[Look] = Departures()
         self._pass_probes: Callable[[int], None] | None = None  # gets the deadline while the gate is held shut
         self._probes_until_ns = 0
+        self._closures = ClosureLog(node.node_id)
+        self._has_clients = False  # as of the last `watch_closures`
 
     @property
     def has_gate(self) -> bool:
@@ -189,6 +193,20 @@ class GateDeadline:
         effect = "Others take over from it only on an operator's order. Make that program attach last"
         return [] if why is None else [f"it has no gate, because {why}. {effect}"]
 
+    def watch_closures(self, *, has_clients: bool) -> None:
+        """Record whether the deadline has passed while the gateway had clients. Call this at each look."""
+        self._has_clients = has_clients
+        self._note_deadline()
+
+    def _note_deadline(self) -> None:
+        if self.gate is not None:
+            is_guarding = self._has_clients and self.has_gate
+            self._closures.note(self._store.now_ns(), self.gate.deadline_ns, has_clients=is_guarding)
+
+    def status(self) -> GatewayStatus:
+        """Report the closures of the last hour. Any thread may ask."""
+        return {} if self.gate is None else {"gate_closures": self._closures.summary(self._store.now_ns())}
+
     def cleared(self, look: Look, must_leave: Iterable[str]) -> Look | None:
         """Return the newest look whose clients have all left, or None. Those found later do not hold it back."""
         return self.departures.look(look, must_leave)
@@ -207,6 +225,7 @@ class GateDeadline:
         if self.gate is not None:
             by_promises_ns = self._store.until_ns_within(cleared.logged) if until_ns and cleared.logged else 0
             self.gate.open_until(max(until_ns, by_promises_ns, self.gate.deadline_ns), cleared.table_version)
+            self._note_deadline()
         if self.has_gate:
             self.guarded_ns = until_ns or self.guarded_ns
             return
@@ -221,6 +240,7 @@ class GateDeadline:
         self._pass_probes = pass_probes
         self._move_probes(self.gate.deadline_ns)
         self.gate.shut()
+        self._note_deadline()
         self.guarded_ns = 0
 
     def end_hold(self) -> None:

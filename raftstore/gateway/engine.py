@@ -150,6 +150,7 @@ class Engine:
             "clients": clients,
             "waits_for": self.table.waits_for,
             "warnings": self.deadline.warnings() + self.health.own_warnings() + self.health.warnings,
+            **self.deadline.status(),
             **self.health.status(),
             **self.mode.status(),
             **self.standby.status(),
@@ -172,6 +173,7 @@ class Engine:
         """
         deadline = self.deadline
         deadline.follow_bypass()
+        deadline.watch_closures(has_clients=any(s not in self.mode.own_entries for s in self.installed.clients))
         logged = self.store.logged_lease()
         until_ns = self.node.lease_until_ns  # both before all that follows
         now_ns = SystemClock.now_ns()

@@ -162,7 +162,7 @@ class Hook:
         status = GatewayStatus(clients={session_id: {"problem": why} for session_id, why in refused.items()})
         if warnings := self._deadline.warnings() + self._health.own_warnings() + self._vpn_warnings():
             status["warnings"] = warnings
-        return status | self._health.status()
+        return status | self._deadline.status() | self._health.status()
 
     def _vpn_warnings(self) -> list[str]:
         fault = self._vpn_check.fault
@@ -326,6 +326,7 @@ class Hook:
         self.node.alive()  # The node answers between two entries. So it has posted all losses that came before.
         loop.call_soon(loop.call_soon, heard.set)  # the way that the news of a loss takes
         await heard.wait()
+        self._deadline.watch_closures(has_clients=self._store.holds_any() or bool(self._kept))
         await self._review_kept(has_lease=until_ns > 0)
         await self._reset_if_all_are_lost()
         for session_id in sorted(self._lost.keys() - self._leaving):

@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 
 from raftstore.manage.events import about_events
 from raftstore.manage.gateways import about_differences, remarks_on_machines
+from raftstore.manage.timing import remarks_on_timing
 from raftstore.manage.traffic import about_trials, about_unanswered_clients
 from raftstore.manage.verdict import about_former_node, about_unserved, at_removed_nodes, not_rejoined, verdict
 from raftstore.manage.views import (
@@ -51,6 +52,7 @@ def remarks(views: Views) -> list[str]:
     notes += [f"{about_former_node(name)}." for name in not_rejoined(views)]
     notes += [f"{difference}." for difference in about_differences(answers(views))]
     notes += remarks_on_machines(answers(views))
+    notes += remarks_on_timing(answers(views))
     notes += _about_revoked(answers(views))
     notes += _about_holders(answers(views))
     if traffic := about_unanswered_clients(views) or about_trials(answers(views)):

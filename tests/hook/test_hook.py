@@ -221,6 +221,22 @@ def test_the_gate_shuts_while_a_lost_session_is_not_released(tmp_path: Path) -> 
     asyncio.run(main())
 
 
+def test_the_status_tells_that_the_gate_was_shut_in_an_outage(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with gateways(tmp_path) as (first, second, _):
+            await first.node.create("alice", binding=PHONE)
+            opened_until_ns = first.node.lease_until_ns
+            await until(lambda: first.wall.deadline_ns > opened_until_ns)  # A look has seen alice.
+            first.node.isolate({"vpn-2", "vpn-3"})
+            await until(lambda: first.node.status()["gate_closures"]["total_ms"] >= 300)
+            first.node.isolate(set())
+            await until(lambda: first.node.owns("alice"))
+            assert first.node.status()["gate_closures"]["longest_ms"] >= 300
+            assert second.node.status()["gate_closures"]["count"] == 0
+
+    asyncio.run(main())
+
+
 def test_a_node_gives_up_if_a_lost_session_stays_in_the_vpn(tmp_path: Path) -> None:
     """Its gate stays as it is until then."""
 

@@ -10,7 +10,15 @@ from typing import get_args
 
 from prometheus_client.metrics_core import GaugeMetricFamily, Metric
 
-from raftstore.status import AddressState, AddressStatus, GatewayStatus, ProbeResult, Status, TrafficStatus
+from raftstore.status import (
+    AddressState,
+    AddressStatus,
+    GateClosures,
+    GatewayStatus,
+    ProbeResult,
+    Status,
+    TrafficStatus,
+)
 from raftstore.store.ownership.gateway_reports import Fitness
 
 
@@ -40,6 +48,8 @@ def gateway_metrics(status: Status) -> Iterator[Metric]:
         yield GaugeMetricFamily("raftstore_gateway_problems", "Problems that `raftstore doctor` finds", value=problems)
     if "probed" in status:
         yield _probes(status)
+    if "gate_closures" in status:
+        yield from _closures(status["gate_closures"])
     if "traffic" in status:
         yield from _traffic(status["traffic"])
     if status.get("mode") == "floating":
@@ -48,6 +58,13 @@ def gateway_metrics(status: Status) -> Iterator[Metric]:
         yield one_of("raftstore_virtual_ip", text, "state", get_args(AddressState), state)
     if "address" in status:
         yield from _trials(status["node"], status["address"])
+
+
+def _closures(closures: GateClosures) -> Iterator[Metric]:
+    text = "How often the gate was shut in the last hour while the gateway had clients"
+    yield GaugeMetricFamily("raftstore_gate_closures_last_hour", text, value=closures["count"])
+    text = "For how long the gate was shut in the last hour while the gateway had clients"
+    yield GaugeMetricFamily("raftstore_gate_shut_last_hour_seconds", text, value=closures["total_ms"] / 1_000)
 
 
 def _traffic(traffic: TrafficStatus) -> Iterator[Metric]:

@@ -217,6 +217,7 @@ def describe_metrics() -> list[Metric]:
         "mode": "floating",
         "node": "",
         "address": {"state": "announced", "home": None, "tried": []},
+        "gate_closures": {"count": 0, "total_ms": 0},
         "traffic": {"is_answering": False, "unanswered_clients": 0},
         "client_counts": {"connected": 0, "disabled": 0},
         "counters": dict.fromkeys((*_LEVELS, *_COUNTERS), 0),

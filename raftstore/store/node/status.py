@@ -10,6 +10,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 
 from raftstore.compat.mapping import sticky_mapping
+from raftstore.config.timings import keys_of
 from raftstore.errors import Rejected, Unavailable
 from raftstore.ops import SESSION_ID
 from raftstore.status import Explanation, LeaseStatus, Outcome, OutcomeKind, PeerStatus, Role, Status
@@ -175,6 +176,7 @@ def node_status(runtime: Runtime, why_not_serving: str | None = None) -> Status:
         "unreleased": runtime.releases.unreleased(),
         "drain": runtime.drain.progress(),
         "stopped": core.stopped,
+        "timing": keys_of(core.config.timing),
         "strategy": runtime.config.strategy,
         "mapping": sticky_mapping(runtime.config),
     }
@@ -217,6 +219,7 @@ def _peers(runtime: Runtime) -> list[PeerStatus]:
                 "incarnation": None if link is None else f"{link.incarnation:016x}",
                 "address": None if link is None else link.address,
                 "rtt_us": None if link is None else link.rtt_us,
+                "rtt_min_us": None if link is None else link.rtt_min_us,
                 "queued_bytes": None if link is None else link.queued_bytes,
             }
         )
@@ -366,7 +369,7 @@ def ready(runtime: Runtime, why_not_serving: str | None = None) -> list[tuple[st
 def alive(runtime: Runtime) -> list[tuple[str, bool, str]]:
     """Return whether this process works at all, whatever the cluster does: its event loop and its disk answer."""
     stall_ms = (runtime.clock.now_ns() - runtime.core.last_pulse_ns) // 1_000_000
-    limit_ms = runtime.config.timing.loop_stall_max_ms
+    limit_ms = runtime.core.config.timing.loop_stall_max_ms
     failed = runtime.failed
     disk_ok, disk_detail = runtime.persistence.watch.health()
     return [

@@ -29,6 +29,7 @@ PING_BYTES = 8
 FAREWELL_S = 1.0  # how long the last bytes may take to leave before the socket is cut
 FRAME_COST_BYTES = 96  # the memory that a waiting message needs besides its bytes, so that tiny ones are limited too
 _PINGS_PER_RTT = 4  # On a busy connection a PING is sent only after so many ping intervals, to measure the delay.
+RTT_SAMPLES = 5  # The shortest of so many round trips shows the network, and not a pause of either process.
 
 _MESSAGE = int(FrameType.MESSAGE)
 
@@ -50,6 +51,7 @@ class Connection(Accepted):
         self.address = "?"
         self.opened_ns = self.heard_ns = self.sent_ns = self._pinged_ns = owner.clock.now_ns()
         self.rtt_us: int | None = None
+        self._rtts_us: deque[int] = deque(maxlen=RTT_SAMPLES)
         self.lost: Exception | None = None  # the error with which the socket ended, if there was one
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()  # done when the socket is closed
         self._owner = owner
@@ -117,6 +119,11 @@ class Connection(Accepted):
     def queued_bytes(self) -> int:
         """How many bytes wait, here and in asyncio's buffer."""
         return self._pending_bytes + self._transport.get_write_buffer_size()
+
+    @property
+    def rtt_min_us(self) -> int | None:
+        """The shortest of the last RTT_SAMPLES round trips, or None before there were so many."""
+        return min(self._rtts_us) if len(self._rtts_us) == RTT_SAMPLES else None
 
     def send(self, payload: bytes, frame_type: int = _MESSAGE) -> bool:
         """Queue one message for the next `flush`.
@@ -254,6 +261,7 @@ class Connection(Accepted):
         elif frame_type == FrameType.PONG and len(payload) == PING_BYTES:
             if int.from_bytes(payload, "big") == self._pinged_ns:  # Otherwise it answers an older PING.
                 self.rtt_us = (self.heard_ns - self._pinged_ns) // 1000
+                self._rtts_us.append(self.rtt_us)
         elif frame_type == FrameType.REFUSE:
             self._owner.refused_by_peer(self, decode_refusal(payload))
             self.close(LinkEvent.REFUSED_BY_PEER)

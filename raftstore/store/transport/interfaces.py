@@ -116,3 +116,4 @@ class PeerInfo(NamedTuple):
     address: str
     rtt_us: int | None  # how long the last PING took, or None before the first PONG
     queued_bytes: int  # how much waits to be sent
+    rtt_min_us: int | None = None  # the shortest of the last few PINGs, or None before there were so many

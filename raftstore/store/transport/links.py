@@ -207,7 +207,7 @@ class PeerLinks:
         link = self.current.get(peer_id)
         if link is None or link.peer is None:
             return None
-        return PeerInfo(link.peer.incarnation, link.address, link.rtt_us, link.queued_bytes)
+        return PeerInfo(link.peer.incarnation, link.address, link.rtt_us, link.queued_bytes, link.rtt_min_us)
 
     def problems(self) -> list[str]:
         """Return a sentence for each link that keeps stalling."""

@@ -83,6 +83,9 @@ def test_both_sides_know_whom_they_talk_to(run: Run, pki: Pki) -> None:
             assert info.address.startswith("127.0.0.1:")
             assert a.handler.ups()[0].node_id == "b"
             await until(lambda: (a.links.peer_info("b") or info).rtt_us is not None, "a round trip")
+            await until(lambda: (a.links.peer_info("b") or info).rtt_min_us is not None, "several round trips")
+            measured = a.links.peer_info("b")
+            assert measured.rtt_min_us <= measured.rtt_us
             assert b.links.peer_info("c") is None
             assert not b.links.send("c", b"x")
 
