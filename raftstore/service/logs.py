@@ -96,8 +96,9 @@ def configure_logging(node_id: str, level: str, form: str) -> None:
     """Log everything to stderr as "text" or "json", from raftstore and from every library in this process."""
     text_format = f"%(asctime)s {node_id} %(levelname)s %(name)s: %(message)s"
     formatter = JsonFormatter(node_id) if form == "json" else TextFormatter(text_format)
-    if sys.stderr is not None and sys.stderr is sys.__stderr__:  # A stream that the program has chosen stays.
-        sys.stderr = queued = QueuedStderr(sys.stderr.fileno(), formatter)
+    original = sys.__stderr__
+    if original is not None and sys.stderr is original:  # A stream that the program has chosen stays.
+        sys.stderr = queued = QueuedStderr(original.fileno(), formatter)
         atexit.register(queued.drain)
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(formatter)
