@@ -31,6 +31,7 @@ from jepsen_like.report.server import application
 from jepsen_like.runner import Plan, Run, show_progress
 from jepsen_like.workloads.catalogue import WORKLOADS
 from raftstore.config.tables import TimingTable
+from raftstore.config.timings import TIMINGS
 from raftstore.system.programs import CommandError
 from raftstore.system.time_options import MILLISECONDS, Duration
 
@@ -61,11 +62,14 @@ def parse_concurrency(text: str, nodes: int) -> int:
 
 def _timing(_context: click.Context, _option: click.Parameter, values: tuple[str, ...]) -> dict[str, int]:
     keys = [field.name for field in dataclasses.fields(TimingTable)]
-    timing = {}
+    timing: dict[str, int] = {}
     for text in values:
+        if text in TIMINGS:
+            timing = {**TIMINGS[text].keys, **timing}  # A single key wins, wherever it stands.
+            continue
         key, equals, value = text.partition("=")
         if not equals:
-            raise click.BadParameter("write it like lease_ttl_ms=2000")
+            raise click.BadParameter(f"write it like lease_ttl_ms=2000, or use one of {', '.join(TIMINGS)}")
         if key not in keys:
             raise click.BadParameter(f"[timing] has no key {key!r}; use one of {', '.join(keys)}")
         timing[key] = (MILLISECONDS if key.endswith("_ms") else click.INT)(value)
@@ -75,9 +79,9 @@ def _timing(_context: click.Context, _option: click.Parameter, values: tuple[str
 timing_option = click.option(
     "--timing",
     multiple=True,
-    metavar="KEY=MS",
+    metavar="NAME|KEY=MS",
     callback=_timing,
-    help="A key of the table [timing] in cluster.conf, such as lease_ttl_ms=2000 or lease_ttl_ms=2s.",
+    help=f"A named timing ({', '.join(TIMINGS)}), or a key of the table [timing], such as lease_ttl_ms=2s.",
 )
 
 

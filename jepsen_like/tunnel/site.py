@@ -13,6 +13,7 @@ from jepsen_like.cluster.installation import Installation
 from jepsen_like.tunnel.disks import StallingDisks
 from jepsen_like.tunnel.waiting import until
 from raftstore.config import Address, tables
+from raftstore.config.timings import GATEWAY_DEFAULT
 from raftstore.store.ownership.gateway_reports import GATEWAYS
 from raftstore.testing.network import PORT, SHARED, GatewayNetwork, Site
 from raftstore.types import Session, SessionState
@@ -62,7 +63,7 @@ class LabSite(Site):
         self.setup = setup
         timing = timing or {}
         if "lease_ttl_ms" not in timing and setup.installation is None:
-            timing = {**tables.SHORT_LEASE_TIMING, **timing}
+            timing = {**GATEWAY_DEFAULT.keys, **timing}
         super().__init__(timing, net, **{"mode": setup.mode, "address": setup.address, **keys})
         if setup.disks_can_stall:
             self.disks = StallingDisks(self.directory, self.node_ids)

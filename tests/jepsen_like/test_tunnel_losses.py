@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
+import select
+import time
 from dataclasses import asdict, replace
 from pathlib import Path
 
@@ -16,11 +19,13 @@ from jepsen_like.tunnel.command import tunnel_command
 from jepsen_like.tunnel.losses import command, trial
 from jepsen_like.tunnel.losses.clients import SINK, Habit
 from jepsen_like.tunnel.losses.counting import Loss, Request, moves, outages
+from jepsen_like.tunnel.losses.long_link import LongLink
+from jepsen_like.tunnel.losses.network import OUTER, Network, address_of, port_of
 from jepsen_like.tunnel.losses.results import RESULT_NAME, Result, markdown
 from jepsen_like.tunnel.losses.rows import ROWS
 from jepsen_like.tunnel.losses.sites import timing_for
-from jepsen_like.tunnel.user import why_no_laboratory
-from raftstore.config.tables import SHORT_LEASE_TIMING
+from jepsen_like.tunnel.user import received, udp, why_no_laboratory
+from raftstore.config.timings import DEDICATED, GATEWAY_DEFAULT
 from raftstore.testing.files import write_config
 
 RESULT = Result(
@@ -105,8 +110,15 @@ def test_each_short_lease_gives_a_valid_timing(short_lease_ms: int, tmp_path: Pa
     assert config.timing.short_lease_ms == short_lease_ms
 
 
-def test_the_default_timing_is_that_of_init() -> None:
-    assert timing_for(SHORT_LEASE_TIMING["short_lease_ms"]).items() >= SHORT_LEASE_TIMING.items()
+@pytest.mark.parametrize(
+    ("options", "timing"), [("", GATEWAY_DEFAULT), ("--timing dedicated", DEDICATED), ("--short-lease 500", DEDICATED)]
+)
+def test_the_timing_is_that_of_init_unless_another_is_chosen(options, timing, monkeypatch, tmp_path: Path) -> None:
+    given = []
+    monkeypatch.setattr(command, "why_no_laboratory", lambda: "")
+    monkeypatch.setattr(command, "_run_rows", lambda _names, _jobs, _directory, arguments: given.extend(arguments))
+    CliRunner().invoke(tunnel_command, f"losses {options} --store {tmp_path}")
+    assert json.loads(given[0]).items() >= timing.keys.items()
 
 
 def test_a_row_that_fails_is_named_and_the_others_are_kept(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -129,6 +141,7 @@ def test_a_row_that_fails_is_named_and_the_others_are_kept(monkeypatch: pytest.M
     [
         ("--mode shared losses", "Write them after its name"),
         ("losses --installation nowhere", "no virtual environment"),
+        ("losses --timing busy --short-lease 2s", "only one of them"),
     ],
 )
 def test_options_that_cannot_work_are_refused(words: str, advice: str) -> None:
@@ -137,12 +150,29 @@ def test_options_that_cannot_work_are_refused(words: str, advice: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("loss", [0.0, 1.0])
+def test_a_long_link_delays_frames_or_loses_them(loss: float) -> None:
+    if why := why_no_laboratory() or ("" if Path("/dev/net/tun").exists() else "there is no /dev/net/tun"):
+        pytest.skip(why)
+    with contextlib.ExitStack() as stack:
+        net = stack.enter_context(contextlib.closing(Network(2)))
+        stack.callback(LongLink(net.switch, port_of(2, OUTER), OUTER, 120, loss).close)
+        near, far = (stack.enter_context(udp(net.gateways[n - 1], address_of(n, OUTER))) for n in (1, 2))
+        for _ in range(2):  # The first datagram also waits for ARP.
+            sent_s = time.monotonic()
+            near.sendto(b"hello", far.getsockname())
+            assert bool(select.select([far], [], [], 0.4 if loss else 60)[0]) == (not loss)
+            assert time.monotonic() - sent_s >= 0.06
+            received(far)
+
+
+@pytest.mark.slow
 def test_a_power_failure_ends_the_plain_server_and_moves_the_virtual_ip(tmp_path: Path) -> None:
     if why := why_no_laboratory():
         pytest.skip(why)
     habits = (Habit(), Habit(wakes_s=8, is_late=True), Habit(wakes_s=8, also_sends_to=SINK))
     row = replace(ROWS["holder-off"], clients=habits, watch_s=16)
-    result = asyncio.run(trial.run(row, tmp_path, short_lease_ms=2_000, settle_s=0))
+    result = asyncio.run(trial.run(row, tmp_path, timing_for(2_000), settle_s=0))
 
     assert result.plain.is_still_down
     active, late, one_way = ([round(at_s) for at_s in client[-1]] for client in result.plain.outages)

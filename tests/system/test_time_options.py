@@ -50,6 +50,12 @@ def test_the_keys_of_timing_that_end_in_ms_take_durations():
         command.make_context("any", ["--timing=max_clock_drift_ppm=1s"])
 
 
+def test_a_name_stands_for_the_keys_of_its_timing_and_a_single_key_wins():
+    command = timing_option(click.Command("any"))
+    timing = command.make_context("any", ["--timing=lease_ttl_ms=9s", "--timing=dedicated"]).params["timing"]
+    assert (timing["short_lease_ms"], timing["lease_ttl_ms"]) == (500, 9_000)
+
+
 def test_an_option_in_milliseconds_takes_a_bare_number_as_such():
     kind = Duration("ms", 0, 5_000, whole=True)
     assert [kind(text) for text in ("250", "0.25s", 250)] == [250, 250, 250]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import signal
 import subprocess
@@ -20,11 +21,12 @@ from jepsen_like.cluster.installation import Installation
 from jepsen_like.commands import CRASH, UNKNOWN
 from jepsen_like.store import make_directory, write_json
 from jepsen_like.tunnel.losses import trial
+from jepsen_like.tunnel.losses.machines import cgroup_version
 from jepsen_like.tunnel.losses.results import RESULT_NAME, Result, markdown
 from jepsen_like.tunnel.losses.rows import ROWS
 from jepsen_like.tunnel.losses.sites import timing_for
 from jepsen_like.tunnel.user import why_no_laboratory
-from raftstore.config.tables import SHORT_LEASE_TIMING
+from raftstore.config.timings import DEDICATED, GATEWAY_DEFAULT, TIMINGS
 from raftstore.system.time_options import Duration
 from raftstore.testing.child import EXIT_WAIT_S, ChildProcess, python_environment
 from raftstore.testing.devices import implementation
@@ -50,13 +52,16 @@ def _installation(_context: click.Context, _option: click.Parameter, directory: 
     "--jobs", type=click.IntRange(1, len(ROWS)), default=1, show_default=True, help="How many rows run side by side."
 )
 @click.option(
+    "--timing",
+    type=click.Choice(list(TIMINGS)),
+    help=f"The timing of the cluster. [default: {GATEWAY_DEFAULT.name}, as `init --wireguard` writes it]",
+)
+@click.option(
     "--short-lease",
     "short_lease_ms",
-    type=Duration("ms", SHORT_LEASE_TIMING["short_lease_ms"], 5_000, whole=True),
-    default=SHORT_LEASE_TIMING["short_lease_ms"],
-    show_default=True,
+    type=Duration("ms", DEDICATED.keys["short_lease_ms"], 5_000, whole=True),
     metavar="MS",
-    help="The short lease. Raft's timeouts and the holder's pause grow with it. Raise it on a busy machine.",
+    help=f"In place of --timing: stretch the timing {DEDICATED.name} to this short lease.",
 )
 @click.option(
     "--installation",
@@ -72,7 +77,12 @@ def _installation(_context: click.Context, _option: click.Parameter, directory: 
     help="Keep losses.txt, losses.json and the logs of each row in STORE/losses/TIME.",
 )
 def losses_command(
-    names: tuple[str, ...], jobs: int, short_lease_ms: int, installation: Installation | None, store: Path
+    names: tuple[str, ...],
+    jobs: int,
+    timing: str | None,
+    short_lease_ms: int | None,
+    installation: Installation | None,
+    store: Path,
 ) -> None:
     """Compare a cluster with one plain WireGuard server.
 
@@ -81,12 +91,15 @@ def losses_command(
 
     The exit status is 2 if this machine cannot run gateways, or if a row could not be measured.
     """
+    if timing is not None and short_lease_ms is not None:
+        raise click.UsageError("--timing and --short-lease both choose the timing. Give only one of them.")
+    keys = dict(TIMINGS[timing or GATEWAY_DEFAULT.name].keys) if short_lease_ms is None else timing_for(short_lease_ms)
     if why := why_no_laboratory():
         click.echo(f"No tunnel is possible here: {why}", err=True)
         sys.exit(UNKNOWN)
     chosen = [name for name in ROWS if name in names or not names]
     directory = make_directory(store, "losses", is_test=False).absolute()
-    arguments = [str(short_lease_ms), *([installation.directory] if installation else [])]
+    arguments = [json.dumps(keys), *([installation.directory] if installation else [])]
     try:
         _run_rows(chosen, jobs, directory, arguments)
     except KeyboardInterrupt:
@@ -97,7 +110,8 @@ def losses_command(
     summary = {
         "machine": {"cpus": os.cpu_count(), "load_average": os.getloadavg()[1], "wireguard": implementation()},
         "version": installation.version if installation else raftstore.__version__,
-        "timing": timing_for(short_lease_ms),
+        "cgroup_version": cgroup_version(),
+        "timing": keys,
         "jobs": jobs,
         "failed": failed,
         "rows": [asdict(result) for result in results],

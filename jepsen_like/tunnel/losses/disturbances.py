@@ -1,6 +1,6 @@
 """What can go wrong. Each function is called for the cluster and for the plain server.
 
-The plain server stands in the place of the holder. A fault of the standby does not touch it.
+The plain server stands in the place of the holder. A fault of the standby or the witness does not touch it.
 """
 
 from __future__ import annotations
@@ -11,6 +11,9 @@ from jepsen_like.tunnel.losses.network import INNER, OUTER, SERVER_NUMBER, port_
 from jepsen_like.tunnel.losses.sites import Site
 
 SLOW_ANNOUNCEMENT_S = 60
+HICCUP_S = 1.0
+FAR_RTT_MS = 120
+FAR_LOSS = 0.01
 
 Disturbance = Callable[[Site], None]
 GatewayFault = Callable[[Site, int], None]  # gets the number of the gateway that it hits
@@ -31,6 +34,39 @@ def standby(fault: GatewayFault) -> Disturbance:
             fault(site, site.standby)
 
     return disturb
+
+
+def witness(fault: GatewayFault) -> Disturbance:
+    """Aim a fault at the witness."""
+
+    def disturb(site: Site) -> None:
+        if site.witness is not None:
+            fault(site, site.witness)
+
+    return disturb
+
+
+# --- what happens every week ------------------------------------------------------------------------------------------
+def hiccups(site: Site, number: int) -> None:
+    """Stop the node for the same time under each timing, as a hypervisor does."""
+    site.pause_node(number, HICCUP_S)
+
+
+def nightly_job(site: Site) -> None:
+    """Run many `tar | gzip` on all small machines."""
+    for machine in site.machines:
+        machine.start_backup()
+
+
+def memory_pressure(site: Site) -> None:
+    """Let a program take the memory of all small machines."""
+    for machine in site.machines:
+        machine.start_memory_hog()
+
+
+def witness_is_far(site: Site) -> None:
+    """Put the witness at another site."""
+    site.move_witness_away(FAR_RTT_MS, FAR_LOSS)
 
 
 # --- faults of one gateway --------------------------------------------------------------------------------------------

@@ -13,16 +13,21 @@ from jepsen_like.tunnel.losses.disturbances import (
     crashes,
     forwards_nothing,
     gets_no_udp,
+    hiccups,
     holder,
     loses_holder_and_server,
     loses_inner,
     loses_outer,
     loses_power,
     loses_udp_with_holder,
+    memory_pressure,
+    nightly_job,
     pauses,
     server_leaves,
     server_returns,
     standby,
+    witness,
+    witness_is_far,
 )
 from jepsen_like.tunnel.losses.network import INNER
 from jepsen_like.tunnel.losses.sites import Layout
@@ -41,6 +46,7 @@ HEALTH_ADDRESS = Layout(has_health_address=True)
 RAFT_INSIDE = Layout(raft_side=INNER)  # so that a fault of the outer link leaves the node in the cluster
 STANDBY_LEADS = Layout(has_health_address=True, standby_leads=True)
 ROUTED = Layout(is_routed=True)
+SMALL_MACHINES = Layout(has_small_machines=True)
 
 THEN_PAUSE: Step = (20, holder(pauses))  # By then the probes have noticed the first fault.
 SLOW_ANNOUNCEMENTS: list[Step] = [(0, holder(announces_slowly)), (0, standby(announces_slowly))]
@@ -61,6 +67,22 @@ class Row:
 
 # fmt: off
 _ROWS = [
+    # --- a busy, ordinary site ---
+    Row("nightly-job", "A backup with eight jobs runs on each small machine.",
+        [(0, nightly_job)], ACTIVE, SMALL_MACHINES, watch_s=40),
+    Row("memory-pressure", "A program takes the memory of each small machine.",
+        [(0, memory_pressure)], ACTIVE, SMALL_MACHINES, watch_s=40),
+    Row("holder-hiccup", "The holder's node pauses for 1 s.",
+        [(0, holder(hiccups))], watch_s=15),
+    Row("standby-hiccup", "The standby's node pauses for 1 s.",
+        [(0, standby(hiccups))], watch_s=15),
+    Row("witness-hiccup", "The witness pauses for 1 s.",
+        [(0, witness(hiccups))], watch_s=15),
+    Row("witness-far", "The witness is 120 ms away, with 1 % loss.",
+        [(0, witness_is_far)], watch_s=40),
+    Row("witness-far-off", "The same, and the holder loses power after 10 s.",
+        [(0, witness_is_far), (10, holder(loses_power))], watch_s=40),
+
     # --- faults of the holder ---
     Row("holder-off", "The holder loses power.",
         [(0, holder(loses_power))]),

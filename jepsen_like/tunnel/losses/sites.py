@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import shlex
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -15,13 +15,16 @@ import orjson
 from jepsen_like.cluster.installation import Installation
 from jepsen_like.tunnel.losses import network
 from jepsen_like.tunnel.losses.clients import Client
-from jepsen_like.tunnel.losses.network import INNER, OUTER, Network, address_of, set_sysctls
-from raftstore.config.tables import FLOATING, SHORT_LEASE_TIMING, TimingTable
+from jepsen_like.tunnel.losses.long_link import LongLink
+from jepsen_like.tunnel.losses.machines import OTHERS, SERVICE, SmallMachine
+from jepsen_like.tunnel.losses.network import INNER, OUTER, Network, address_of, port_of, set_sysctls
+from raftstore.config.tables import FLOATING, TimingTable
+from raftstore.config.timings import DEDICATED
 from raftstore.errors import RaftstoreError
 from raftstore.gateway_names import ADDRESS
 from raftstore.members import WITNESS
 from raftstore.store.ownership.gateway_reports import GATEWAYS
-from raftstore.testing.devices import make_device
+from raftstore.testing.devices import UserspaceDevice, make_device
 from raftstore.testing.network import PEER_PORT, PORT, SERVER_KEY
 from raftstore.testing.processes import LocalProcesses
 from raftstore.wireguard.clients.entry import CLIENTS
@@ -48,6 +51,7 @@ class Layout:
     has_health_address: bool = False
     is_routed: bool = False  # whether an announce program moves the virtual IP, instead of gratuitous ARP
     standby_leads: bool = False  # when the row starts. Otherwise the holder does.
+    has_small_machines: bool = False  # whether each gateway and the plain server runs on a `SmallMachine`
 
     @property
     def virtual_ip(self) -> str:
@@ -56,8 +60,8 @@ class Layout:
 
 
 def timing_for(short_lease_ms: int) -> dict[str, int]:
-    """Return the timing of `init --wireguard`, stretched to this short lease."""
-    usual = {**SHORT_LEASE_TIMING, "loop_stall_max_ms": TimingTable().loop_stall_max_ms}
+    """Return the fastest timing, stretched to this short lease."""
+    usual = {**DEDICATED.keys, "loop_stall_max_ms": TimingTable().loop_stall_max_ms}
     stretched = {key: ms * short_lease_ms // usual["short_lease_ms"] for key, ms in usual.items()}
     return {**stretched, "lease_ttl_ms": max(usual["lease_ttl_ms"], 3 * short_lease_ms)}
 
@@ -68,10 +72,22 @@ class Site(ABC):
     net: Network
     holder: int  # when the row starts
     standby: int | None
+    witness: int | None
+    machines: Sequence[SmallMachine]  # of the gateways in their order, if the layout has any
+
+    def _make_tunnel(self, number: int, group: str) -> None:
+        """Make a gateway's device. On a small machine, its `wireguard-go` runs in this cgroup."""
+        device = make_device(self.net.gateways[number - 1])
+        if self.machines and isinstance(device, UserspaceDevice):
+            self.machines[number - 1].adopt(device.process.pid, group)
 
     @abstractmethod
-    def pause_node(self, number: int) -> None:
-        """Stop the node's process for a moment."""
+    def pause_node(self, number: int, seconds: float | None = None) -> None:
+        """Stop the node's process for so long, or for longer than its lease."""
+
+    @abstractmethod
+    def move_witness_away(self, rtt_ms: int, loss: float) -> None:
+        """Put the witness behind a long link that loses this share of the frames in each direction."""
 
     @abstractmethod
     def kill_node(self, number: int, *, restart: bool) -> None:
@@ -87,11 +103,15 @@ class PlainServer(Site):
 
     holder = 1
     standby = None
+    witness = None
 
-    def __init__(self, net: Network, layout: Layout, clients: Sequence[Client]) -> None:
+    def __init__(
+        self, net: Network, layout: Layout, clients: Sequence[Client], machines: Sequence[SmallMachine]
+    ) -> None:
         self.net = net
+        self.machines = machines
         [host] = net.gateways
-        make_device(host)
+        self._make_tunnel(self.holder, OTHERS)
         peers = [word for client in clients for word in ("peer", client.entry.key, "allowed-ips", client.address)]
         host.run("wg", "set", "wg0", "listen-port", str(PORT), "private-key", "/dev/stdin", *peers, text=SERVER_KEY)
         host.ip(
@@ -104,8 +124,11 @@ class PlainServer(Site):
         if layout.is_routed:
             net.router.ip(f"route add {layout.virtual_ip} via {address_of(self.holder, OUTER)}")
 
-    def pause_node(self, number: int) -> None:
+    def pause_node(self, number: int, seconds: float | None = None) -> None:
         """There is no node."""
+
+    def move_witness_away(self, rtt_ms: int, loss: float) -> None:
+        """There is no witness."""
 
     def kill_node(self, number: int, *, restart: bool) -> None:
         """There is no node."""
@@ -117,12 +140,22 @@ class PlainServer(Site):
 class Cluster(LocalProcesses, Site):
     """Two gateways in the mode `floating`, and a witness."""
 
-    def __init__(self, net: Network, layout: Layout, short_lease_ms: int, installation: Installation | None) -> None:
+    witness = NUMBERS["witness"]
+
+    def __init__(
+        self,
+        net: Network,
+        layout: Layout,
+        timing: Mapping[str, int],
+        installation: Installation | None,
+        machines: Sequence[SmallMachine],
+    ) -> None:
         self.net = net
+        self.machines = machines
         self._layout = layout
         self._installation = installation
-        self._pause_s = PAUSE_LEASES * short_lease_ms / 1_000
-        self._timers = contextlib.ExitStack()
+        self._pause_s = PAUSE_LEASES * timing["short_lease_ms"] / 1_000
+        self._disturbances = contextlib.ExitStack()  # what ends their timers and threads
         nodes = {name: {"peer": f"{address_of(n, layout.raft_side)}:{PEER_PORT}"} for name, n in NUMBERS.items()}
         nodes["witness"]["role"] = WITNESS
         wireguard = {
@@ -137,11 +170,11 @@ class Cluster(LocalProcesses, Site):
             "health_address": network.SERVER if layout.has_health_address else "",
             "announce_timeout_ms": ANNOUNCE_TIMEOUT_MS,
         }
-        super().__init__(nodes, takeover="auto", wireguard=wireguard, timing=timing_for(short_lease_ms))
+        super().__init__(nodes, takeover="auto", wireguard=wireguard, timing=dict(timing))
         (self.directory / "server.key").touch(0o600)
         (self.directory / "server.key").write_text(SERVER_KEY)
         for node_id in GATEWAY_IDS:
-            make_device(net.gateways[NUMBERS[node_id] - 1])
+            self._make_tunnel(NUMBERS[node_id], SERVICE)
             self.precede_announcements(NUMBERS[node_id], "true")
 
     # --- running the nodes --------------------------------------------------------------------------------------------
@@ -150,8 +183,10 @@ class Cluster(LocalProcesses, Site):
         return super().program() if self._installation is None else self._installation.program
 
     def enter(self, node_id: str) -> list[str]:
-        """Let each node run on its own host."""
-        return self.net.gateways[NUMBERS[node_id] - 1].enter
+        """Let each node run on its own host, and a gateway on a small machine with the reserve of the unit."""
+        place = NUMBERS[node_id] - 1
+        reserve = self.machines[place].enter_service() if self.machines and node_id in GATEWAY_IDS else []
+        return [*reserve, *self.net.gateways[place].enter]
 
     def options(self, node_id: str) -> list[str]:
         """Add the announce program, if the network needs one."""
@@ -165,8 +200,10 @@ class Cluster(LocalProcesses, Site):
 
     def close(self) -> None:
         """Kill all nodes, and let no timer start one again."""
-        self._timers.close()
-        super().close()
+        try:
+            self._disturbances.close()
+        finally:
+            super().close()
 
     # --- asking the cluster -------------------------------------------------------------------------------------------
     async def add_clients(self, clients: Sequence[Client]) -> bool:
@@ -212,18 +249,26 @@ class Cluster(LocalProcesses, Site):
         return leader == node_id
 
     # --- disturbances -------------------------------------------------------------------------------------------------
-    def pause_node(self, number: int) -> None:
-        """Stop the node's process for `PAUSE_LEASES` short leases."""
+    def move_witness_away(self, rtt_ms: int, loss: float) -> None:
+        """Lengthen the link by which it talks to the gateways."""
+        side = self._layout.raft_side
+        link = LongLink(self.net.switch, port_of(NUMBERS["witness"], side), side, rtt_ms, loss)
+        self._disturbances.callback(link.close)
+
+    def pause_node(self, number: int, seconds: float | None = None) -> None:
+        """Stop the node's process for so long, or for `PAUSE_LEASES` short leases."""
         node_id = self.node_ids[number - 1]
         self.freeze(node_id)
-        self._timers.callback(asyncio.get_running_loop().call_later(self._pause_s, self.thaw, node_id).cancel)
+        timer = asyncio.get_running_loop().call_later(seconds or self._pause_s, self.thaw, node_id)
+        self._disturbances.callback(timer.cancel)
 
     def kill_node(self, number: int, *, restart: bool) -> None:
         """Kill the node's process. With `restart`, start it again as systemd does."""
         node_id = self.node_ids[number - 1]
         self.kill(node_id)
         if restart:
-            self._timers.callback(asyncio.get_running_loop().call_later(RESTART_AFTER_S, self.start, node_id).cancel)
+            timer = asyncio.get_running_loop().call_later(RESTART_AFTER_S, self.start, node_id)
+            self._disturbances.callback(timer.cancel)
 
     def precede_announcements(self, number: int, command: str) -> None:
         """Write the gateway's announce program. `$is_here` is not empty if the route leads to this gateway already."""

@@ -2,17 +2,18 @@
 
 Each row needs a process of its own, because nodes must be started from a main thread:
 
-    python -m jepsen_like.tunnel.losses.trial ROW DIRECTORY SHORT_LEASE_MS [VENV]
+    python -m jepsen_like.tunnel.losses.trial ROW DIRECTORY TIMING_AS_JSON [VENV]
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import shutil
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from datetime import datetime
 from functools import partial
@@ -22,10 +23,11 @@ from jepsen_like.cluster.installation import Installation
 from jepsen_like.store import write_json
 from jepsen_like.tunnel.losses.clients import Client, Conversations
 from jepsen_like.tunnel.losses.counting import ANSWER_WITHIN_S, moves
+from jepsen_like.tunnel.losses.machines import SmallMachine
 from jepsen_like.tunnel.losses.network import Network
 from jepsen_like.tunnel.losses.results import RESULT_NAME, Result
 from jepsen_like.tunnel.losses.rows import ROWS, Row
-from jepsen_like.tunnel.losses.sites import NUMBERS, Cluster, PlainServer, Site
+from jepsen_like.tunnel.losses.sites import GATEWAY_IDS, NUMBERS, Cluster, PlainServer, Site
 from jepsen_like.tunnel.waiting import TrialError, until
 
 SETTLE_S = 15.0  # before the row starts, so that each step of the probes has passed
@@ -34,14 +36,22 @@ STATUS_WAIT_S = 5.0
 
 
 async def run(
-    row: Row, logs: Path, short_lease_ms: int, installation: Installation | None = None, settle_s: float = SETTLE_S
+    row: Row,
+    logs: Path,
+    timing: Mapping[str, int],
+    installation: Installation | None = None,
+    settle_s: float = SETTLE_S,
 ) -> Result:
     """Measure one row, and copy the logs of the nodes into `logs`. Raises TrialError if the row cannot start."""
     async with contextlib.AsyncExitStack() as stack:
+        cluster_machines = _machines(stack, row, len(GATEWAY_IDS))  # first, because they must outlast their processes
+        plain_machines = _machines(stack, row, 1)
         cluster_net, cluster_clients = _network(stack, row, len(NUMBERS))
         plain_net, plain_clients = _network(stack, row, 1)
-        plain = PlainServer(plain_net, row.layout, plain_clients)
-        cluster = await stack.enter_async_context(Cluster(cluster_net, row.layout, short_lease_ms, installation))
+        plain = PlainServer(plain_net, row.layout, plain_clients, plain_machines)
+        cluster = await stack.enter_async_context(
+            Cluster(cluster_net, row.layout, timing, installation, cluster_machines)
+        )
         stack.push_async_callback(_keep_logs, cluster, logs)
         await until(partial(cluster.add_clients, cluster_clients), "the clients can be added")
         await until(cluster.are_gateways_healthy, "both gateways are healthy")
@@ -59,6 +69,8 @@ async def run(
             await _disturb(row, (cluster, plain), start_s)
             following.cancel()
         await asyncio.sleep(ANSWER_WITHIN_S)
+        for machine in (*cluster_machines, *plain_machines):
+            machine.check_load()
         return Result(
             row=row.name,
             what=row.what,
@@ -71,6 +83,12 @@ async def run(
             level=level,
             resolver_answers=with_cluster.resolver_answers,
         )
+
+
+def _machines(stack: contextlib.AsyncExitStack, row: Row, count: int) -> list[SmallMachine]:
+    if not row.layout.has_small_machines:
+        return []
+    return [stack.enter_context(contextlib.closing(SmallMachine())) for _ in range(count)]
 
 
 def _network(stack: contextlib.AsyncExitStack, row: Row, machines: int) -> tuple[Network, list[Client]]:
@@ -97,7 +115,7 @@ async def _settle(cluster: Cluster, settle_s: float) -> str:
     leader = cluster.assign_roles(holder)
     await until(partial(cluster.is_led_by, leader), f"{leader} leads")
     if await until(cluster.owner_of_address, "a gateway holds the virtual IP") != holder:
-        raise TrialError("the virtual IP moved before any disturbance; on a busy machine, raise --short-lease")
+        raise TrialError("the virtual IP moved before any disturbance; on a busy machine, choose a slower --timing")
     return holder
 
 
@@ -127,10 +145,10 @@ async def _keep_logs(cluster: Cluster, logs: Path) -> None:
             write_json(logs / f"{node_id}.json", await asyncio.wait_for(cluster.status(node_id), STATUS_WAIT_S))
 
 
-def main(name: str, directory: str, short_lease_ms: str, environment: str | None = None) -> None:
+def main(name: str, directory: str, timing: str, environment: str | None = None) -> None:
     """Run a row, and write its result into the directory."""
     installation = None if environment is None else Installation(environment, version="")
-    result = asyncio.run(run(ROWS[name], Path(directory), int(short_lease_ms), installation))
+    result = asyncio.run(run(ROWS[name], Path(directory), json.loads(timing), installation))
     write_json(Path(directory) / RESULT_NAME, asdict(result))
 
 
