@@ -19,6 +19,7 @@ from raftstore.testing.waiting import wait_until
 
 CGROUPS = Path("/sys/fs/cgroup")
 CPU_QUOTA_US = 25_000  # of each 100 ms, so a quarter of a CPU
+MACHINE_WEIGHT = 800  # so that it gets this quarter beside other rows too
 MEMORY_BYTES = 512 << 20
 MEMORY_LEFT_BYTES = 16 << 20  # what the memory hog leaves for the page cache and for the growth of others
 BACKUP_JOBS = 8
@@ -67,6 +68,7 @@ class SmallMachine:
         """Only the root may have both processes and children with controllers, so the machine lies there."""
         machine = self._make_groups(CGROUPS)
         (machine / "cgroup.subtree_control").write_text("+cpu +memory")
+        (machine / "cpu.weight").write_text(str(MACHINE_WEIGHT))
         (machine / "memory.max").write_text(str(MEMORY_BYTES))
         (machine / SERVICE / "cpu.weight").write_text(unit_setting("CPUWeight"))
         (machine / SERVICE / "memory.min").write_text(unit_setting("MemoryMin"))
@@ -76,7 +78,8 @@ class SmallMachine:
         cpu = self._make_groups(_own_group("cpu"))
         memory = self._make_groups(_own_group("memory"))
         (memory / "memory.limit_in_bytes").write_text(str(MEMORY_BYTES))
-        (cpu / SERVICE / "cpu.shares").write_text(str(int(unit_setting("CPUWeight")) * 1_024 // 100))
+        for group, weight in ((cpu, MACHINE_WEIGHT), (cpu / SERVICE, int(unit_setting("CPUWeight")))):
+            (group / "cpu.shares").write_text(str(weight * 1_024 // 100))
         return cpu, memory
 
     def _make_groups(self, parent: Path) -> Path:
