@@ -55,7 +55,7 @@ def bundle(target: Target, names: tuple[str, ...]) -> None:
     type=TypedPath(path_type=Path, readable=False),
     help="Let the bundle's cluster.conf point into this directory, such as with data_dir.",
 )
-@click.option("--allow-older", is_flag=True, help="Install the bundle although the machine has newer files.")
+@click.option("--allow-older", is_flag=True, help="Install the bundle although it has older files or a stale key.")
 @gateway_options
 @click.option("--no-options", is_flag=True, help="Run the service without the five options above from now on.")
 def install(
@@ -74,7 +74,8 @@ def install(
     """Make this machine the node of a bundle. With "-" the bundle comes through standard input.
 
     It runs the checks of `raftstore doctor`, puts the files into /etc/raftstore, installs a systemd unit for the Python
-    that runs it, and starts the service. It refuses a machine that belongs to another cluster or node.
+    that runs it, and starts the service. The data goes to /var/lib/raftstore. It refuses a machine that belongs to
+    another cluster or node.
 
     Typed again, it changes nothing. A newer bundle updates the files, but keeps what you have edited here. A node that
     runs is never restarted. It uses new certificates by itself.

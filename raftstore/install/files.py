@@ -23,6 +23,7 @@ from raftstore.manage.bundles.file_format import (
     SERVER_KEY,
     Bundle,
 )
+from raftstore.manage.wireguard.key_files import KeyFiles
 from raftstore.store.transport.revocations import REVOKED_BYTES_MAX, with_lines
 from raftstore.system.atomic_files import write_atomically
 from raftstore.system.steps import PlannedStep
@@ -136,3 +137,12 @@ def server_key_file(bundle: Bundle, config: ClusterConfig, record: InstallRecord
                 raise InstallError(f"{path} is another key than the bundle's. If no client needs it, move it away.")
             return WantedFile(path, present, PRIVATE)
     return WantedFile(path, brought, PRIVATE)
+
+
+def replaced_key_file(server_key: WantedFile | None) -> WantedFile | None:
+    """Return the file that keeps the gateways' key that `server_key` replaces, or None. It may be the last copy."""
+    with suppress(PermissionError):  # in a dry run
+        if server_key is not None and content_of(server_key.path) not in (None, server_key.data):
+            present = read_key(server_key.path)
+            return WantedFile(KeyFiles(server_key.path).path_of_former(present), f"{present}\n".encode(), PRIVATE)
+    return None

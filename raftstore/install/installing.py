@@ -12,7 +12,8 @@ from pathlib import Path
 from raftstore.config import ClusterConfig
 from raftstore.doctor import Report, Verdict
 from raftstore.errors import ConfigError, RaftstoreError
-from raftstore.install import files, occupant, places
+from raftstore.install import data_link, files, occupant, places
+from raftstore.install.expected_key import is_unexpected
 from raftstore.install.files import WantedFile, content_of, steps_for
 from raftstore.install.machine import InstallError, Machine, no_node_running
 from raftstore.install.record import InstallRecord, checksum, read_record, record_path
@@ -25,6 +26,7 @@ from raftstore.manage.views import Unanswered
 from raftstore.members import WITNESS
 from raftstore.service.options import RunOptions
 from raftstore.status import Status
+from raftstore.store.storage.identity import FILE_NAME as IDENTITY
 from raftstore.system.steps import PlannedStep, take_steps
 from raftstore.wireguard.kernel.removal import present_sysctls
 
@@ -69,6 +71,7 @@ def install(
         plan = _Plan(bundle, machine, options, allowed)
         if not allow_older:
             plan.check_is_not_older()
+            plan.check_key_is_expected()
         steps = list(plan.file_steps())
         if start:
             report = plan.examine(stage)
@@ -105,6 +108,10 @@ class _Plan:
         self._check_paths(brought, present)
 
         self._config = present if present is not None and self._is_config_edited() else brought
+        self._needs_link = data_link.is_needed(self._config.node(bundle.node_id), machine)
+        if self._needs_link:  # The paths must be usable both as they are written and where the link leads.
+            places.check_usable(self._config, self._config.node(bundle.node_id), machine)
+            self._config = data_link.as_linked(self._config, machine)
         self._node = self._config.node(bundle.node_id)
         places.check_usable(self._config, self._node, machine)
         occupant.check_files(bundle, machine, self._config)
@@ -141,6 +148,18 @@ class _Plan:
                 "back on purpose, add --allow-older."
             )
 
+    def check_key_is_expected(self) -> None:
+        """Raise InstallError if the bundle would replace the gateways' key with one that the cluster knows as stale."""
+        server_key = files.server_key_file(self._bundle, self._config, self._former)
+        if server_key is None or files.replaced_key_file(server_key) is None:
+            return
+        if is_unexpected(server_key.data.decode().strip(), self._cluster()):
+            raise InstallError(
+                f"The bundle would replace {server_key.path} with a key that no client expects. Make the bundle where "
+                "`raftstore wireguard rotate-key` ran last, or copy server.key from there. To go back on purpose, add "
+                "--allow-older."
+            )
+
     # --- files
     def file_steps(self) -> Iterator[PlannedStep]:
         """Yield the steps for all files. Raises InstallError if one is in the way."""
@@ -150,10 +169,9 @@ class _Plan:
         server_key = files.server_key_file(bundle, config, self._former)
         config_file = WantedFile(machine.config_path, self._kept_config() or bundle.files[CONFIG])
         read_at_start = list(filter(None, (server_key, config_file, unit_file)))
-        read_at_any_time = filter(
-            None, (files.revoked_file(bundle, config), *files.credentials(bundle, config, self._former_key))
-        )
-        changes = [step for file in (*read_at_any_time, *read_at_start) for step in steps_for(file, machine)]
+        read_at_any_time = (files.revoked_file(bundle, config), *files.credentials(bundle, config, self._former_key))
+        wanted = filter(None, (files.replaced_key_file(server_key), *read_at_any_time, *read_at_start))
+        changes = [step for file in wanted for step in steps_for(file, machine)]
 
         has_new_key = server_key is not None and _is_changed(server_key)
         record = self._new_record(has_new_settings=any(map(_is_changed, read_at_start)), has_new_key=has_new_key)
@@ -162,11 +180,22 @@ class _Plan:
         yield from self._offer_config()  # before the record knows the new cluster.conf, which ends the offer
         yield from steps_for(self._record_file(replace(record, checksums=both)), machine)
         yield from files.directory_steps(writable)
+        yield from self._link_data()
         yield from changes
         if both != record.checksums:
             yield PlannedStep(f"note in {record_path(machine)} that all is written", self._record_file(record).write)
         if _is_changed(unit_file) or self._state.needs_reload:
             yield PlannedStep("let systemd read its units again", self._service.reload)
+
+    def _link_data(self) -> Iterator[PlannedStep]:
+        if not self._needs_link:
+            return
+        if os.path.exists(self._node.data_dir / IDENTITY):
+            self.notes.append(
+                f"{self._node.data_dir} has the data of an earlier installation, and {self._node.id} goes on with it. "
+                "For a new cluster, stop the node and move that directory away."
+            )
+        yield data_link.step(self._machine)
 
     def _kept_config(self) -> bytes | None:
         return self._present_text if self._is_config_edited() else None
@@ -187,7 +216,8 @@ class _Plan:
 
     def _unit_file(self, writable: list[Path]) -> WantedFile:
         path = self._machine.unit_path
-        wanted = WantedFile(path, unit_text(self._machine, self._options, writable))
+        needed = places.needed_directories(self._node)
+        wanted = WantedFile(path, unit_text(self._machine, self._options, writable, needed))
         own = path.with_name(f"{self._service.name}.service")  # systemd prefers it to the template.
         if os.path.lexists(own):
             raise _foreign_unit(own)
@@ -269,15 +299,17 @@ class _Plan:
             return "The node runs. See how the cluster is:\n  raftstore status"
         where = "here" if self._node.api.address is None else "where you ran `raftstore init`"
         return (
-            f"The node runs, and waits for its cluster. If that is new, install all nodes, and then type {where}:\n"
+            "The node runs, and waits for its cluster. If it had data before, check that its volume is mounted. Only "
+            f"for a new cluster, install all nodes, and then type {where}:\n"
             "  raftstore bootstrap"
         )
 
+    def _cluster(self) -> Cluster:
+        return Cluster(self._machine.config_path, cert_path=self._node.cert, key_path=self._node.key)
+
     def _status(self) -> Status | None:
-        node = self._node
-        cluster = Cluster(self._machine.config_path, cert_path=node.cert, key_path=node.key)
         with suppress(RaftstoreError):
-            answer = asyncio.run(cluster.status_of(node))
+            answer = asyncio.run(self._cluster().status_of(self._node))
             return None if isinstance(answer, Unanswered) else answer
         return None
 

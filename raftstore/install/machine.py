@@ -40,6 +40,11 @@ class Machine:
         return self.root / "etc/raftstore"
 
     @property
+    def state_directory(self) -> Path:
+        """Where a new installation keeps its data."""
+        return self.root / "var/lib/raftstore"
+
+    @property
     def config_path(self) -> Path:
         """The node's cluster.conf."""
         return self.directory / "cluster.conf"

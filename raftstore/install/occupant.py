@@ -78,7 +78,7 @@ def check_data_stays(present: NodeConfig, wanted: NodeConfig) -> None:
 def _taken(bundle: Bundle, machine: Machine, finding: str) -> InstallError:
     return InstallError(
         f"{finding}, and the bundle is for {bundle.node_id} of {bundle.cluster}. To give the machine to that node, "
-        f"type `raftstore uninstall`, and move {machine.directory} away."
+        f"type `raftstore uninstall`, and move {machine.directory} and the data in {machine.state_directory} away."
     )
 
 

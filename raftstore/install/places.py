@@ -85,3 +85,9 @@ def directories_outside(config: ClusterConfig, node: NodeConfig, machine: Machin
     real = {Path(os.path.realpath(path)) for path in written_directories(config, node).values()}
     home = Path(os.path.realpath(machine.directory))
     return sorted(path for path in real - {home} if not {home, *real}.intersection(path.parents))
+
+
+def needed_directories(node: NodeConfig) -> list[Path]:
+    """Return the real paths of the directories for whose mounts the unit waits. A node can do without its archive."""
+    data, audit = (Path(os.path.realpath(path)) for path in (node.data_dir, node.audit_dir))
+    return [data] if audit.is_relative_to(data) else [data, audit]

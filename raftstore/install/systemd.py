@@ -129,8 +129,11 @@ class Service:
         return f", and `{command}` says why."
 
 
-def unit_text(machine: Machine, options: RunOptions, writable: Iterable[Path]) -> bytes:
-    """Return the unit that runs the node with this machine's Python. Raises InstallError if systemd could not."""
+def unit_text(machine: Machine, options: RunOptions, writable: Iterable[Path], needed: Iterable[Path]) -> bytes:
+    """Return the unit that runs the node with this machine's Python. Raises InstallError if systemd could not.
+
+    The node starts only after the file systems of the `needed` directories are mounted.
+    """
     _check_programs(machine, options)
     arguments = " ".join(_quoted(word.replace("$", "$$")) for word in options.words())
     # -I keeps the working directory and the environment from choosing which code runs as root.
@@ -138,6 +141,9 @@ def unit_text(machine: Machine, options: RunOptions, writable: Iterable[Path]) -
     _comment, _, packaged = deploy.text(deploy.UNIT).partition("\n\n")
     lines = []
     for line in packaged.splitlines():
+        if line.startswith("RequiresMountsFor="):
+            lines += [f"RequiresMountsFor={_quoted(str(path))}" for path in needed]
+            continue
         lines.append(f"ExecStart={command}" if line.startswith("ExecStart=") else line)
         if line.startswith("ReadWritePaths="):  # With the dash, a directory in /run may be missing after a boot.
             lines += [f"ReadWritePaths={_quoted(f'-{path}')}" for path in writable]

@@ -127,9 +127,10 @@ def _wait_until_unneeded(gate: GateRemains, wait_s: float) -> None:
 
 
 def _notes(machine: Machine, config: ClusterConfig, node: NodeConfig) -> Iterator[str]:
-    others = [path for path in directories_outside(config, node, machine) if path != node.data_dir.resolve()]
+    data = node.data_dir.resolve()
+    others = [path for path in directories_outside(config, node, machine) if path != data]
     also = "".join(f", {path}" for path in others)
-    yield f"The data stays in {node.data_dir}{also}. cluster.conf and the private keys stay in {machine.directory}."
+    yield f"The data stays in {data}{also}. cluster.conf and the private keys stay in {machine.directory}."
     text = content_of(machine.unit_path)
     if text is not None and not is_replaceable(text):
         yield f"{machine.unit_path} stays, because it was edited on this machine."

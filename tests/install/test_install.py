@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import itertools
 import os
+import shutil
 import socket
 import stat
 from dataclasses import replace
@@ -49,7 +50,7 @@ def with_files(bundle, files):
 
 
 def leave_data(directory, cluster, node_id):
-    directory.mkdir(parents=True)
+    directory.mkdir(parents=True, exist_ok=True)
     write_identity(OsDisk(), str(directory), Identity(cluster, node_id, 0, "shared", 7))
 
 
@@ -61,7 +62,7 @@ def test_a_node_is_installed_once(desk, host):
         os.umask(former_umask)
     modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in (host.etc, *host.etc.iterdir())}
     public = dict.fromkeys(("cluster.conf", "ca.pem", "vpn-2.pem", "installed.json"), 0o644)
-    assert modes == public | {"raftstore": 0o755, "vpn-2.key": 0o600}
+    assert modes == public | {"raftstore": 0o755, "data": 0o755, "vpn-2.key": 0o600}
     for name in ("cluster.conf", "ca.pem", "vpn-2.pem", "vpn-2.key"):
         assert (host.etc / name).read_bytes() == (desk.directory / name).read_bytes()
     assert f"\nExecStart={host.machine.python} -I -m raftstore run --node %i --log-format json\n" in host.unit()
@@ -190,6 +191,30 @@ def test_another_cluster_or_node_is_refused(tmp_path, desk, host, has_record):
 def test_foreign_data_is_refused(desk, host, name, cluster, node_id):
     leave_data(host.etc / "data" / name, cluster, node_id)
     refused(host, desk.bundle(), f"has the data of {node_id} of the cluster {cluster}")
+
+
+def test_a_new_installation_keeps_its_data_out_of_etc(desk, host):
+    data = host.root / "var/lib/raftstore/vpn-2"
+    host.install(desk.bundle())
+    assert ClusterConfig.load(host.machine.config_path).node("vpn-2").data_dir.resolve() == data
+    assert stat.S_IMODE(data.stat().st_mode) == 0o700
+    assert f"\nRequiresMountsFor={data}\n" in host.unit().partition("[Service]")[0]
+
+
+def test_existing_data_stays_where_it_is(desk, host):
+    leave_data(host.etc / "data/vpn-2", "vpn", "vpn-2")
+    host.install(desk.bundle())
+    assert not (host.etc / "data").is_symlink() and not (host.root / "var").exists()
+    assert f"\nRequiresMountsFor={host.etc}/data/vpn-2\n" in host.unit()
+
+
+def test_data_that_has_outlived_etc_is_checked_and_named(desk, host):
+    data = host.root / "var/lib/raftstore/vpn-2"
+    leave_data(data, "old", "vpn-2")
+    refused(host, desk.bundle(), "has the data of vpn-2 of the cluster old")
+    leave_data(data, "vpn", "vpn-2")
+    [note] = host.install(desk.bundle()).notes
+    assert note.startswith(f"{data} has the data of an earlier installation")
 
 
 def test_a_node_does_not_leave_its_data_behind(desk, host):
@@ -321,9 +346,10 @@ def test_an_interruption_at_any_step_is_mended_by_typing_it_again(tmp_path):
     second = desk.renew()
     whole = Host(tmp_path / "whole")
     count = sum(len(whole.install(bundle).steps) for bundle in (first, second))
+    expected = whole.contents()
     for stop_at in range(count):
-        host = Host(tmp_path / str(stop_at))
-        host.change(python=whole.machine.python)
+        shutil.rmtree(whole.root)  # The unit names paths below the root, so all hosts need the same one.
+        host = Host(whole.root)
         numbers = itertools.count()
 
         def interrupt(text, numbers=numbers, stop_at=stop_at):
@@ -335,7 +361,7 @@ def test_an_interruption_at_any_step_is_mended_by_typing_it_again(tmp_path):
                 host.install(bundle, progress=interrupt)
             except KeyboardInterrupt:
                 host.install(bundle)
-        assert host.contents() == whole.contents()
+        assert host.contents() == expected
 
 
 def test_uninstall_keeps_the_data_and_install_brings_the_node_back(desk, host):
@@ -347,7 +373,7 @@ def test_uninstall_keeps_the_data_and_install_brings_the_node_back(desk, host):
     planned = host.uninstall(dry_run=True).steps
     assert host.everything() == before
     removed = host.uninstall()
-    assert removed.steps == planned and f"The data stays in {host.etc}/data/vpn-2." in removed.notes[0]
+    assert removed.steps == planned and f"The data stays in {host.root}/var/lib/raftstore/vpn-2." in removed.notes[0]
     assert not host.machine.unit_path.exists()
     before = host.everything()
     assert host.uninstall().steps == () and host.everything() == before

@@ -171,7 +171,7 @@ def lose_all_disks(office, admin):
     admin.guide.follow("snapshot save")
     before = admin.type("wireguard show phone")
     for name in NODES:
-        office[name].type("cd /; raftstore uninstall; rm -rf /etc/raftstore /root/gw")
+        office[name].type("cd /; raftstore uninstall; rm -rf /etc/raftstore /var/lib/raftstore /root/gw")
     admin.guide.follow("snapshot restore")
     holder = admin.wait_healthy()
     clients_dial_again(office)

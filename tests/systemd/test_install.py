@@ -131,7 +131,7 @@ def test_uninstall_leaves_only_the_data_and_the_node_serves_after_another_instal
         assert printed.index(f"disable {machine.unit}") < printed.index(f"stop {machine.unit}")
         changed = sorted(kernel_and_systemd(machine) ^ site.untouched[machine])
         assert not changed, "\n".join(changed)
-        data = machine.path(f"/etc/raftstore/data/{machine.name}")
+        data = machine.path(f"/var/lib/raftstore/{machine.name}")
         assert (data / "hard_state").stat().st_size and any(file.stat().st_size for file in (data / "wal").iterdir())
         assert site.serving() is not machine
     finally:

@@ -178,7 +178,8 @@ def check_preshared_keys_are_secret(office, keys):
     found["the backup"] = machine.path("/root/backup").read_bytes()
     for name in NODES:
         found[f"{name}: the journal"] = office[name].journal().encode()
-        for path in office[name].path("/etc/raftstore").rglob("*"):
+        directories = (office[name].path("/etc/raftstore"), office[name].path("/var/lib/raftstore"))
+        for path in (path for directory in directories for path in directory.rglob("*")):
             with contextlib.suppress(FileNotFoundError):  # The node runs, and renames its files.
                 found[f"{name}: {path}"] = path.read_bytes() if path.is_file() else b""
     forms = [form for key in keys for form in (key.encode(), b64decode(key), b64decode(key).hex().encode())]

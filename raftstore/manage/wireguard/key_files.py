@@ -57,8 +57,12 @@ class KeyFiles:
         """Let `server.key` hold this key, after the one that it has is stored as a former one."""
         former = read_key(self.present)
         if former != key:
-            _write(self.present.with_name(self._former_prefix + digest(public_key(former))), former)
+            _write(self.path_of_former(former), former)
             _write(self.present.resolve(), key)  # A link stays one.
+
+    def path_of_former(self, key: str) -> Path:
+        """Return the file that keeps this private key once it has been replaced."""
+        return self.present.with_name(self._former_prefix + digest(public_key(key)))
 
     def forget_new(self) -> None:
         """End the rotation, when `server.key` and the bundles hold the new key."""

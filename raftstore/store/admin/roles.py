@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import os
-import pwd
 from typing import TYPE_CHECKING, Final, cast
 
 from aiohttp import web
@@ -18,6 +17,7 @@ from raftstore.store.admin.callers import ApiConnection, ExtraInfo
 from raftstore.store.transport.certs import GATEWAY, OPERATOR, ROLES
 from raftstore.store.transport.tls import ApiUser, TlsContexts
 from raftstore.system.platform import peer_user_id
+from raftstore.system.users import user_name
 
 if TYPE_CHECKING:
     from raftstore.store.node.node import Node
@@ -26,10 +26,7 @@ log = logging.getLogger("raftstore.admin.roles")
 
 
 def _name_of(uid: int) -> str:
-    try:
-        name = pwd.getpwuid(uid).pw_name
-    except KeyError:
-        return str(uid)
+    name = user_name(uid)
     return name if is_id(f"local:{name}") else str(uid)
 
 

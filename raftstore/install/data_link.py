@@ -1,0 +1,47 @@
+"""Puts the data of a new installation into /var/lib/raftstore, so that a restored /etc brings back no old Raft log.
+
+/etc/raftstore/data becomes a link. So cluster.conf stays the same on all machines, whenever each was installed, and an
+earlier release finds the data after a rollback.
+"""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from pathlib import Path
+
+from raftstore.config import ClusterConfig, NodeConfig
+from raftstore.install.machine import Machine
+from raftstore.system.disk import OsDisk
+from raftstore.system.steps import PlannedStep
+
+
+def is_needed(node: NodeConfig, machine: Machine) -> bool:
+    """Return whether the node's data would be in /etc/raftstore/data, and nothing is there yet."""
+    return node.data_dir.parent == _link(machine) and not os.path.lexists(_link(machine))
+
+
+def as_linked(config: ClusterConfig, machine: Machine) -> ClusterConfig:
+    """Return the configuration with the paths to which the link will lead, for the checks that come before it."""
+    link = _link(machine)
+
+    def follow(path: Path) -> Path:
+        return machine.state_directory / path.relative_to(link) if path.is_relative_to(link) else path
+
+    nodes = (replace(node, data_dir=follow(node.data_dir), audit_dir=follow(node.audit_dir)) for node in config.nodes)
+    storage = replace(config.storage, data_dir=str(follow(config.base_dir / config.storage.data_dir)))
+    return replace(config, nodes=tuple(nodes), storage=storage)
+
+
+def step(machine: Machine) -> PlannedStep:
+    """Return the step that makes the link. It is durable, because without it the node would begin empty in /etc."""
+
+    def make() -> None:
+        _link(machine).symlink_to(machine.state_directory)
+        OsDisk().sync_dir(str(machine.directory))
+
+    return PlannedStep(f"link {_link(machine)} to {machine.state_directory}", make)
+
+
+def _link(machine: Machine) -> Path:
+    return machine.directory / "data"
