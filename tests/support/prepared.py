@@ -6,6 +6,7 @@ this they would take minutes longer. A copy is a process of its own, which can b
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import ctypes
 import functools
@@ -169,4 +170,9 @@ def _begin(
     os.environ.clear()
     os.environ.update(env)
     sys.argv = list(command)
-    runpy.run_module(command[0], run_name="__main__", alter_sys=True)
+    atexit._clear()  # These belong to the original.
+    try:
+        runpy.run_module(command[0], run_name="__main__", alter_sys=True)
+    finally:
+        atexit._run_exitfuncs()  # A copy ends with `os._exit`, which would lose a node's last lines in their queue.
+        sys.stderr = sys.__stderr__  # for the traceback that `multiprocessing` may print
