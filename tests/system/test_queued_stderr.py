@@ -1,9 +1,15 @@
 """The log of `raftstore run` holds up no thread, and does not keep the process from ending."""
 
+import asyncio
+import contextlib
 import json
+import os
 import re
 import subprocess
 import sys
+
+from raftstore.testing.processes import LocalProcesses
+from raftstore.testing.waiting import wait_until
 
 PROCESS = """
 import logging, sys, threading
@@ -59,3 +65,21 @@ def test_the_reason_for_the_exit_is_the_last_line():
     with start("100", "the last words") as process:
         lines = process.communicate(timeout=WAIT_S)[1].splitlines()
     assert (len(lines), lines[-1]) == (101, "the last words")
+
+
+def test_sigterm_ends_a_node_whose_stderr_is_full():
+    reader, writer = os.pipe()
+    os.set_blocking(writer, False)
+    with contextlib.suppress(BlockingIOError):
+        while True:
+            os.write(writer, b".")
+    os.set_blocking(writer, True)
+    with contextlib.closing(LocalProcesses(1)) as cluster, open(reader, "rb"), open(writer, "wb"):
+        words = ["run", "--config", str(cluster.config.source), "--node", "vpn-1"]
+        with subprocess.Popen([*cluster.program(), *words], stderr=writer) as node:
+            try:
+                wait_until(lambda: asyncio.run(cluster.status("vpn-1")), within_s=WAIT_S)
+                node.terminate()
+                assert node.wait(WAIT_S) == 0
+            finally:
+                node.kill()
