@@ -84,6 +84,17 @@ def test_the_hardened_unit_makes_a_device_and_loads_the_gate(machine):
     assert {"NoNewPrivs:\t1", "CapEff:\t0000008000003400"} <= set(status), "the hardening is not in force"
 
 
+def test_the_node_has_the_reserve_that_the_container_allows_and_doctor_says_what_is_missing(machine):
+    pid = machine.of_unit("MainPID")
+    assert machine.of_unit("ControlGroup") == f"/{UNIT}.service"
+    assert machine.type(f"cut -d ' ' -f 19 /proc/{pid}/stat").strip() == "-15"
+    if not uses_kernel():
+        assert machine.type("grep -hs '(wireguard-go)' /proc/[0-9]*/stat | cut -d ' ' -f 19").strip() == "0"
+    is_protected = int(machine.type(f"cat /proc/{pid}/oom_score_adj")) < 0
+    checks = json.loads(machine.attempt("raftstore doctor -o json").stdout)["checks"]
+    assert [check["verdict"] for check in checks if check["name"] == "reserve"] == ["ok" if is_protected else "warning"]
+
+
 def test_a_program_of_the_node_finds_an_empty_home(machine):
     """`hcloud` ends with "permission denied" if it may not look for its settings."""
     machine.type("touch /root/secret")
