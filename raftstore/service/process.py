@@ -216,6 +216,7 @@ def _notify(state: str) -> None:
         address = "\0" + address[1:]
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+            manager.setblocking(False)  # A service manager that does not read must not stop the event loop.
             manager.connect(address)
             manager.send(state.encode())
     except OSError as problem:
