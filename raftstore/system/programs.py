@@ -6,8 +6,8 @@ import asyncio
 import contextlib
 import errno
 import fcntl
+import json
 import os
-import pickle
 import re
 import shutil
 import signal
@@ -16,13 +16,11 @@ import struct
 import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from typing import IO, TypeVar
+from typing import IO, Any
 
 from raftstore.errors import RaftstoreError
 from raftstore.system import error_texts
 from raftstore.system.priority import without_reserve
-
-T = TypeVar("T")
 
 COMMAND_TIMEOUT_S = 30.0  # A call of `ip`, `tc` or `wg` that takes longer is killed, and raises CommandError.
 KILLED_WAIT_S = 0.5  # A process that hangs in the kernel does not end when it is killed.
@@ -34,10 +32,9 @@ _KEY = re.compile(r"[A-Za-z0-9+/]{42,}=")  # as WireGuard writes it
 _INTERPRETER = re.compile(rb"#![ \t]*([^ \t\n\0]+)")
 _FIRST_LINE_BYTES = 256  # as many as the kernel reads of a script
 _CALL = """
-import pickle, sys
-sys.path[:] = pickle.load(sys.stdin.buffer)
-function, arguments = pickle.load(sys.stdin.buffer)
-pickle.dump(function(*arguments), sys.stdout.buffer)
+import importlib, json, sys
+sys.path[:], module, name, arguments = json.load(sys.stdin.buffer)
+json.dump(getattr(importlib.import_module(module), name)(*arguments), sys.stdout)
 """
 
 
@@ -104,13 +101,13 @@ def run(*command: str, text: str = "", ignore: Sequence[str] = (), within: Seque
     raise CommandError(f"`{shown}` failed: {problem}")
 
 
-def call_in_child(function: Callable[..., T], *arguments: object) -> T:
+def call_in_child(function: Callable[..., object], *arguments: object) -> Any:
     """Call a module's function in a new Python process without the node's reserve, and return its result.
 
     This is for work whose size the machine decides. In a thread, it could hold the GIL for longer than a lease lasts.
-    The call blocks, and raises CommandError if the function or its process fails.
+    Arguments and result travel as JSON. The call blocks, and raises CommandError if the function or its process fails.
     """
-    call = pickle.dumps(sys.path) + pickle.dumps((function, arguments))
+    call = json.dumps([sys.path, function.__module__, function.__name__, arguments], default=os.fspath).encode()
     command = [*without_reserve(), sys.executable, "-I", "-c", _CALL]
     try:
         done = subprocess.run(
@@ -123,8 +120,7 @@ def call_in_child(function: Callable[..., T], *arguments: object) -> T:
     if done.returncode or not done.stdout:
         said = done.stderr.decode(errors="replace").splitlines() or [f"exit status {done.returncode}"]
         raise CommandError(f"a child process failed: {_without_keys(said[-1])}")
-    result: T = pickle.loads(done.stdout)  # noqa: S301 - our own child has written it
-    return result
+    return json.loads(done.stdout)
 
 
 async def start_program(

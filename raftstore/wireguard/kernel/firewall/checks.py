@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
-from functools import partial
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import asdict
 from ipaddress import ip_network
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from raftstore.config import WireguardTable
 from raftstore.config.tables import FLOATING
@@ -24,8 +24,7 @@ _POLICY = "to-vpn"  # what the advice calls its policy of firewalld
 _GUIDE = 'the page "Firewalls" of the manual shows how to keep that'
 # Another release of a program may print what is not expected here. That must not keep a gateway from serving.
 _UNREADABLE = (CommandError, ValueError, LookupError, TypeError, AttributeError)
-
-_Parser = Callable[[str], list[RuleTable]]
+_NFTABLES = 0  # in place of the IP version of a listing by iptables
 
 
 class Drop(NamedTuple):
@@ -41,7 +40,7 @@ class Drop(NamedTuple):
 class Listing(NamedTuple):
     """The machine's rules as its programs have printed them."""
 
-    texts: list[tuple[_Parser, str]]
+    texts: list[tuple[int, str]]  # each with its IP version, or `_NFTABLES`
     unread: list[Finding]  # one, if a program has failed
 
     @property
@@ -53,9 +52,9 @@ class Listing(NamedTuple):
         """Return the tables, and a finding if some cannot be read."""
         tables: list[RuleTable] = []
         unread = self.unread
-        for parse, text in self.texts:
+        for version, text in self.texts:
             try:
-                tables += parse(text)
+                tables += nftables.parse_tables(text) if version == _NFTABLES else iptables.parse_tables(version, text)
             except _UNREADABLE as problem:
                 unread = [_unread(problem)]
         return tables, unread
@@ -64,16 +63,16 @@ class Listing(NamedTuple):
 def list_firewall() -> Listing:
     """Ask the programs that are installed for the rules. That takes seconds if there are very many."""
     # iptables comes first. `nft` also lists its tables, but does not understand all of them and must not change them.
-    sources: list[tuple[Sequence[str], _Parser]] = [
-        *((iptables.list_command(version), partial(iptables.parse_tables, version)) for version in ip_versions()),
-        (nftables.LIST_COMMAND, nftables.parse_tables),
+    sources: list[tuple[Sequence[str], int]] = [
+        *((iptables.list_command(version), version) for version in ip_versions()),
+        (nftables.LIST_COMMAND, _NFTABLES),
     ]
     texts = []
     unread = []
-    for command, parse in sources:
+    for command, version in sources:
         try:
             if which(command[0]) is not None:
-                texts.append((parse, run(*command, within=without_reserve())))
+                texts.append((version, run(*command, within=without_reserve())))
         except CommandError as problem:
             unread = [_unread(problem)]
     return Listing(texts, unread)
@@ -88,10 +87,23 @@ def firewall_findings(
     """
     if listing.size <= IN_PROCESS_MAX_CHARS:
         return _judge(listing, settings, exits, passed)
+    packets = [{**one._asdict(), "source": str(one.source), "destination": str(one.destination)} for one in passed]
     try:
-        return call_in_child(_judge, listing, settings, list(exits), list(passed))
+        found = call_in_child(_judge_json, listing.texts, asdict(settings), list(exits), packets)
     except CommandError as problem:
         return [_unread(problem)]
+    return [Finding(Severity(severity), problem, remedy) for severity, problem, remedy in found] + listing.unread
+
+
+def _judge_json(
+    texts: list[tuple[int, str]], keys: dict[str, Any], exits: list[str], packets: list[dict[str, Any]]
+) -> list[tuple[str, str, str]]:
+    """Do what `_judge` does, with arguments and a result that JSON can carry."""
+    keys = {key: tuple(value) if isinstance(value, list) else value for key, value in keys.items()}
+    for packet in packets:
+        packet.update(source=ip_network(packet["source"]), destination=ip_network(packet["destination"]))
+    found = _judge(Listing(texts, []), WireguardTable(**keys), exits, [Packet(**packet) for packet in packets])
+    return [(finding.severity.value, finding.problem, finding.remedy) for finding in found]
 
 
 def _judge(
