@@ -39,7 +39,7 @@ HANDLES_LEVEL: Final = 4  # the first protocol level with the operations of `Ses
 # A session remembers so many spent tokens in one life. The next one is refused with TOKENS_EXHAUSTED.
 TOKENS_MAX: Final = 128
 TOKEN_DIGEST_BYTES: Final = 8  # A collision makes a fresh token look spent, and never a spent one fresh.
-SWEEP_MAX: Final = 512  # how many sessions one `sweep` or `failover_in_bulk` may name
+SWEEP_MAX: Final = 512  # how many sessions one `sweep`, `failover_in_bulk` or `move_in_bulk` may name
 CANDIDATE_BYTES_MAX: Final = 96  # the most that one of them takes in an entry
 TABLE_CHANGES_MAX: Final = 32  # how many entries of the table one operation may change
 TABLE_VALUE_BYTES_MAX: Final = 1_024
@@ -415,6 +415,8 @@ freeze: Final = Operation(
 )
 transfer: Final = Operation(15, "transfer", SESSION_ID, _VERSION, gives_up=True)
 thaw: Final = Operation(17, "thaw", SESSION_ID, _VERSION)
+# A `freeze` for a drain and a `transfer` for each session. The node gives all of them up before it proposes this.
+move_in_bulk: Final = Operation(36, "move_in_bulk", Candidates("candidates"), Word("to"), level=4)
 
 OP_NAMES: Final[dict[int, str]] = {number: op.name for number, op in BY_NUMBER.items()}
 

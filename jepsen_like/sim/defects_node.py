@@ -243,12 +243,12 @@ def _join_at_once(original: Any) -> Any:
     return join
 
 
-def _releases_last(self: Any, request: Any) -> Any:
+def _releases_last(self: Any, request: Any, propose: Any = None) -> Any:
     """The application releases a session only when the cluster has frozen or ended it."""
 
     async def give_up() -> Any:
         before = self._node.machine.sessions.get(request.session_id)
-        session = await self._node.execute(request)
+        session = await (propose or self._node.execute)(request)
         with suppress(Exception):
             await self._node.dispatcher.release(None if before is None else to_session(before))
         return session

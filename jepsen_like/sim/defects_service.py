@@ -139,6 +139,11 @@ SERVICE_MUTANTS: dict[str, Defect] = {
         "drain",
         attribute(Drain, "_move_away", _skips_frozen),
     ),
+    "moved-in-bulk-without-a-release": Defect(
+        "A drain moves sessions in bulk, although the gateway has not released them.",
+        "fenced or two_gateways",
+        attribute(Releases, "are_needed", lambda _: False),
+    ),
     "drain-into-an-unfit-gateway": Defect(
         "The only working gateway is drained without force, although no other one can serve.",
         "drain",

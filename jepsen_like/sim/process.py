@@ -431,8 +431,11 @@ class Process:
             taken = self.op_taken.pop(asyncio.current_task(), None)
             submit(ticket)
             request = ticket.request
-            if request.gives_up and ticket.seq and runtime.owned.owns(request.session_id):
-                detail = f"{self.node_id} still owns {request.session_id} after it asked for a {request.op.name}"
+            given_up = [request.session_id] if request.gives_up else []
+            if request.op.name == "move_in_bulk":
+                given_up = [session_id for session_id, _ in request.field("candidates")]
+            for session_id in filter(runtime.owned.owns, given_up if ticket.seq else ()):
+                detail = f"{self.node_id} still owns {session_id} after it asked for a {request.op.name}"
                 self.world.violation("gives_up", detail)
             if taken is not None and ticket.seq:
                 taken(runtime.op_id(ticket.seq), ticket.deadline_ms, request.session_id)

@@ -48,6 +48,7 @@ SCENES = {
     "any-timeout-accepted": Scene("haste", False, {"unserved"}),
     "first-back-takes-all": Scene("outage", False, {"needless_move"}),
     "drain-skips-frozen": Scene("drains", False, {"drain"}),
+    "moved-in-bulk-without-a-release": Scene("drains", True, {"fenced", "two_gateways"}),
     "drain-into-an-unfit-gateway": Scene("hasty_drain", False, {"drain"}),
     "undone-drain-goes-on": Scene("undone_drain", True, {"drain"}, clients=110),
     "hook-renews-seldom": Scene("late_return", True, {"needless_end"}, seconds=25),

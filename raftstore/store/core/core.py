@@ -27,6 +27,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Final
 
+from raftstore import ops
 from raftstore.config import Address, ClusterConfig
 from raftstore.errors import StorageError, Unavailable
 from raftstore.members import LEVEL_MAX, LEVEL_MIN, ClusterMap, Hello, KnownMap, later_defaults, why_level_too_low
@@ -453,6 +454,9 @@ class Core:
             # as it is committed.
             ticket.epoch = self.owned.epoch_held(request.session_id)
             self.owned.begin_giving_up(request.session_id)
+        elif request.op is ops.move_in_bulk:
+            for session_id, _ in request.field("candidates"):
+                self.owned.begin_giving_up(session_id)
         deadline_ms = self.cluster_clock.at_ms(now) + timeout
         self.proposals.submit(
             ticket,

@@ -51,7 +51,7 @@ SEQ_MASK: Final = (1 << SEQ_BITS) - 1
 TTL_MAX: Final = "sessions.ttl_max_ms"
 _MOVES: Final = (ops.migrate, ops.freeze, ops.failover)  # these give a session to another node
 _TABLE_CHANGES: Final = (ops.change_table, ops.change_table_in_bulk)
-_IN_BULK: Final = (ops.change_table_in_bulk, ops.failover_in_bulk)  # these do not fit the smallest entry
+_IN_BULK: Final = (ops.change_table_in_bulk, ops.failover_in_bulk, ops.move_in_bulk)  # may not fit the smallest entry
 
 # With these reasons a node refuses before it has proposed anything. So the operation has no effect, now or later.
 BEFORE_PROPOSAL = frozenset(

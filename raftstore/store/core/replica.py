@@ -254,14 +254,22 @@ class Replica:
         `waits` is false if the caller was told before that the outcome is unknown. Then nobody is told now.
         """
         request = ticket.request
-        if request.gives_up and answer.decided and request.session_id is not None:
-            self.end_giving_up(request.session_id)  # Not before: an undecided operation may still take effect.
+        if answer.decided:
+            self._end_proposal(request)  # Not before: an undecided operation may still take effect.
         outcome = "committed" if answer.decided and answer.reason is None else str(answer.reason or "UNKNOWN")
         name = request.op.name
         self.outcomes[name, outcome] = self.outcomes.get((name, outcome), 0) + 1
         if waits:
             self.commit_latency.observe_ns(now_ns - ticket.begun_ns)
             ticket.answered(answer)
+
+    def _end_proposal(self, request: Request) -> None:
+        """Stop giving up the sessions that `Core.submit` has given up for this operation."""
+        if request.gives_up and request.session_id is not None:
+            self.end_giving_up(request.session_id)
+        elif request.op is ops.move_in_bulk:
+            for session_id, _ in request.field("candidates"):
+                self.end_giving_up(session_id)
 
     def end_giving_up(self, session_id: str) -> None:
         """Take note that one reason to give the session up is gone: a proposal is decided, or will never be made.
@@ -474,9 +482,7 @@ class Replica:
                 answer = Answer(True, *result, machine.index)
                 self._settle_covered(seq, answer, self._local_clock.now_ns())
         for ticket in self._proposals.give_up_below(self._closed_below(machine)):
-            request = ticket.request
-            if request.gives_up and request.session_id is not None:
-                self.end_giving_up(request.session_id)
+            self._end_proposal(ticket.request)
 
     def _settle_covered(self, seq: int, answer: Answer, now_ns: int) -> None:
         ticket, waits = self._proposals.settle(seq, answer)

@@ -6,7 +6,7 @@ meanwhile, or be drained at the same moment. Then the drain is broken off and ta
 gateway takes no clients, and so none would. Nodes without a gateway have no report, and are never refused for this.
 
 A drain only chooses which ordinary migrations begin. So to refuse it, to break it off or to take it back can give no
-session a second owner.
+session a second owner. From protocol level 4 on, many migrations share one operation (`bulk_moves.py`).
 """
 
 from __future__ import annotations
@@ -19,8 +19,10 @@ from typing import TYPE_CHECKING
 
 from raftstore import ops
 from raftstore.errors import InvalidArgument, OutcomeUnknown, RaftstoreError, Rejected, Unavailable
+from raftstore.routing import Placement
 from raftstore.status import DrainProgress
 from raftstore.store.core.proposals import Request, Requests
+from raftstore.store.node.bulk_moves import BulkMoves, Candidate
 from raftstore.store.node.migration import migrate, resume_unclaimed, unclaimed_session
 from raftstore.store.node.session_lists import (
     for_each,
@@ -40,6 +42,7 @@ if TYPE_CHECKING:
 
 # So often a drain tries to move one session, while the session or its target changes. Then it counts as failed.
 MOVE_TRIES = 8
+PARTS_AT_ONCE = 2  # how many parts move in bulk at the same time. Nobody serves their clients meanwhile.
 FETCH_S = 0.005  # how much longer a drain waits for each session that another node is to fetch
 FETCH_LOOK_S = 0.1  # how often a drain looks which sessions other nodes have fetched
 THAW_LOOK_S = 0.05  # how often a drain looks whether a frozen session can be moved
@@ -96,6 +99,8 @@ class Drain(DrainBase):
     def __init__(self, node: Runtime) -> None:
         super().__init__(node)
         self._requests = node.requests
+        self._bulk = BulkMoves(node, node.requests)
+        self._targets: tuple[int, Placement] | None = None  # the successors, and the entry after which they were found
         self._progress: DrainProgress | None = None
         self._has_ended = asyncio.Event()  # whether the last drain has ended
         self._has_ended.set()
@@ -126,6 +131,7 @@ class Drain(DrainBase):
         if why := self._why_no_fit_successor():
             raise _refusal(why)
         self._requests = requests.for_upkeep()
+        self._bulk = BulkMoves(node, self._requests)
         progress: DrainProgress = {"running": True, "moved": 0, "failed": 0, "remaining": 0, "last_problem": None}
         self._progress = progress
         self._has_ended = asyncio.Event()
@@ -221,9 +227,57 @@ class Drain(DrainBase):
         mine = [record.session_id async for record in living_sessions(node, node.node_id)]
         progress["remaining"] = len(mine)
         if node.gateway.steering.anchor is None:
-            await for_each(await self._await_fetches(progress, mine), partial(self._hand_over, progress))
+            left = await self._await_fetches(progress, mine)
+            if self._bulk.is_possible and not node.releases.are_needed:
+                left = await self._move_in_parts(progress, left)
+            await for_each(left, partial(self._hand_over, progress))
         else:
             await self._let_follow_anchor(progress, mine, node.gateway.steering.anchor)
+
+    async def _move_in_parts(self, progress: DrainProgress, mine: list[str]) -> list[str]:
+        """Move the sessions that need no release, without a task for each. Returns those that need more care."""
+        left: list[str] = []
+
+        async def move(part: list[str]) -> bool:
+            settled = await self._move_part(progress, part)
+            left.extend(session_id for session_id in part if session_id not in settled)
+            await asyncio.sleep(0)  # The part may have had nothing to wait for.
+            return True
+
+        size = self._bulk.sessions_max
+        await for_each([mine[at : at + size] for at in range(0, len(mine), size)], move, PARTS_AT_ONCE)
+        return left
+
+    async def _move_part(self, progress: DrainProgress, part: list[str]) -> set[str]:
+        """Move these sessions with one operation for each target. Returns those that are counted as moved or failed."""
+        node = self._node
+        placement = successors(node)
+        if why_not_taken(node.core) or self._why_broken_off() or not placement.weights:
+            return set()
+        versions = {record.session_id: record.state_version for one in part if (record := usable(node, one))}
+        by_target: dict[str, list[Candidate]] = {}
+        with node.releases.give_up_at_once(versions) as ready:
+            for session_id in ready:
+                target = placement.preferred_node(session_id)
+                assert target is not None
+                by_target.setdefault(target, []).append([session_id, versions[session_id]])
+            settled = await asyncio.gather(*(self._move_to(progress, *move) for move in by_target.items()))
+        return set().union(*settled)
+
+    async def _move_to(self, progress: DrainProgress, target: str, candidates: list[Candidate]) -> list[str]:
+        settled = [str(session_id) for session_id, _ in candidates]
+        try:
+            await self._bulk.execute(target, candidates)
+        except (Rejected, Unavailable):
+            return []  # Nothing has happened, so each session gets its own tries.
+        except OutcomeUnknown as unknown:
+            progress["failed"] += len(settled)
+            progress["last_problem"] = f"{settled[-1]}: {unknown}"
+        else:
+            settled = list(filter(self._bulk.has_left, settled))
+            progress["moved"] += len(settled)
+        progress["remaining"] -= len(settled)
+        return settled
 
     async def _let_follow_anchor(self, progress: DrainProgress, mine: list[str], anchor: str) -> None:
         """Move only the anchor. Its next owner fetches the others as soon as it can serve them.
@@ -282,24 +336,42 @@ class Drain(DrainBase):
     async def _move_away(self, session_id: str) -> bool:
         """Return True when the session is moved, or False if it has ended or left by itself. Raises if it stays.
 
-        Its client may change it in the meantime, and its target may begin to drain too. Then this decides anew.
+        Its client may change it in the meantime, and its target may begin to drain too. Then this decides anew. Only
+        the first try is in bulk, because a single move tells why it is refused.
         """
         for tries_left in reversed(range(MOVE_TRIES)):
             record = await self._when_movable(session_id)
             if record is None:
                 break
-            target = successors(self._node).preferred_node(session_id)
+            target = self._successors().preferred_node(session_id)
             if target is None:
                 raise Rejected(Reason.NODE_NOT_LIVE, detail="no other node can take sessions now")
             try:
-                await migrate(self._node, self._requests, session_id, record.state_version, target, "DRAIN", None)
-                return True
+                if tries_left < MOVE_TRIES - 1 or not self._bulk.is_possible:
+                    await migrate(self._node, self._requests, session_id, record.state_version, target, "DRAIN", None)
+                    return True
+                if await self._release_and_join(record, target):
+                    return True
             except Rejected as refusal:
                 if refusal.reason in ENDED:
                     break
                 if refusal.reason not in CHANGED_MEANWHILE or not tries_left:
                     raise
         return False
+
+    async def _release_and_join(self, record: SessionRecord, target: str) -> bool:
+        """Have the session released, and move it with all others that are ready then. Returns whether it has left."""
+        freeze = self._requests.make(ops.freeze, (record.session_id, record.state_version, "DRAIN", target))
+        freeze.is_own_version = True
+        await self._node.releases.give_up(freeze, self._bulk.join)
+        return self._bulk.has_left(record.session_id)
+
+    def _successors(self) -> Placement:
+        """Return who gets sessions, as of the last entry. The machine refuses a target whose lease has ended since."""
+        index = self._node.machine.index
+        if self._targets is None or self._targets[0] != index:
+            self._targets = index, successors(self._node)
+        return self._targets[1]
 
     async def _when_movable(self, session_id: str) -> SessionRecord | None:
         """Return the session as soon as it is not frozen, or None if this node does not have it any more.

@@ -10,6 +10,7 @@ because an owner may give a session away long before its lease ends. So the node
   end of this node's lease. No promise reaches beyond that. So a crash, a pause and a partition do not break it.
 - This process may freeze the session for a transfer, or end it. `Releases.give_up` first takes the session off the
   list, so that no further promise is made, and then waits for the last one. `Runtime.submit` refuses what has not.
+  `Releases.give_up_at_once` leaves out each session with a promise that still runs.
 - This process may leave, which ends its lease at once. Before that it empties the list, and waits for all promises.
 
 Promises are made and looked up on the node's event loop, so none comes between a look and the proposal. The caller
@@ -73,6 +74,10 @@ class Promises:
         """
         node = self._node
         return node.clock.now_ns() < self._earliest_ns(request) and not node.core.replica.will_refuse(request)
+
+    def is_running(self, session_id: str) -> bool:
+        """Return whether a promise for this session has not ended yet."""
+        return session_id in self._until_ns and self._node.clock.now_ns() < self._until_ns[session_id]
 
     async def wait_for(self, request: Request) -> None:
         """Return when the operation breaks no promise. Its session must be off the list."""

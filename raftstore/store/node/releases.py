@@ -12,6 +12,9 @@ which does this in order:
 If step 3 fails, nothing is proposed, and the session stays. It also stays if the cluster refuses the operation. In both
 cases this node acts for it again, and `on_assigned` tells the application (`Replica.end_giving_up`).
 
+A drain skips steps 1 and 3 if the application releases nothing, and then needs no task for each session
+(`Releases.give_up_at_once`).
+
 **Writes during step 3.** `on_release` is the natural place to save a last value. That raises the session's version, so
 the cluster would refuse the operation each time, and the session could never leave. Therefore the node waits for such
 writes, and lets the operation name the version that they have left. A version that a caller has named follows only the
@@ -22,7 +25,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import partial
@@ -46,6 +49,8 @@ log = logging.getLogger("raftstore.callbacks")
 
 UNRELEASED_SHOWN_MAX = 256  # how many sessions that could not be released the status names
 WRITES = (ops.renew, ops.set_value)  # what a program may do with a session while it releases it
+
+Propose = Callable[[Request], Awaitable[Answer]]
 
 
 class Release:
@@ -114,10 +119,11 @@ class Releases:
         self._problems = {session_id: why for session_id, why in self._problems.items() if session_id in owned}
         return [{"session_id": session_id, "problem": why} for session_id, why in self._problems.items()]
 
-    async def give_up(self, request: Request) -> Answer:
+    async def give_up(self, request: Request, propose: Propose | None = None) -> Answer:
         """Carry out an operation that ends this node's right to a session, after the application has released it.
 
         Raises Unavailable (NOT_RELEASED) if the application could not do that. Nothing has happened then.
+        `propose` is called in place of `Runtime.execute` when the session is released.
         """
         session_id = request.session_id
         assert session_id is not None
@@ -127,13 +133,15 @@ class Releases:
             patience = asyncio.timeout(dispatch.RELEASE_MAX_S if lock.locked() and not request.is_upkeep else None)
             try:
                 async with patience, lock:
-                    return await self._give_up(session_id, request, partial(_stop, patience))
+                    return await self._give_up(session_id, request, propose, partial(_stop, patience))
             except TimeoutError:
                 self._node.count_refusal(Reason.NOT_RELEASED)
                 detail = f"{self._node.node_id} keeps the session, because it is still being released for another call"
                 raise Unavailable(Reason.NOT_RELEASED, detail) from None
 
-    async def _give_up(self, session_id: str, request: Request, stop_timer: Callable[[], None]) -> Answer:
+    async def _give_up(
+        self, session_id: str, request: Request, propose: Propose | None, stop_timer: Callable[[], None]
+    ) -> Answer:
         node = self._node
         if refusal := why_not_taken(node.core, request):
             node.count_refusal(refusal.reason)
@@ -153,9 +161,32 @@ class Releases:
                 await node.promises.wait_for(request)
                 version = await release.version_after_writes(request.field("expected_version"))
             request.fields = (session_id, version, *request.fields[2:])
-            return await node.execute(request)
+            return await (propose or node.execute)(request)
         finally:
             node.core.replica.end_giving_up(session_id)
+
+    @property
+    def are_needed(self) -> bool:
+        """Whether the application has callbacks or handles that must end before a session leaves."""
+        return bool(self._node.dispatcher.on_release) or self._node.bindings.is_used
+
+    @contextmanager
+    def give_up_at_once(self, session_ids: Iterable[str]) -> Iterator[list[str]]:
+        """Give up those of the sessions for which there is nothing to wait, while the block runs, and name these.
+
+        The block proposes their operation. All other sessions need `give_up`.
+        """
+        node = self._node
+        owned = node.core.owned
+        candidates = () if self.are_needed else session_ids
+        ready = [one for one in candidates if not owned.is_giving_up(one) and not node.promises.is_running(one)]
+        for session_id in ready:
+            owned.begin_release(session_id)
+        try:
+            yield ready
+        finally:
+            for session_id in ready:
+                node.core.replica.end_giving_up(session_id)
 
     @contextmanager
     def _writes_noted(self, session_id: str, follows_any_write: bool) -> Iterator[Release]:

@@ -54,7 +54,15 @@ from raftstore.store.ownership.records import (
 from raftstore.store.ownership.sessions import Sessions
 from raftstore.store.ownership.sweep import sweep
 from raftstore.store.ownership.table_journal import TableJournal
-from raftstore.store.ownership.transitions import TABLE, change, create, failover_in_bulk, revive, why_refused
+from raftstore.store.ownership.transitions import (
+    TABLE,
+    change,
+    create,
+    failover_in_bulk,
+    move_in_bulk,
+    revive,
+    why_refused,
+)
 from raftstore.store.ownership.ungated import UngatedEntries
 from raftstore.types import Reason, Table
 
@@ -80,6 +88,7 @@ HANDLERS: Final[dict[int, Handler]] = {
     ops.change_table_in_bulk.number: nodes.change_table,
     ops.sweep.number: sweep,
     ops.failover_in_bulk.number: failover_in_bulk,
+    ops.move_in_bulk.number: move_in_bulk,
 }
 _WITHOUT_LEASE: Final = (ops.join.number, ops.renew_lease.number)
 

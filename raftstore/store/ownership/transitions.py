@@ -398,6 +398,20 @@ def failover_in_bulk(step: Step, actor: NodeRecord, op: Op) -> Result:
     return (None, None)
 
 
+def move_in_bulk(step: Step, actor: NodeRecord, op: Op) -> Result:
+    """Apply a `freeze` for a drain to each of these sessions, and a `transfer` if that succeeds.
+
+    As in `failover_in_bulk`, each session has its own checks and audit events, and the answer names none. The transfer
+    cannot be refused, because the freeze has just passed the same checks at the same time.
+    """
+    _, seq, deadline_ms, candidates, target = op
+    for session_id, version in candidates:
+        refusal, _ = change(step, actor, [ops.freeze.number, seq, deadline_ms, session_id, version, "DRAIN", target])
+        if refusal is None:
+            change(step, actor, [ops.transfer.number, seq, deadline_ms, session_id, version + 1])
+    return (None, None)
+
+
 def create(step: Step, actor: NodeRecord, op: Op) -> Result:
     """Create a session, if the machine knows no session with that id.
 
