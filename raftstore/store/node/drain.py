@@ -323,6 +323,7 @@ class Drain(DrainBase):
         except RaftstoreError as problem:
             progress["failed"] += 1
             progress["last_problem"] = f"{session_id}: {problem}"
+            await asyncio.sleep(0)  # All others may fail at once too, and that must not stall the event loop.
         progress["remaining"] -= 1
         return True
 

@@ -152,3 +152,20 @@ def test_sessions_that_cannot_move_are_ended_at_a_time_that_is_given() -> None:
     expected = {"s0": "POLICY"} | dict.fromkeys(names[1:], "DRAIN")
     assert {name: node.rig.record(name).reason for name in names} == expected
     assert {name: reason for name, _, reason in node.rig.news.fenced_log} == expected
+
+
+def test_sessions_that_fail_at_once_do_not_hold_up_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a node with very many sessions would stall, and lose those that stay."""
+    monkeypatch.setattr("raftstore.store.node.session_lists.SESSIONS_AT_ONCE", 1)
+    node = SteppedNode()
+    node.create("a", "b")
+    order: list[str | None] = []
+
+    async def give_up(request: Request) -> Answer:
+        order.append(request.session_id)
+        asyncio.get_running_loop().call_soon(order.append, "other work")
+        raise Unavailable(Reason.NO_QUORUM)
+
+    node.give_up = give_up
+    assert asyncio.run(Drain(node).run(node.requests, None))["failed"] == 2
+    assert order[:3] == ["a", "other work", "b"]
