@@ -20,9 +20,9 @@ leaves a place, it is in the next place where `get` looks. So nobody is shown an
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
-from typing import Final
+from typing import Any, Final
 from zlib import crc32
 
 import msgpack
@@ -68,6 +68,35 @@ def _record(session_id: str, packed: bytes) -> SessionRecord:
 def _term(session_id: str, body: bytes) -> int:
     """Return what a session adds to the sum. `body` holds its packed fields."""
     return crc32(body, crc32(session_id.encode()))
+
+
+def unpack_bodies(bodies: list[bytes]) -> tuple[Any, ...] | None:
+    """Decode packed sessions from outside, all in one call. Return None unless they hold as many msgpack values.
+
+    The caller must check the values, and then `are_canonical`.
+    """
+    count = len(bodies)
+    joined = b"".join((msgpack.Packer().pack_array_header(count), *bodies))
+    try:
+        values: tuple[Any, ...] = msgpack.unpackb(
+            joined,
+            use_list=False,
+            unicode_errors="surrogateescape",
+            max_array_len=max(count, _FIELD_COUNT),
+            max_map_len=0,
+            max_ext_len=0,
+        )
+    except ValueError:
+        return None
+    return values
+
+
+def are_canonical(bodies: list[bytes], rows: Sequence[Row]) -> bool:
+    """Return whether each body is exactly what a machine packs for its row.
+
+    msgpack can encode a value in several ways. But the sum covers the bytes, and searches read them at fixed offsets.
+    """
+    return list(map(_pack, rows)) == bodies
 
 
 class Sessions:
@@ -193,6 +222,16 @@ class Sessions:
             self._packed_sum += _term(row[0], body)
         return True
 
+    def add_packed(self, ids: list[str], bodies: list[bytes]) -> bool:
+        """Add many packed sessions to a machine that has applied nothing yet. The caller has checked them.
+
+        Returns False if an id is there twice. The sessions are then unusable.
+        """
+        expected = len(self._packed) + len(ids)
+        self._packed.update(zip(ids, bodies, strict=True))
+        self._packed_sum += sum(map(_term, ids, bodies))
+        return len(self._packed) == expected
+
     def in_state(self, state: int) -> list[SessionRecord]:
         """Return the records of all sessions in that state.
 
@@ -301,7 +340,11 @@ class FrozenSessions:
         return _opened(session_id, found) if found else None
 
     def packed_rows(self) -> Iterator[bytes]:
-        """Yield each session as the msgpack array of all its fields, with the id.
+        """Yield each session as the msgpack array of all its fields, with the id. Raises what `bodies` does."""
+        return (_row(session_id, body) for session_id, body in self.bodies())
+
+    def bodies(self) -> Iterator[tuple[str, bytes]]:
+        """Yield the id and the packed fields of each session.
 
         Raises ReplicaDiverged at the end if the packed sessions do not have the sum any more that they had.
         """
@@ -309,7 +352,9 @@ class FrozenSessions:
         for session_id, found in _all(self._packed, self._newer):
             if isinstance(found, bytes):
                 found_sum += _term(session_id, found)
-            yield _row(session_id, found)
+                yield session_id, found
+            else:
+                yield session_id, _pack(stored_fields(found, 1))
         if found_sum != self._packed_sum:
             raise ReplicaDiverged("a session has changed in the memory of this node, and no operation has changed it")
 
@@ -345,10 +390,8 @@ def _opened(session_id: str, found: SessionRecord | bytes) -> SessionRecord:
     return _record(session_id, found) if isinstance(found, bytes) else found
 
 
-def _row(session_id: str, found: SessionRecord | bytes) -> bytes:
-    if not isinstance(found, bytes):
-        return _pack(stored_fields(found))
-    return _ARRAY_16 + bytes((found[_COUNT_AT] + 1,)) + _pack(session_id) + found[_STATE_AT:]
+def _row(session_id: str, body: bytes) -> bytes:
+    return _ARRAY_16 + bytes((body[_COUNT_AT] + 1,)) + _pack(session_id) + body[_STATE_AT:]
 
 
 class IdOrder:

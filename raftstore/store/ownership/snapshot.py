@@ -4,6 +4,9 @@ A `FrozenState` is the state after one log entry. It does not change when the ma
 write it to disk in the meantime. The pieces are msgpack values: a header, then sessions, remembered answers and the
 table in slices, and at the end the numbers of the first two, the sum of the state and its origin. The storage adds
 checksums. `restore` still refuses whatever cannot come from a machine, such as a session that is there twice.
+
+Up to data format 4, a slice of sessions is a list of rows. In format 5 it is a list of ids and a list of packed
+records, which go from memory to the file and back unchanged. The reader checks the fields of both alike.
 """
 
 from __future__ import annotations
@@ -33,6 +36,7 @@ from raftstore.store.ownership.records import (
     params_of,
     stored_fields,
 )
+from raftstore.store.ownership.sessions import are_canonical, unpack_bodies
 from raftstore.types import POLICIES, Reason, Table
 
 FORMAT_NAME = "raftstore-ownership"
@@ -40,6 +44,8 @@ FORMAT_NAME = "raftstore-ownership"
 # that turn is several times as long. So smaller slices would make a snapshot slower, and the changes that wait to be
 # merged until its end would take more memory.
 SLICE_RECORDS = 2_000
+PACKED_LEVEL = 4  # the first protocol level at which all nodes read packed sessions
+VERSION_MAX = 2**63  # Beyond this, an epoch or a version could outgrow what msgpack can hold.
 
 LEASE_INDEX_AT = NodeRecord._fields.index("lease_index")
 NODE_FIELDS = LEASE_INDEX_AT + 1  # of a packed node without a short lease
@@ -49,6 +55,7 @@ SESSIONS = 1
 RESULTS = 2
 TRAILER = 3
 TABLE = 4
+PACKED_SESSIONS = 5
 
 # The reasons with which the machine refuses. None stands for success. Snapshots hold the place of a reason in this
 # list, so never change the place of one.
@@ -64,7 +71,7 @@ class FrozenState:
     """
 
     def __init__(self, machine: StateMachine) -> None:
-        self.data_format = _lowest_format(machine)
+        self.data_format = _format_of(machine)
         self.index = machine.index
         self.clock_ms = machine.clock_ms
         self.last_wall_ms = machine.last_wall_ms
@@ -85,13 +92,9 @@ class FrozenState:
 
     def chunks(self) -> Iterator[bytes]:
         """Yield the state in pieces, with the sessions in the order of their creation. `restore` takes these pieces."""
-        packer = msgpack.Packer()
-        pack = packer.pack
-        pack_array_header = packer.pack_array_header
+        pack = msgpack.Packer().pack
         yield pack((HEADER, FORMAT_NAME, self.data_format, *_header(self)))
-        rows = self.sessions.packed_rows()
-        while piece := list(islice(rows, SLICE_RECORDS)):
-            yield b"".join((pack_array_header(2), pack(SESSIONS), pack_array_header(len(piece)), *piece))
+        yield from self._packed_slices() if self.data_format >= LEVEL_4_DATA_FORMAT else self._row_slices()
         results = 0
         for node_id, memory in self.remembered.items():
             results += len(memory.results)
@@ -103,6 +106,18 @@ class FrozenState:
             yield pack((TABLE, some))
         yield pack((TRAILER, len(self.sessions), results, state_sum(self), self.origin))
 
+    def _packed_slices(self) -> Iterator[bytes]:
+        sessions = self.sessions.bodies()
+        while piece := dict(islice(sessions, SLICE_RECORDS)):
+            yield msgpack.packb((PACKED_SESSIONS, list(piece), list(piece.values())))
+
+    def _row_slices(self) -> Iterator[bytes]:
+        packer = msgpack.Packer()
+        begin = packer.pack_array_header(2) + packer.pack(SESSIONS)
+        rows = self.sessions.packed_rows()
+        while piece := list(islice(rows, SLICE_RECORDS)):
+            yield b"".join((begin, packer.pack_array_header(len(piece)), *piece))
+
     def _answer(self, reason: Reason | None, record: SessionRecord | None) -> tuple[int, Row | None]:
         """Return a remembered answer as it is stored. A dead node's answers stay, but a value ends with its session."""
         if record is not None and record.value is not None:
@@ -112,10 +127,13 @@ class FrozenState:
         return CODES[reason], None if record is None else stored_fields(record)
 
 
-def _lowest_format(machine: StateMachine) -> int:
-    """Return the lowest data format that can hold the state, because earlier releases check the backups they save."""
+def _format_of(machine: StateMachine) -> int:
+    """Return the data format for a snapshot.
+
+    Below PACKED_LEVEL it is the lowest that can hold the state, because earlier releases must be able to read it.
+    """
     nodes = machine.nodes.values()
-    if machine.sessions.had_tokens or any(node.lost_index for node in nodes):
+    if machine.level >= PACKED_LEVEL or machine.sessions.had_tokens or any(node.lost_index for node in nodes):
         return LEVEL_4_DATA_FORMAT
     return LEVEL_3_DATA_FORMAT if machine.sessions.had_values or any(map(_later_fields, nodes)) else DATA_FORMAT
 
@@ -190,6 +208,7 @@ class _Reader:
     def __init__(self, machine: StateMachine) -> None:
         self._machine = machine
         self._begun = False
+        self._may_be_packed = False
         self._results = 0
         self._field_counts = {VALUE_AT}  # that a session may have
         self._node_field_counts = {NODE_FIELDS}
@@ -209,6 +228,8 @@ class _Reader:
             self._header(value)
         elif kind == SESSIONS and len(value) == 2 and type(value[1]) is list:
             self._sessions(value[1])
+        elif kind == PACKED_SESSIONS and len(value) == 3 and self._may_be_packed:
+            self._packed_sessions(value[1], value[2])
         elif kind == RESULTS and len(value) == 3 and type(value[2]) is list:
             self._remembered(value[1], value[2])
         elif kind == TABLE and len(value) == 2 and type(value[1]) is list:
@@ -227,6 +248,7 @@ class _Reader:
         _, name, version, counters, head, cluster_map, nodes = value
         _check(name == FORMAT_NAME and version in SNAPSHOT_FORMATS, "format name or version")
         if version >= LEVEL_4_DATA_FORMAT:
+            self._may_be_packed = True
             self._field_counts.add(TOKENS_AT + 1)
             self._node_field_counts.add(NODE_FIELDS + 3)
             self._machine.sessions.had_tokens = True
@@ -267,32 +289,39 @@ class _Reader:
     def _sessions(self, items: list[Any]) -> None:
         rows = self._rows(items)
         _check(self._machine.sessions.add(rows), "session, because the same id is there twice")
-        for (owner, state), count in Counter((row[2], row[1]) for row in rows).items():
+        self._count((row[2], row[1]) for row in rows)
+
+    def _packed_sessions(self, ids: Any, bodies: Any) -> None:
+        _check(type(ids) is list and type(bodies) is list and len(ids) == len(bodies), "slice of sessions")
+        _check(set(map(type, bodies)) == {bytes}, "slice of sessions")
+        rows = unpack_bodies(bodies)
+        if rows is None:
+            raise ValueError("the snapshot holds a session that cannot be decoded")
+        columns = {"session_id": ids, **self._columns(rows, begin=1)}
+        _check_columns(columns)
+        _check(are_canonical(bodies, rows), "encoding of a session")
+        _check(self._machine.sessions.add_packed(ids, bodies), "session, because the same id is there twice")
+        self._count(zip(columns["owner"], columns["state"], strict=True))
+
+    def _count(self, owners_and_states: Iterable[tuple[str, int]]) -> None:
+        for (owner, state), count in Counter(owners_and_states).items():
             self._machine.tally.count(owner, state, count)
 
     def _rows(self, items: list[Any]) -> list[Row]:
-        """Check sessions, and return them as plain tuples.
-
-        There can be millions, so this looks at one field of all of them at a time, which is much faster.
-        """
-        if not items:
-            return []
-        if set(map(type, items)) != {list} or not self._field_counts.issuperset(map(len, items)):
-            raise ValueError("the snapshot holds a session with the wrong number of fields")
-        if not all(_has_valid_extras(item) for item in items if len(item) > VALUE_AT):
-            raise ValueError("the snapshot holds a session whose value or tokens have the wrong type or length")
-        columns: dict[str, Sequence[Any]] = dict(zip(FIELD_TYPES, zip(*items, strict=False), strict=False))
-        for name, types in FIELD_TYPES.items():
-            if not types.issuperset(map(type, columns[name])):
-                raise ValueError(f"the snapshot holds a session whose {name} has the wrong type")
-        states = columns["state"]
-        if min(states) < r.ATTACHED or max(states) > r.TERMINATED or not set(columns["policy"]).issubset(POLICIES):
-            raise ValueError("the snapshot holds a session with an unknown state or policy")
-        if min(columns["epoch"]) < 1 or min(columns["state_version"]) < 1:
-            raise ValueError("the snapshot holds a session whose epoch or version is below 1")
-        if not (all(map(is_id, columns["session_id"])) and all(map(is_id, set(columns["owner"])))):
-            raise ValueError("the snapshot holds a session whose id or owner is not a valid id")
+        """Check sessions, and return them as plain tuples."""
+        if items:
+            _check_columns(self._columns(items, begin=0))
         return list(map(tuple, items))
+
+    def _columns(self, rows: Sequence[Any], begin: int) -> dict[str, Sequence[Any]]:
+        """Check the lengths, values and tokens of rows that start at field `begin`. Return the other fields by name."""
+        are_arrays = set(map(type, rows)) <= {list, tuple}
+        if not are_arrays or not self._field_counts.issuperset(begin + length for length in set(map(len, rows))):
+            raise ValueError("the snapshot holds a session with the wrong number of fields")
+        value_at = VALUE_AT - begin
+        if not all(_are_valid_extras(row[value_at:]) for row in rows if len(row) > value_at):
+            raise ValueError("the snapshot holds a session whose value or tokens have the wrong type or length")
+        return dict(zip(list(FIELD_TYPES)[begin:], zip(*rows, strict=False), strict=False))
 
     def _remembered(self, node_id: Any, items: list[Any]) -> None:
         _check(type(node_id) is str and node_id in self._machine.remembered, "node of remembered results")
@@ -308,12 +337,31 @@ class _Reader:
             self._results += 1
 
 
-def _has_valid_extras(row: list[Any]) -> bool:
+def _check_columns(columns: dict[str, Sequence[Any]]) -> None:
+    """Check the fields of sessions. There can be millions, and checking one field of all at a time is much faster."""
+    for name, types in FIELD_TYPES.items():
+        if not types.issuperset(map(type, columns[name])):
+            raise ValueError(f"the snapshot holds a session whose {name} has the wrong type")
+    states = set(columns["state"])
+    if min(states) < r.ATTACHED or max(states) > r.TERMINATED or not set(columns["policy"]).issubset(POLICIES):
+        raise ValueError("the snapshot holds a session with an unknown state or policy")
+    numbers = {*columns["epoch"], *columns["state_version"]}
+    if min(numbers) < 1 or max(numbers) > VERSION_MAX:
+        raise ValueError("the snapshot holds a session whose epoch or version is below 1 or too large")
+    if not (all(map(is_id, columns["session_id"])) and all(map(is_id, set(columns["owner"])))):
+        raise ValueError("the snapshot holds a session whose id or owner is not a valid id")
+    try:
+        "".join(filter(None, (*columns["binding"], *columns["target"], *columns["reason"]))).encode()
+    except UnicodeEncodeError:
+        raise ValueError("the snapshot holds a session with text that is not UTF-8") from None
+
+
+def _are_valid_extras(extras: Sequence[Any]) -> bool:
     """Check the fields from the value on. The last field of a packed session is never None."""
-    value = row[VALUE_AT]
-    if len(row) == TOKENS_AT:
+    value = extras[0]
+    if len(extras) == 1:
         return _VALUE.allows(value)
-    tokens = row[TOKENS_AT]
+    tokens = extras[1]
     if type(tokens) is not bytes or (value is not None and not _VALUE.allows(value)):
         return False
     count, rest = divmod(len(tokens), TOKEN_DIGEST_BYTES)

@@ -84,7 +84,7 @@ def test_earlier_levels_and_sticky_nodes_keep_their_sessions(driver, level, memb
     lose_a(driver, level, members)
     driver.do("a", ops.renew_lease)
     assert driver.do("a", ops.reattach, "s", 1, BINDING)[0] == "OK"
-    assert FrozenState(driver.machine).data_format == 3
+    assert not any(node.lost_index for node in driver.machine.nodes.values())
 
 
 @pytest.mark.parametrize("members", ["ab", "bc"], ids=["one of two members", "removed member"])

@@ -5,7 +5,7 @@ import pytest
 from raftstore import ops
 from raftstore.store.audit.layouts import LEVEL_2, LEVEL_3, LEVEL_4, layout_of_batch
 from raftstore.store.ownership import sessions
-from raftstore.store.ownership.records import stored_fields
+from raftstore.store.ownership.records import VALUE_AT, stored_fields
 from raftstore.store.ownership.snapshot import FrozenState, restore, state_sum
 from tests.store.ownership.conftest import BINDING
 
@@ -37,7 +37,7 @@ def test_a_counter_must_grow_and_takes_no_room(driver):
     before = len(stored_fields(driver.machine.sessions["s"]))
     assert [reconnect(driver, nonce=nonce)[0] for nonce in (5, 5, 4, 6)] == ["OK", *["REPLAY_DETECTED"] * 2, "OK"]
     assert len(stored_fields(driver.machine.sessions["s"])) == before
-    assert FrozenState(driver.machine).data_format == 3
+    assert len(stored_fields(driver.machine.sessions["s"])) == VALUE_AT
 
 
 def test_bytes_that_straddle_two_spent_tokens_are_fresh(driver):
