@@ -22,6 +22,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, TypeVar
 
 from raftstore.errors import StorageError, Unavailable
@@ -30,7 +31,7 @@ from raftstore.store.core.replica import Histogram
 from raftstore.store.node.snapshot_keeper import SnapshotKeeper
 from raftstore.store.ownership import StateMachine
 from raftstore.store.ownership.sessions import ReplicaDiverged
-from raftstore.store.ownership.snapshot import FrozenState, restore
+from raftstore.store.ownership.snapshot import PACKED_LEVEL, FrozenState, restore
 from raftstore.store.ownership.sweep import DueIndex
 from raftstore.store.raft.entries import check_entry_formats
 from raftstore.store.raft.hardened import HardenedSyncObj
@@ -59,6 +60,13 @@ AUDIT_WAIT_S = 10.0  # how long a snapshot waits for the audit files before it i
 SNAPSHOT_AGAIN_S = 30  # how long the node waits after a snapshot that has failed, because the next one may fail, too
 PUT_OFF_FACTOR = 8  # After so many times the usual interval a snapshot is not put off any more, to bound the memory.
 
+# From PACKED_LEVEL on snapshots are cheap, so a node writes extra ones that shorten the replay at its next start.
+EXTRA_LOG_BYTES_MIN = 2 << 20  # A shorter log is replayed within a second, so it gets no extra snapshot.
+EARLY_DIVISOR = 4  # An early snapshot is due after a quarter of the configured interval.
+EARLY_SIZE_FACTOR = 8  # It may be so many times as large as the log that it covers, which bounds the extra writes.
+STOP_SIZE_FACTOR = 16  # Up to this ratio, writing a snapshot at a stop takes less time than replaying the log would.
+STOP_SNAPSHOT_MAX_S = 3.0  # how long a graceful shutdown waits for its snapshot
+
 LOCK_AGAIN_S = 0.05  # how often a start tries to lock a data directory that is in use, until its `wait_ms` is over
 REOPENS_MAX = 3  # how often a start opens the data directory again because it was replaced meanwhile
 LOOKS_PER_S = 2  # how often the disk is looked at
@@ -80,6 +88,8 @@ class Persistence:
         self._store: Store | None = None
         self.conversion: Conversion | None = None  # set if `raftstore upgrade` has made this data directory
         self._writing_snapshot = False
+        self._is_worth_waiting_for = False  # whether a graceful shutdown lets the current snapshot finish
+        self._snapshot_ended = asyncio.Event()
         self._snapshot_again_ns = 0  # no snapshot before that time, because the last one has failed
         # (number of a job, when it was submitted) for all that is not on disk yet. The worker's backlog is the bound.
         self._appended: deque[tuple[int, int]] = deque()
@@ -151,6 +161,7 @@ class Persistence:
             base_map=machine.cluster_map,
         )
         self._last_snapshot_index = self.journal.base_index
+        self.bytes_since_snapshot = sum(len(entry[0]) for entry in recovered.entries)
         return machine
 
     def _in_thread(self, work: Callable[[], T]) -> asyncio.Future[T]:
@@ -278,14 +289,44 @@ class Persistence:
 
     # --- snapshots -------------------------------------------------------------------------------------------------
     def _is_snapshot_due(self) -> bool:
-        raft = self._node.core.raft
+        if not self._can_write_snapshot():
+            return False
         storage = self._config.storage
+        entries = self._node.core.raft.last_applied - self._last_snapshot_index
+        share = max(entries / storage.snapshot_every_entries, self.bytes_since_snapshot / storage.snapshot_every_bytes)
+        return share >= 1 or (share * EARLY_DIVISOR >= 1 and self._is_extra_worthwhile(EARLY_SIZE_FACTOR))
+
+    def _can_write_snapshot(self) -> bool:
+        raft = self._node.core.raft
         if self._writing_snapshot or raft.is_installing or self._node.clock.now_ns() < self._snapshot_again_ns:
             return False
-        entries = raft.last_applied - self._last_snapshot_index
-        if entries < storage.snapshot_every_entries and self.bytes_since_snapshot < storage.snapshot_every_bytes:
+        return raft.last_applied > self._last_snapshot_index
+
+    def _is_extra_worthwhile(self, size_factor: int) -> bool:
+        """Return whether a snapshot is cheap now, compared with the replay that it saves.
+
+        A node that has not joined yet may still be replaying its log, and a snapshot would slow that down.
+        """
+        node = self._node
+        if node.machine.level < PACKED_LEVEL or not node.core.replica.is_joined or self.disk is not DiskState.FINE:
             return False
-        return entries > 0
+        latest = self.keeper.latest()
+        size_bytes = 0 if latest is None else latest.size_bytes
+        return self.bytes_since_snapshot >= max(EXTRA_LOG_BYTES_MIN, size_bytes // size_factor)
+
+    async def write_last_snapshot(self) -> None:
+        """Write a snapshot at a graceful shutdown, if that saves the next start more time than it takes now.
+
+        Call this after the core has closed, when no client or peer waits for this node, and while the audit files are
+        open. After STOP_SNAPSHOT_MAX_S it returns, and `close` abandons the snapshot. The log still has everything.
+        """
+        with suppress(TimeoutError):
+            async with asyncio.timeout(STOP_SNAPSHOT_MAX_S):
+                if self._writing_snapshot and self._is_worth_waiting_for:
+                    await self._snapshot_ended.wait()
+                if self._can_write_snapshot() and self._is_extra_worthwhile(STOP_SIZE_FACTOR):
+                    self._write_snapshot()
+                    await self._snapshot_ended.wait()
 
     def freeze(self) -> tuple[int, int, FrozenState]:
         """Return index and term of the last entry that was applied, and the state after it, for a snapshot."""
@@ -296,6 +337,8 @@ class Persistence:
 
     def _write_snapshot(self) -> None:
         self._writing_snapshot = True
+        self._is_worth_waiting_for = self._is_extra_worthwhile(STOP_SIZE_FACTOR)
+        self._snapshot_ended.clear()
         self.bytes_since_snapshot = 0
         index, term, frozen = self.freeze()  # It does not change while the other thread reads it.
 
@@ -322,7 +365,8 @@ class Persistence:
 
     def _snapshot_written(self, info: SnapshotInfo | Exception) -> None:
         self._writing_snapshot = False
-        if self._node.core.stopped is not None:
+        self._snapshot_ended.set()
+        if self._store is None or self._node.failed is not None or self._worker.failure is not None:
             return
         if isinstance(info, Exception):
             self._node.report("SNAPSHOT_FAILED", str(info))
@@ -340,7 +384,7 @@ class Persistence:
         previous, self._last_snapshot_index = self._last_snapshot_index, info.index
         covered = min(info.index, self._node.core.raft.last_applied)
         base = self.journal.base_that_keeps(covered, self._node.environment.keep_entries, KEEP_BYTES)
-        if base > self.journal.base_index:
+        if base > self.journal.base_index and self._node.core.stopped is None:
             self._node.core.raft.compact(base)
         self._worker.submit(lambda store: store.drop_through(previous))
 

@@ -285,6 +285,8 @@ class Runtime(Admission):
         await self.links.close()
         if self.stop_api is not None:  # before the directory is free, because a successor then needs the API's address
             await self.stop_api()
+        if self.failed is None:
+            await self.persistence.write_last_snapshot()
         await self._close_files()
         self.file_threads.shutdown()
 
