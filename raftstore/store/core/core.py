@@ -201,7 +201,7 @@ class Core:
                     return
             else:
                 self.raft.receive(peer_id, raft_messages.decode(payload))
-                if not self.raft.has_work() and self.clock.now_ns() < self._tick_due_ns - TICK_EARLY_NS:
+                if not self.raft.has_work(peer_id) and self.clock.now_ns() < self._tick_due_ns - TICK_EARLY_NS:
                     return  # No step is needed. The answer to the message leaves with `end_of_inputs`.
         except MalformedMessage as problem:
             self.observer.report("MALFORMED_MESSAGE", f"{peer_id}: {problem}")

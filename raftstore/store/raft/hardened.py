@@ -157,17 +157,18 @@ class HardenedSyncObj(Snapshots):
         self._flush_appends(now)
         self._seen = (self.role, self.term, self.leader_id)
 
-    def has_work(self) -> bool:
-        """Return whether a step is useful now. After most answers of followers nothing is left to do.
+    def has_work(self, sender: str) -> bool:
+        """Return whether a step is useful after a message of `sender`. Most answers of followers leave nothing to do.
 
         A step is always useful after a message that is not in `ROUTINE`. Timers do not count here, because the caller
-        runs a step at `next_deadline_ns` in any case.
+        runs a step at `next_deadline_ns` in any case. An answer that commits nothing changes only what its own
+        sender should get, so this does not look at the other followers.
         """
         if self._seen != (self.role, self.term, self.leader_id) or self.last_applied < self.commit_index:
             return True
         if self.role != LEADER:
             return False
-        return bool(self._reads or self._transfer_target or self.journal.unsubmitted) or self._has_to_send()
+        return bool(self._reads or self._transfer_target or self.journal.unsubmitted) or self._has_to_send(sender)
 
     def next_deadline_ns(self) -> int:
         """Return when `step` must run at the latest, by this node's clock. That is now if entries can be applied."""

@@ -81,6 +81,7 @@ class Progress:
 
         self.store_id = store_id  # the data directory that has acknowledged all this
         self.votes = False  # whether that directory has a seat, so that its acknowledgements count
+        self.is_learner = False  # whether its role gives it no seat, so that no commit will ever wait for it
         self.caught_up_ns = LONG_AGO_NS  # when it last answered and had all that was committed a heartbeat before
 
         self.snapshot_index = 0  # the last entry of the snapshot that is being sent, or 0
@@ -180,6 +181,7 @@ class Replication(Elections):
         self._progress: dict[str, Progress] = {}  # for each other member, while this node leads
         self._heartbeat_due_ns = 0
         self._heartbeat_index = 0  # the last entry of the log when the last heartbeat was sent
+        self._large_index = 0  # the last entry of this leader that is too large to count as a lone one
         self._recent_commit = 0  # the last committed entry when the last regular heartbeat was sent
         self._probe = 0  # the number of the last round of heartbeats
         self._lone_entry = (0, 0)  # An entry that only some followers have got, and until when they have time for it.
@@ -203,6 +205,7 @@ class Replication(Elections):
         self._follow_members(now)
         self._has_set_voters_free = False
         self._heartbeat_due_ns = now
+        self._large_index = 0
         self._noop_index = self._heartbeat_index = self._recent_commit = self._append_own(NO_OP)
 
     def _use_map(self) -> None:
@@ -220,11 +223,14 @@ class Replication(Elections):
         for peer in self.peer_ids:
             progress = former.get(peer) or Progress(self.journal.last_index, now, self.peers[peer].store_id)
             progress.votes = self._is_seated(peer)
+            progress.is_learner = peer in self.learner_ids
             self._progress[peer] = progress
 
     def _append_own(self, command: bytes) -> int:
         index = self.journal.last_index + 1
         self._add(command, index, self.term)
+        if len(command) > self.timing.lone_entry_bytes_max:
+            self._large_index = index
         return index
 
     @property
@@ -269,8 +275,17 @@ class Replication(Elections):
         self._probe += 1
         self._heartbeat_index = self.journal.last_index
         for peer in self.peer_ids:
-            if self.is_connected(peer):
+            if self.is_connected(peer) and not self._entries_replace_heartbeat(self._progress[peer]):
                 self._send_heartbeat(peer, now, self._probe)
+
+    def _entries_replace_heartbeat(self, progress: Progress) -> bool:
+        """Whether this step sends a learner entries, which tell it all that a heartbeat would.
+
+        A voter needs the heartbeat too, because it answers that without waiting for its disk. So does a learner that
+        has not acknowledged its previous entries.
+        """
+        is_in_step = progress.state == REPLICATE and not progress.inflight
+        return progress.is_learner and is_in_step and self.journal.base_index < progress.next <= self.journal.last_index
 
     def _send_heartbeat(self, peer: str, now: int, probe: int) -> None:
         """Tell a follower that this node leads, and what is committed. The follower answers unless `probe` is 0."""
@@ -285,8 +300,8 @@ class Replication(Elections):
             return
         first = self._asked_first(now)
         for peer in self.peer_ids:
-            if self.is_connected(peer):
-                progress = self._progress[peer]
+            progress = self._progress[peer]
+            if not self._learner_may_rest(progress) and self.is_connected(peer):
                 if first is None or not self._may_rest(progress):
                     self._feed(peer, progress, now, self.commit_index)
                 elif peer in first:
@@ -347,6 +362,24 @@ class Replication(Elections):
             and progress.wanted_commit <= progress.sent_commit
         )
 
+    def _learner_may_rest(self, progress: Progress) -> bool:
+        """Whether a learner can wait for the next heartbeat, however many small entries are on their way.
+
+        Each node renews its lease in the log. If all learners got each renewal at once, the work of an idle leader
+        would grow with the square of the fleet. A learner that hears late gains no right by it, because its lease
+        counts from before its own renewal, which it applies after all earlier entries. `want_commit` ends the rest when
+        somebody waits there, one of its sessions changes, or a node is gone. So no renewal and no takeover waits.
+
+        Large entries go out at once, so that a caller at a learner never waits for a long backlog.
+        """
+        return (
+            progress.is_learner
+            and progress.state == REPLICATE
+            and progress.next > self._heartbeat_index
+            and progress.next > self._large_index
+            and progress.wanted_commit <= progress.sent_commit
+        )
+
     def _feed(self, peer: str, progress: Progress, now: int, commit_index: int) -> None:
         """Send a follower what it lacks: a snapshot, entries, or only the news that something is committed."""
         if progress.state != SNAPSHOT and progress.next <= self.journal.base_index:
@@ -377,12 +410,14 @@ class Replication(Elections):
         if progress is not None:
             progress.wanted_commit = max(progress.wanted_commit, index)
 
-    def _has_to_send(self) -> bool:
-        """Whether a step would send anything to a follower now."""
+    def _has_to_send(self, peer: str) -> bool:
+        """Whether a step would send anything to this follower now."""
+        progress = self._progress.get(peer)
+        if progress is None or self._learner_may_rest(progress) or not self.is_connected(peer):
+            return False
         is_busy = self.journal.last_index > self.commit_index + 1
-        connected = [self._progress[peer] for peer in self.peer_ids if self.is_connected(peer)]
-        due = [p for p in connected if is_busy or not self._may_rest(p)]
-        return any(self._may_append(p) or self._must_tell_commit(p) for p in due)
+        is_due = is_busy or not self._may_rest(progress)
+        return is_due and (self._may_append(progress) or self._must_tell_commit(progress))
 
     def _may_append(self, progress: Progress) -> bool:
         if progress.state == PROBE:

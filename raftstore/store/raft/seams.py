@@ -171,6 +171,7 @@ class Seams(SyncObj, RaftState):  # type: ignore[misc]  # the library ships no t
         self.quorum = len(self.seats) // 2 + 1
         members = () if cluster_map is None else cluster_map.node_ids
         self.peer_ids = tuple(member for member in members if member != self.self_id)
+        self.learner_ids = {m.node_id for m in cluster_map.members if not m.votes} if cluster_map is not None else set()
         for peer_id in self.peer_ids:
             self.peers.setdefault(peer_id, RaftPeer(peer_id))
 
@@ -189,7 +190,8 @@ class Seams(SyncObj, RaftState):  # type: ignore[misc]  # the library ships no t
 
     def sees_majority(self) -> bool:
         """Whether this node is connected to so many seats that they are a majority, with its own seat if it has one."""
-        seen = sum(self.is_connected(peer_id) and self._is_seated(peer_id) for peer_id in self.peer_ids)
+        others = (peer_id for peer_id in self.seats if peer_id != self.self_id)
+        seen = sum(self.is_connected(peer_id) and self._is_seated(peer_id) for peer_id in others)
         return seen + self.has_seat >= self.quorum
 
     # --- the state of PySyncObj ------------------------------------------------------
