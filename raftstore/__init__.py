@@ -2,8 +2,8 @@
 
 A server embeds a `Node` with the `ClusterConfig` of its `cluster.conf`, and puts a `SessionHost` on top. The host's
 `login` and `reconnect` return a handle, which is true while the server may serve that client. Programs with threads use
-`BlockingNode` and `BlockingSessionHost`. `local_cluster` starts several nodes in one process, to try the library and to
-test programs with it.
+`BlockingNode` and `BlockingSessionHost`. A process beside `raftstore run` gets the same handles from a `WorkerHost`.
+`local_cluster` starts several nodes in one process, to try the library and to test programs with it.
 """
 
 # uvloop needs this module, and Python refuses to import it once the main thread has returned. `Node` is imported later.
@@ -34,6 +34,7 @@ __all__ = [
     "BlockingNode",
     "BlockingSessionHandle",
     "BlockingSessionHost",
+    "BlockingWorkerHost",
     "ChangeUnknown",
     "ClusterConfig",
     "ConfigError",
@@ -57,6 +58,7 @@ __all__ = [
     "Table",
     "TransportError",
     "Unavailable",
+    "WorkerHost",
     "__version__",
     "blocking_local_cluster",
     "calm_collector",
@@ -71,6 +73,7 @@ IS_COMPILED = _machine is not None and not str(_machine.origin).endswith(".py")
 # A node needs many libraries. The command line imports this module too, but seldom runs a node. Therefore Python
 # imports the following names only when somebody first uses them.
 if TYPE_CHECKING:
+    from raftstore.client.worker.api import BlockingWorkerHost, WorkerHost
     from raftstore.config import ClusterConfig
     from raftstore.gateway import Gateway
     from raftstore.local import blocking_local_cluster, local_cluster
@@ -84,6 +87,7 @@ else:
         "BlockingNode": "raftstore.store.node.blocking",
         "BlockingSessionHandle": "raftstore.store.node.host.handles",
         "BlockingSessionHost": "raftstore.store.node.host.api",
+        "BlockingWorkerHost": "raftstore.client.worker.api",
         "ClusterConfig": "raftstore.config",
         "Gateway": "raftstore.gateway",
         "Node": "raftstore.store.node.node",
@@ -91,6 +95,7 @@ else:
         "SealError": "raftstore.sealing",
         "SessionHandle": "raftstore.store.node.host.handles",
         "SessionHost": "raftstore.store.node.host.api",
+        "WorkerHost": "raftstore.client.worker.api",
         "blocking_local_cluster": "raftstore.local",
         "local_cluster": "raftstore.local",
     }

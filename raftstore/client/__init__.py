@@ -1,6 +1,7 @@
 """The client of a node's HTTP API. It has the methods of `Node` and raises the same errors, from any other process.
 
-A client can steer sessions, but it cannot act for them, because it holds no lease.
+A client can steer sessions, but it cannot act for them, because it holds no lease. A process that serves sessions
+uses `worker/` instead.
 """
 
 from typing import TYPE_CHECKING

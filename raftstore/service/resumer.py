@@ -1,6 +1,7 @@
 """Resumes the sessions that other nodes hand over to a node without a gateway.
 
-A gateway does that itself. Without one nobody would, so the process resumes them without a binding.
+A gateway does that itself, and so does a worker that asks for arrivals. Otherwise nobody would, so the process
+resumes them without a binding.
 """
 
 from __future__ import annotations
@@ -30,6 +31,8 @@ class Resumer:
     def __call__(self, session: Session) -> None:
         if session.state is not SessionState.FROZEN or len(self._tasks) >= RESUMES_MAX:
             return  # A gateway in this process takes up the sessions that stay here.
+        if self._node._runtime.dispatcher.take_up is not None:
+            return  # A worker takes it up, with its binding.
         task = asyncio.get_running_loop().create_task(self._take_up(session))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

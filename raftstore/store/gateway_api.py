@@ -119,7 +119,7 @@ class GatewayApi:
         """
         gateway = self._runtime.gateway
         if self._runtime.bindings.is_used:
-            raise InvalidArgument("node", "has a SessionHost; serve all its sessions with that, or with a gateway")
+            raise InvalidArgument("node", "has a SessionHost or workers; serve all its sessions in one way")
         if not gateway.may_say_goodbye:  # Two would share the gate, and one could open it while the other one stops.
             raise InvalidArgument("node", "has a gateway already; serve all clients with one")
         gateway.is_attached = True

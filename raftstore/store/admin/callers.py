@@ -109,6 +109,7 @@ class ApiConnection(Accepted):
         self._slots = slots
         self._head = b""
         self._http: asyncio.Protocol | None = None  # set when the caller is served
+        self._upgraded: asyncio.Protocol | None = None  # gets the caller's bytes instead, after an HTTP Upgrade
         self._is_refused = False
 
     # --- asyncio's side
@@ -118,7 +119,9 @@ class ApiConnection(Accepted):
         self._deadline = asyncio.get_running_loop().call_later(HEAD_TIMEOUT_S, self.hang_up)
 
     def data_received(self, data: bytes) -> None:
-        if self._http is not None:
+        if self._upgraded is not None:
+            self._upgraded.data_received(data)
+        elif self._http is not None:
             self._http.data_received(data)
         elif not self._is_refused:
             self._read_head(data)
@@ -141,6 +144,13 @@ class ApiConnection(Accepted):
         if self._http is not None:
             self._slots.checks.pop(self._http, None)
             self._http.connection_lost(exc)
+        if self._upgraded is not None:
+            self._upgraded.connection_lost(exc)
+
+    def upgrade(self, protocol: asyncio.Protocol) -> None:
+        """Pass all further bytes to another protocol. The caller keeps its slot and its identity."""
+        self._upgraded = protocol
+        protocol.connection_made(self._transport)
 
     # --- the first request
 

@@ -19,12 +19,13 @@ from raftstore.store.admin.nodes import FaultHandlers, HealthHandlers, NodeHandl
 from raftstore.store.admin.routes import COMMON_ERRORS, REJECTED, TEXT, UNKNOWN, ApiAnswer, ApiRoute
 from raftstore.store.admin.sessions import SessionHandlers
 from raftstore.store.admin.values import Argument
+from raftstore.store.admin.workers import WorkerHandlers
 from raftstore.version import __version__
 
 Json = dict[str, Any]
 
 GROUPS: dict[str, tuple[str, list[ApiRoute]]] = {
-    "sessions": ("Read and change sessions.", SessionHandlers.routes()),
+    "sessions": ("Read and change sessions.", SessionHandlers.routes() + WorkerHandlers.routes()),
     "node": ("The node that is asked.", NodeHandlers.routes()),
     "cluster": ("The members, the leader and the backup.", ClusterHandlers.routes()),
     "table": ("The table that all nodes share.", TableHandlers.routes()),
@@ -43,7 +44,7 @@ sessions only through its own node. `x-role` names the role that a request needs
 do everything. A request with the header `Origin` is refused, because the API does not serve web pages.
 
 An unknown argument is refused, and so is one that is given twice. Answers may get more keys and more reasons in later
-releases, so ignore those that you do not know. Times that end in `_ms` are milliseconds. Each `GET` but the two streams
+releases, so ignore those that you do not know. Times that end in `_ms` are milliseconds. Each `GET` but the streams
 can also be asked with `HEAD`. A request that is not valid HTTP, or has a line of more than 8,190 bytes, gets the status
 400 in plain text.
 

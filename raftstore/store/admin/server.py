@@ -38,6 +38,7 @@ from raftstore.store.admin.metrics import ApiMetrics
 from raftstore.store.admin.nodes import FaultHandlers, HealthHandlers, NodeHandlers
 from raftstore.store.admin.roles import identify
 from raftstore.store.admin.sessions import SessionHandlers
+from raftstore.store.admin.workers import WorkerHandlers
 from raftstore.store.node.listing import Turns
 from raftstore.store.transport.counters import Notices
 from raftstore.store.transport.interfaces import AcceptLimits
@@ -131,12 +132,14 @@ class AdminServer:
         )
         self._audit = AuditStream(node)
         self._audit_files = AuditFileHandlers(node)
+        self._workers = WorkerHandlers(node)
         middlewares = [self._count, outcomes, self._guard]
         body_bytes_max = config.limits.api_body_bytes_max
         app = web.Application(middlewares=middlewares, client_max_size=body_bytes_max)
         turns = Turns()
         handlers = [
             SessionHandlers(node, turns),
+            self._workers,
             NodeHandlers(node, turns, openapi.document),
             ClusterHandlers(node, turns),
             TableHandlers(node, turns),
@@ -172,6 +175,7 @@ class AdminServer:
     async def stop(self) -> None:
         """Stop listening, wait a moment for requests in progress, and close. You may call it twice."""
         self._audit.stop()
+        self._workers.stop()
         if self._timer is not None:
             self._timer.cancel()
         await self._listener.close()

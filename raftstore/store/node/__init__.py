@@ -18,5 +18,6 @@ here, `takeover.py` for a node that is gone, and `cluster_changes.py`. `attach` 
 which answers in `hand_over.py`. `successors.py` chooses who gets sessions, by what gateways say about themselves
 (`gateway_reports.py`). `comeback.py` gives the application its sessions back after a gap in the lease.
 
-`host/` has `SessionHost`, the small interface for servers that is built on all this.
+`host/` has `SessionHost`, the small interface for servers that is built on all this. `workers/` offers the same to
+other processes.
 """

@@ -113,7 +113,7 @@ class Comeback:
 
     def _bring_back(self, record: SessionRecord) -> None:
         node = self._node
-        if not node.dispatcher.on_assigned and node.dispatcher.take_up is None:
+        if not (self.is_wanted and node.dispatcher.on_assigned) and node.dispatcher.take_up is None:
             node.core.replica.detach_later(record, LEASE_LAPSED)  # Its handle has ended, so its client must reconnect.
         elif node.core.replica.confirm(record):
             node.dispatcher.assigned(to_session(record), taken_over=True)

@@ -31,8 +31,9 @@ ROOT = Path(__file__).parents[3]
 ROUTES = [route for _, routes in openapi.GROUPS.values() for route in routes]
 # Generated clients have functions of these names.
 OPERATION_IDS = """
-    attachSession bootstrapCluster changeMap changeMapping changeTable createSession detachSession drainNode
-    explainSession failoverNode failoverSession getAuditHead getLiveness getMap getMapping getMetrics getOpenApi
+    attachSession bootstrapCluster changeMap changeMapping changeTable connectWorker createSession detachSession
+    drainNode explainSession failoverNode failoverSession getAuditHead getLiveness getMap getMapping
+    getMetrics getOpenApi
     getOutcome getReadiness getSession getSnapshot getStatus isolateNode listAuditFiles listSessions migrateSession
     newSession ownsSession readAuditFile readTable reattachSession renewSession resumeSession setSessionValue
     streamAudit terminateSession transferLeadership undrainNode
@@ -100,7 +101,9 @@ def test_each_operation_has_a_role_a_summary_an_answer_and_errors(api):
     for request, one in operations(api).items():
         assert one["x-role"] in ROLES and one["summary"], request
         assert {"400", "403", "500", "503"} <= one["responses"].keys(), request
-        assert request == ("POST", "/v1/mapping") or one["responses"]["200"]["content"], request
+        assert request in (("POST", "/v1/mapping"), ("GET", "/v1/worker")) or one["responses"]["200"]["content"], (
+            request
+        )
         assert one.get("deprecated", False) == (request[1] == "/v1/mapping")
         assert (one["tags"] == ["debug"]) == request[1].startswith("/v1/debug/")
     assert sorted(one["operationId"] for one in operations(api).values()) == OPERATION_IDS
@@ -253,7 +256,8 @@ def test_schemathesis_finds_no_answer_that_the_document_does_not_allow():
     assert done.returncode == 0, done.stdout + done.stderr
     statuses = json.loads(done.stdout.splitlines()[-1])
     # The one is always refused, and Schemathesis only loads the other.
-    assert [name for name in OPERATION_IDS if "200" not in statuses.get(name, ())] == ["changeMapping", "getOpenApi"]
+    without_success = [name for name in OPERATION_IDS if "200" not in statuses.get(name, ())]
+    assert without_success == ["changeMapping", "connectWorker", "getOpenApi"]
 
 
 PLANTED = """

@@ -1,17 +1,27 @@
-"""Three nodes with a `SessionHost` each, and what their callbacks have seen."""
+"""Three nodes with a `SessionHost` or a worker each, and what their callbacks have seen."""
 
 import itertools
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 
-from raftstore import Binding, Rejected, SessionHost, local_cluster
+from raftstore import Binding, Rejected, SessionHost, WorkerHost, local_cluster
+from raftstore.store.admin.server import AdminServer
 from raftstore.testing.waiting import until
 
 PATIENCE_MS = 30_000
 CALM = {"lease_ttl_ms": 10_000, "loop_stall_max_ms": 5_000}
 SHORT_LEASE = {"lease_ttl_ms": 1_500}
+both_hosts = pytest.mark.parametrize("is_worker", [False, True], ids=["embedded", "worker"])
 _ports = itertools.count(1_000)
+
+
+def socket_of(node):
+    return str(node.config.node(node.node_id).api.path)
+
+
+async def serve_api(node):
+    await node._bridge.run(node._serve_api(AdminServer))
 
 
 def address():
@@ -22,11 +32,12 @@ def address():
 class Server:
     """A node and its host. Calls get a generous timeout, because the machine may be busy."""
 
-    def __init__(self, node, *, reaches_clients=False, **options):
+    def __init__(self, node, *, reaches_clients=False, is_worker=False, **options):
         self.node = node
         self.id = node.node_id
         self.arrived = []
-        self.host = SessionHost(node, on_arrival=self.arrived.append if reaches_clients else None, **options)
+        options.setdefault("on_arrival", self.arrived.append if reaches_clients else None)
+        self.host = WorkerHost(socket_of(node), **options) if is_worker else SessionHost(node, **options)
 
     async def login(self, session_id="alice", **options):
         return await self.host.login(session_id, **{"binding": address(), "timeout_ms": PATIENCE_MS} | options)
@@ -46,12 +57,17 @@ class Server:
 
 
 @asynccontextmanager
-async def servers(size=3, *, settings=None, **options):
+async def servers(size=3, *, settings=None, is_worker=False, **options):
     """Yield the servers, with the leader last."""
-    async with local_cluster(size, **{"timing": CALM} | (settings or {})) as nodes:
+    async with local_cluster(size, **{"timing": CALM} | (settings or {})) as nodes, AsyncExitStack() as workers:
         for node in nodes.values():
             await node.read_table()  # Now each node knows that the others have joined.
-        yield sorted((Server(node, **options) for node in nodes.values()), key=lambda server: server.leads)
+            if is_worker:
+                await serve_api(node)
+        made = [Server(node, is_worker=is_worker, **options) for node in nodes.values()]
+        for server in made if is_worker else ():
+            await workers.enter_async_context(server.host)
+        yield sorted(made, key=lambda server: server.leads)
 
 
 @asynccontextmanager

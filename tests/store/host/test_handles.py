@@ -17,7 +17,17 @@ from raftstore import (
 )
 from raftstore.store.node import dispatch
 from raftstore.testing.waiting import until, wait_until
-from tests.store.host.rig import CALM, PATIENCE_MS, SHORT_LEASE, Server, address, cut_off, refusal_of, servers
+from tests.store.host.rig import (
+    CALM,
+    PATIENCE_MS,
+    SHORT_LEASE,
+    Server,
+    address,
+    both_hosts,
+    cut_off,
+    refusal_of,
+    servers,
+)
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 LONG_FREEZE = {"sessions": {"freeze_timeout_ms": 600_000}}
@@ -30,9 +40,14 @@ def is_in_state(server, state, session_id="alice"):
     return until(look)
 
 
-def test_a_handle_stays_false_when_the_lease_comes_back_and_the_session_gets_a_new_one():
+@both_hosts
+def test_a_handle_stays_false_when_the_lease_comes_back_and_the_session_gets_a_new_one(is_worker):
     async def main():
-        async with servers(settings={"timing": SHORT_LEASE}, reaches_clients=True) as (first, second, _):
+        async with servers(settings={"timing": SHORT_LEASE}, reaches_clients=True, is_worker=is_worker) as (
+            first,
+            second,
+            _,
+        ):
             old = await first.login()
             async with cut_off(first, second):
                 assert await old.wait_ended() == "LEASE_LAPSED"
@@ -46,9 +61,10 @@ def test_a_handle_stays_false_when_the_lease_comes_back_and_the_session_gets_a_n
     asyncio.run(main())
 
 
-def test_without_on_arrival_a_session_waits_for_its_client_after_an_outage():
+@both_hosts
+def test_without_on_arrival_a_session_waits_for_its_client_after_an_outage(is_worker):
     async def main():
-        async with servers(settings={"timing": SHORT_LEASE}) as (first, second, _):
+        async with servers(settings={"timing": SHORT_LEASE}, is_worker=is_worker) as (first, second, _):
             await first.login()
             async with cut_off(first, second):
                 pass
@@ -59,23 +75,28 @@ def test_without_on_arrival_a_session_waits_for_its_client_after_an_outage():
     asyncio.run(main())
 
 
-def test_a_stall_ends_the_handle_even_if_nobody_asks_during_it():
+@both_hosts
+def test_a_stall_ends_the_handle_even_if_nobody_asks_during_it(is_worker):
     async def main():
-        async with servers(1, settings={"timing": {"loop_stall_max_ms": 200}}, reaches_clients=True) as (server,):
+        async with servers(
+            1, settings={"timing": {"loop_stall_max_ms": 200}}, reaches_clients=True, is_worker=is_worker
+        ) as (server,):
             old = await server.login()
             runtime = server.node._runtime
             runtime._watchdog.stop()
             server.node._call(lambda _: wait_until(lambda: not runtime.core.lease.may_act))
-            assert await old.wait_ended() == "LOOP_STALLED"
+            reasons = {"LOOP_STALLED", "LEASE_LAPSED"} if is_worker else {"LOOP_STALLED"}  # Its deadline may be first.
+            assert await old.wait_ended() in reasons
             assert await server.arrival() and not old
 
     asyncio.run(main())
 
 
-def test_a_session_that_is_drained_or_taken_over_arrives_with_its_binding_and_value():
+@both_hosts
+def test_a_session_that_is_drained_or_taken_over_arrives_with_its_binding_and_value(is_worker):
     async def main():
         settings = {"timing": SHORT_LEASE, "takeover": "auto"}
-        async with servers(settings=settings, reaches_clients=True) as all_of_them:
+        async with servers(settings=settings, reaches_clients=True, is_worker=is_worker) as all_of_them:
             by_id = {server.id: server for server in all_of_them}
             owner = all_of_them[0]
             first = await owner.login(value=b"key")
@@ -128,7 +149,8 @@ def test_during_a_drain_the_client_is_served_at_any_node():
 
 
 @pytest.mark.parametrize("how", ["reconnect elsewhere", "reconnect here", "drain", "migrate", "close", "stop"])
-def test_on_release_runs_first_and_saves_a_last_value(how):
+@both_hosts
+def test_on_release_runs_first_and_saves_a_last_value(how, is_worker):
     async def main():
         seen = []
 
@@ -136,7 +158,7 @@ def test_on_release_runs_first_and_saves_a_last_value(how):
             seen.append((bool(handle), (await first.node.get("alice", consistency="local")).binding))
             return b"quota used"
 
-        async with servers(on_release=on_release, settings=LONG_FREEZE) as (first, second, _):
+        async with servers(on_release=on_release, settings=LONG_FREEZE, is_worker=is_worker) as (first, second, _):
             handle = await first.login(value=b"quota")
             calls = {
                 "reconnect elsewhere": lambda: second.reconnect(counter=1),
@@ -194,9 +216,12 @@ def lose_all(server):
     runtime.fenced(runtime.owned.strike_all(), "LOOP_STALLED")
 
 
-def test_a_last_value_outlasts_a_second_outage():
+@both_hosts
+def test_a_last_value_outlasts_a_second_outage(is_worker):
     async def main():
-        async with servers(1, on_release=lambda handle: b"quota used", reaches_clients=True) as (server,):
+        async with servers(1, on_release=lambda handle: b"quota used", reaches_clients=True, is_worker=is_worker) as (
+            server,
+        ):
 
             async def outage():
                 lose_all(server)
@@ -282,13 +307,14 @@ def test_a_handle_that_has_lapsed_keeps_that_reason_when_a_call_comes_before_the
     asyncio.run(main())
 
 
-def test_on_release_may_save_and_close_by_itself():
+@both_hosts
+def test_on_release_may_save_and_close_by_itself(is_worker):
     async def main():
         async def on_release(handle):
             await handle.save(b"saved")
             await handle.close()
 
-        async with servers(on_release=on_release) as (first, second, _):
+        async with servers(on_release=on_release, is_worker=is_worker) as (first, second, _):
             await first.login()
             assert (await second.reconnect(counter=1)).value == b"saved"
 
@@ -296,7 +322,8 @@ def test_on_release_may_save_and_close_by_itself():
 
 
 @pytest.mark.parametrize("failure", ["raises", "hangs"])
-def test_a_session_stays_until_on_release_has_succeeded(failure, monkeypatch):
+@both_hosts
+def test_a_session_stays_until_on_release_has_succeeded(failure, monkeypatch, is_worker):
     monkeypatch.setattr(dispatch, "RELEASE_MAX_S", 0.5)
 
     async def main():
@@ -309,7 +336,7 @@ def test_a_session_stays_until_on_release_has_succeeded(failure, monkeypatch):
             if len(calls) <= 2:
                 await asyncio.Event().wait()
 
-        async with servers(on_release=on_release) as (first, second, _):
+        async with servers(on_release=on_release, is_worker=is_worker) as (first, second, _):
             old = await first.login()
             assert await refusal_of(second.reconnect(counter=1)) is Reason.OWNERSHIP_CONFLICT
             with pytest.raises(Unavailable, match="NOT_RELEASED"):
@@ -319,10 +346,11 @@ def test_a_session_stays_until_on_release_has_succeeded(failure, monkeypatch):
     asyncio.run(main())
 
 
-def test_a_session_whose_move_fails_gets_a_new_handle():
+@both_hosts
+def test_a_session_whose_move_fails_gets_a_new_handle(is_worker):
     async def main():
         released = []
-        async with servers(reaches_clients=True, on_release=released.append) as (first, second, _):
+        async with servers(reaches_clients=True, on_release=released.append, is_worker=is_worker) as (first, second, _):
             old = await first.login()
             await second.node.drain()
             assert await refusal_of(first.node.migrate("alice", expected_version=1, to=second.id))
@@ -331,10 +359,15 @@ def test_a_session_whose_move_fails_gets_a_new_handle():
     asyncio.run(main())
 
 
-def test_on_release_hears_of_a_lost_lease_too():
+@both_hosts
+def test_on_release_hears_of_a_lost_lease_too(is_worker):
     async def main():
         released = []
-        async with servers(settings={"timing": SHORT_LEASE}, on_release=released.append) as (first, second, _):
+        async with servers(settings={"timing": SHORT_LEASE}, on_release=released.append, is_worker=is_worker) as (
+            first,
+            second,
+            _,
+        ):
             handles = [await first.login(f"s{number}") for number in range(3)]
             async with cut_off(first, second):
                 await until(lambda: len(released) == 3)
@@ -344,9 +377,10 @@ def test_on_release_hears_of_a_lost_lease_too():
 
 
 @pytest.mark.slow
-def test_keep_alive_renews_only_while_the_handle_is_live():
+@both_hosts
+def test_keep_alive_renews_only_while_the_handle_is_live(is_worker):
     async def main():
-        async with servers(1, ttl_ms=3_000, keep_alive=True) as (server,):
+        async with servers(1, ttl_ms=3_000, keep_alive=True, is_worker=is_worker) as (server,):
             handle = await server.login()
             first_end_ms = handle.session.expires_at_ms
             await until(lambda: server.node._runtime.machine.clock_ms > first_end_ms)
@@ -357,17 +391,19 @@ def test_keep_alive_renews_only_while_the_handle_is_live():
     asyncio.run(main())
 
 
-def test_without_keep_alive_the_handle_ends_with_the_time_to_live():
+@both_hosts
+def test_without_keep_alive_the_handle_ends_with_the_time_to_live(is_worker):
     async def main():
-        async with servers(1, ttl_ms=1_000) as (server,):
+        async with servers(1, ttl_ms=1_000, is_worker=is_worker) as (server,):
             assert await (await server.login()).wait_ended() == "TTL_EXPIRED"
 
     asyncio.run(main())
 
 
-def test_a_close_that_the_cluster_cannot_record_is_made_up_for():
+@both_hosts
+def test_a_close_that_the_cluster_cannot_record_is_made_up_for(is_worker):
     async def main():
-        async with servers(reaches_clients=True) as (first, second, leader):
+        async with servers(reaches_clients=True, is_worker=is_worker) as (first, second, leader):
             async with await first.login() as handle:
                 first.node.isolate({second.id, leader.id})
             assert handle.reason == "DETACHED"

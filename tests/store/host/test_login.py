@@ -7,16 +7,17 @@ import pytest
 from raftstore import InvalidArgument, Node, Reason, SessionHost, SessionState, Unavailable, local_cluster
 from raftstore.local import LocalNode
 from raftstore.testing.waiting import until
-from tests.store.host.rig import PATIENCE_MS, SHORT_LEASE, Server, address, cut_off, refusal_of, servers
+from tests.store.host.rig import PATIENCE_MS, SHORT_LEASE, Server, address, both_hosts, cut_off, refusal_of, servers
 from tests.store.node.one_node import config_in
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 
 
 @pytest.mark.parametrize(("where", "reason"), [(0, "NEW_LOGIN"), (1, "MOVED")], ids=["same node", "other node"])
-def test_a_second_login_has_its_own_key_time_to_live_epoch_and_proofs(where, reason):
+@both_hosts
+def test_a_second_login_has_its_own_key_time_to_live_epoch_and_proofs(where, reason, is_worker):
     async def main():
-        async with servers() as all_of_them:
+        async with servers(is_worker=is_worker) as all_of_them:
             first, second = all_of_them[0], all_of_them[where]
             await first.login(value=b"old key", ttl_ms=60_000)
             await first.reconnect(counter=7)
@@ -31,9 +32,10 @@ def test_a_second_login_has_its_own_key_time_to_live_epoch_and_proofs(where, rea
     asyncio.run(main())
 
 
-def test_a_login_waits_for_a_lost_owner():
+@both_hosts
+def test_a_login_waits_for_a_lost_owner(is_worker):
     async def main():
-        async with servers(settings={"timing": SHORT_LEASE}) as (first, second, _):
+        async with servers(settings={"timing": SHORT_LEASE}, is_worker=is_worker) as (first, second, _):
             old = await first.login(value=b"old")
             first.node.isolate({"vpn-1", "vpn-2", "vpn-3"})
             new = await second.login(value=b"new")
@@ -66,9 +68,10 @@ def test_a_node_in_the_minority_refuses_without_waiting_for_the_timeout():
     asyncio.run(main())
 
 
-def test_a_draining_node_leaves_the_previous_life_alone():
+@both_hosts
+def test_a_draining_node_leaves_the_previous_life_alone(is_worker):
     async def main():
-        async with servers() as (first, second, _):
+        async with servers(is_worker=is_worker) as (first, second, _):
             await second.node.drain()
             old = await first.login()
             assert await refusal_of(second.login()) is Reason.NODE_DRAINING
@@ -124,9 +127,10 @@ def test_a_cancelled_login_leaves_nothing_bound():
     asyncio.run(main())
 
 
-def test_a_sticky_node_makes_the_id_and_keeps_the_session():
+@both_hosts
+def test_a_sticky_node_makes_the_id_and_keeps_the_session(is_worker):
     async def main():
-        async with servers(2, settings={"strategy": "sticky"}) as (first, second):
+        async with servers(2, settings={"strategy": "sticky"}, is_worker=is_worker) as (first, second):
             with pytest.raises(InvalidArgument, match="sticky"):
                 await first.login("alice")
             old = await first.login(None, value=b"key")
@@ -137,9 +141,10 @@ def test_a_sticky_node_makes_the_id_and_keeps_the_session():
 
 
 @pytest.mark.parametrize("level", [3], indirect=True)
-def test_a_cluster_below_level_4_says_how_to_raise_it(level):
+@both_hosts
+def test_a_cluster_below_level_4_says_how_to_raise_it(level, is_worker):
     async def main():
-        async with servers(1) as (server,):
+        async with servers(1, is_worker=is_worker) as (server,):
             with pytest.raises(Unavailable, match="config set level 4"):
                 await server.login()
 

@@ -8,15 +8,16 @@ import pytest
 from raftstore import Reason, Rejected, SessionHandle, ops
 from raftstore.store.core.peer_exchange import HandOverRequest
 from raftstore.store.node.hand_over import hand_over
-from raftstore.store.node.host.api import _checked_proof
-from tests.store.host.rig import PATIENCE_MS, SHORT_LEASE, address, cut_off, refusal_of, servers
+from raftstore.store.node.host.arguments import checked_proof
+from tests.store.host.rig import PATIENCE_MS, SHORT_LEASE, address, both_hosts, cut_off, refusal_of, servers
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 
 
-def test_a_reconnect_at_the_same_node_ends_the_previous_handle():
+@both_hosts
+def test_a_reconnect_at_the_same_node_ends_the_previous_handle(is_worker):
     async def main():
-        async with servers(1) as (server,):
+        async with servers(1, is_worker=is_worker) as (server,):
             old = await server.login()
             new = await server.reconnect(counter=1)
             assert new and not old and new.epoch == old.epoch
@@ -41,17 +42,18 @@ def test_random_nonces_work_in_any_order_and_a_move_begins_no_new_life():
 
 
 @pytest.mark.parametrize("proof", [{"counter": 5}, {"token": b"ticket"}], ids=["counter", "token"])
-def test_a_replay_evicts_nobody(proof):
+@both_hosts
+def test_a_replay_evicts_nobody(proof, is_worker):
     async def main():
         released = []
-        async with servers(on_release=released.append) as (first, second, _):
+        async with servers(on_release=released.append, is_worker=is_worker) as (first, second, _):
             await first.login()
             handle = await first.reconnect(**proof)
             released.clear()
             assert await refusal_of(first.reconnect(**proof, binding=handle.binding)) is Reason.REPLAY_DETECTED
             assert await refusal_of(second.reconnect(**proof)) is Reason.REPLAY_DETECTED
             # The owner checks it too, because the asking node may have looked before it was spent.
-            digest = _checked_proof(proof.get("counter"), proof.get("token"))
+            digest = checked_proof(proof.get("counter"), proof.get("token"))
             asked = HandOverRequest("alice", proof.get("counter"), token=digest)
             answer = await first.node._bridge.run(hand_over(first.node._runtime, second.id, asked))
             assert answer.reason == "REPLAY_DETECTED"
@@ -61,9 +63,10 @@ def test_a_replay_evicts_nobody(proof):
     asyncio.run(main())
 
 
-def test_one_token_at_all_nodes_counts_once():
+@both_hosts
+def test_one_token_at_all_nodes_counts_once(is_worker):
     async def main():
-        async with servers() as all_of_them:
+        async with servers(is_worker=is_worker) as all_of_them:
             await all_of_them[0].login()
             for number in range(8):
                 calls = [server.reconnect(token=b"%d" % number) for server in all_of_them * 2]
@@ -76,9 +79,10 @@ def test_one_token_at_all_nodes_counts_once():
     asyncio.run(main())
 
 
-def test_only_the_verified_life_is_continued():
+@both_hosts
+def test_only_the_verified_life_is_continued(is_worker):
     async def main():
-        async with servers() as (first, second, _):
+        async with servers(is_worker=is_worker) as (first, second, _):
             await first.login(value=b"old")
             verified = await second.host.get("alice")
             newer = await first.login(value=b"new")
@@ -95,9 +99,10 @@ def test_only_the_verified_life_is_continued():
     asyncio.run(main())
 
 
-def test_one_transition_swaps_the_value_and_extends_the_time_to_live():
+@both_hosts
+def test_one_transition_swaps_the_value_and_extends_the_time_to_live(is_worker):
     async def main():
-        async with servers(1) as (server,):
+        async with servers(1, is_worker=is_worker) as (server,):
             old = await server.login(value=b"first", ttl_ms=60_000)
             kept = await server.reconnect(counter=1)
             assert (kept.value, kept.session.expires_at_ms) == (b"first", old.session.expires_at_ms)
@@ -108,9 +113,10 @@ def test_one_transition_swaps_the_value_and_extends_the_time_to_live():
     asyncio.run(main())
 
 
-def test_a_client_that_has_spent_all_tokens_logs_in_again():
+@both_hosts
+def test_a_client_that_has_spent_all_tokens_logs_in_again(is_worker):
     async def main():
-        async with servers(1) as (server,):
+        async with servers(1, is_worker=is_worker) as (server,):
             await server.login()
             for number in range(ops.TOKENS_MAX):
                 handle = await server.reconnect(token=b"%d" % number)

@@ -2,171 +2,58 @@
 
 from __future__ import annotations
 
-import asyncio
-import hashlib
 import inspect
-import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
-from raftstore import ops
-from raftstore.errors import InvalidArgument, RaftstoreError, Rejected, Unavailable
-from raftstore.store.core.peer_exchange import HandOverRequest
+from raftstore.errors import InvalidArgument
 from raftstore.store.node.blocking import BlockingNode
 from raftstore.store.node.callbacks import checked
-from raftstore.store.node.claim import AGAIN_S
-from raftstore.store.node.host.binders import Binder, Login, NothingToTakeUp, Reconnect, TakeUp
-from raftstore.store.node.host.bindings import Bindings
-from raftstore.store.node.host.handles import BaseHandle, BlockingSessionHandle, SessionHandle
-from raftstore.store.node.host.writes import is_passing
+from raftstore.store.node.host.arguments import checked_life
+from raftstore.store.node.host.handles import BaseHandle, BlockingSessionHandle, MakeHandle, SessionHandle
+from raftstore.store.node.host.holder import Holder
 from raftstore.store.node.node import Node
-from raftstore.store.ownership import SessionRecord
-from raftstore.types import Binding, Reason, Session, SessionState
-
-log = logging.getLogger("raftstore.node")
-
-TOKEN_BYTES_MAX = 1_024  # A longer token is refused. Pass its hash instead.
-_COUNTER = ops.Number("counter", 1)
-_TTL_MS = ops.Number("ttl_ms", 1, optional=True)
-_KEEP_ALIVE = ops.Flag("keep_alive")
+from raftstore.types import Binding, Session
 
 
-class _Host:
-    """What both forms do. Any event loop may await its methods."""
+class _Host(Holder):
+    """The holder in the node's own process, which both forms use."""
 
     def __init__(
         self,
         node: Node,
-        make_handle: Callable[[Bindings, SessionRecord], BaseHandle],
+        make_handle: MakeHandle,
         ttl_ms: int | None,
         keep_alive: bool,
         on_arrival: Callable[[Any], object] | None,
         on_release: Callable[[Any], object] | None,
     ) -> None:
-        _TTL_MS.validate(ttl_ms)
-        _KEEP_ALIVE.validate(keep_alive)
-        self._node = node
-        self._runtime = node._runtime
-        self._bindings = self._runtime.bindings
-        self._ttl_ms = ttl_ms or node.config.sessions.ttl_default_ms
-        self._calls = 0  # logins and reconnects under way
-        self._bindings.configure(
-            node,
-            make_handle,
-            keep_alive_ms=self._ttl_ms if keep_alive else None,
-            take_up=None if on_arrival is None else partial(self._take_up, checked(on_arrival)),
-            on_release=None if on_release is None else checked(on_release),
-        )
+        super().__init__(node, ttl_ms, keep_alive)
+        self._make_handle = make_handle
+        self._on_arrival = None if on_arrival is None else checked(on_arrival)
+        release = None if on_release is None else partial(self._runtime.dispatcher.run_release, [checked(on_release)])
+        self.bindings.serve_host(node, release)
+        if on_arrival is not None:
+            self.bindings.arrivals.add_taker(self)
 
-    async def login(
-        self,
-        session_id: str | None,
-        binding: Binding,
-        value: bytes | None,
-        ttl_ms: int | None,
-        policy: str | None,
-        timeout_ms: int | None,
-    ) -> Any:
-        session_id = self._runtime.id_of_new_session(session_id, self._runtime.environment.entropy)
-        ttl_ms = self._ttl_ms if ttl_ms is None else ttl_ms
-        self._bindings.requests.make(ops.create, (session_id, binding, ttl_ms, policy))
-        ops.Transport("binding").validate(binding)
-        ops.Value(optional=True).validate(value)
-        timeout_ms = self._bindings.writes.checked_timeout(timeout_ms)
-        return await self._bind(Login(self._bindings, session_id, binding, ttl_ms, policy, value), timeout_ms)
+    def make_handle(self, session: Session) -> BaseHandle:
+        return self._make_handle(session, self._runtime.owned.owns, self.bindings.writes)
 
-    async def get(self, session_id: str, timeout_ms: int | None) -> Session:
-        clock = self._runtime.clock
-        until_ns = clock.now_ns() + self._bindings.writes.checked_timeout(timeout_ms) * 1_000_000
-        while True:
-            try:
-                session = await self._node.get(session_id, timeout_ms=max(1, (until_ns - clock.now_ns()) // 1_000_000))
-                break
-            except Unavailable as refusal:
-                if clock.now_ns() >= until_ns or not await self._node._bridge.run(self._is_passing(refusal)):
-                    raise
-            await asyncio.sleep(AGAIN_S)
-        if session.state is SessionState.TERMINATED:
-            raise Rejected(Reason.SESSION_TERMINATED, session)
-        return session
+    def announce(self, handle: BaseHandle) -> None:
+        self._runtime.dispatcher.notify(self._call_on_arrival, handle)
 
-    async def _is_passing(self, refusal: Unavailable) -> bool:
-        return is_passing(self._runtime, refusal)
-
-    async def reconnect(
-        self,
-        session: Session,
-        binding: Binding,
-        counter: int | None,
-        token: bytes | None,
-        value: bytes | None,
-        ttl_ms: int | None,
-        timeout_ms: int | None,
-    ) -> Any:
-        if not isinstance(session, Session):
-            raise InvalidArgument("session", "must be the Session whose value you have verified; `get` returns it")
-        digest = _checked_proof(counter, token)
-        timeout_ms = self._bindings.writes.checked_timeout(timeout_ms)
-        ttl_ms = self._bindings.keep_alive.ttl_ms() if ttl_ms is None else ttl_ms
-        self._bindings.requests.make(ops.reconnect, (session.session_id, 0, binding, counter, digest, ttl_ms, value))
-        request = HandOverRequest(session.session_id, counter, token=digest)
-        binder = Reconnect(self._bindings, request, session.created_at_ms, binding, ttl_ms, value)
-        return await self._bind(binder, timeout_ms)
-
-    async def _bind(self, binder: Binder, timeout_ms: int) -> BaseHandle:
+    async def _call_on_arrival(self, handle: BaseHandle) -> None:
+        """If the callback fails, nobody holds the handle, and the host would keep its session alive."""
+        assert self._on_arrival is not None
         try:
-            return await self._node._bridge.run(self._run(binder, timeout_ms))
-        except asyncio.CancelledError:
-            self._runtime.post(binder.abandon)
-            raise
-
-    async def _run(self, binder: Binder, timeout_ms: int) -> BaseHandle:
-        runtime = self._runtime
-        if self._calls >= runtime.config.limits.pending_ops_max:
-            runtime.count_refusal(Reason.OVERLOADED)
-            detail = f"{self._calls} logins and reconnects are under way; try again, or raise limits.pending_ops_max"
-            raise Unavailable(Reason.OVERLOADED, detail)
-        self._calls += 1
-        try:
-            return await binder.run(timeout_ms)
-        finally:
-            self._calls -= 1
-
-    async def _take_up(self, on_arrival: Callable[[Any], object], session_id: str) -> None:
-        try:
-            handle = await TakeUp(self._bindings, session_id).run(self._bindings.writes.default_timeout_ms())
-        except NothingToTakeUp:
-            return
-        except RaftstoreError as problem:  # It is offered again when the lease is back, or its freeze has timed out.
-            log.info("%s has not taken up session %s: %s", self._node.node_id, session_id, problem)
-            return
-        self._runtime.dispatcher.notify(self._announce, handle, on_arrival)
-
-    async def _announce(self, handle: BaseHandle, on_arrival: Callable[[Any], object]) -> None:
-        """Call `on_arrival`. If it fails, nobody holds the handle, and the host would keep its session alive."""
-        try:
-            result = on_arrival(handle)
+            result = self._on_arrival(handle)
             if inspect.isawaitable(result):
                 await result
         except Exception:
             if handle:
-                self._runtime.post(partial(self._bindings.writes.drop, handle))
+                self._runtime.post(partial(self.bindings.writes.drop, handle))
             raise
-
-
-def _checked_proof(counter: int | None, token: bytes | None) -> bytes | None:
-    """Return the digest of the token, or None for a counter. Raises InvalidArgument unless exactly one is valid."""
-    if (counter is None) == (token is None):
-        raise InvalidArgument("counter", "give either a counter or a token, to prove that the request is no replay")
-    if token is None:
-        if type(counter) is int and counter > ops.NUMBER_MAX:
-            raise InvalidArgument("counter", f"{_COUNTER.problem}; pass a random nonce as `token`, in bytes")
-        _COUNTER.validate(counter)
-        return None
-    if not isinstance(token, bytes) or not 0 < len(token) <= TOKEN_BYTES_MAX:
-        raise InvalidArgument("token", f"must be 1 to {TOKEN_BYTES_MAX} bytes; convert a number with its to_bytes()")
-    return hashlib.blake2b(token, digest_size=ops.TOKEN_DIGEST_BYTES).digest()
 
 
 class SessionHost:
@@ -264,7 +151,9 @@ class SessionHost:
         The transition that binds the session also sets `value` and `ttl_ms`, if you give them. That `value` replaces a
         last value from the previous handle's `on_release`.
         """
-        handle: SessionHandle = await self._host.reconnect(session, binding, counter, token, value, ttl_ms, timeout_ms)
+        handle: SessionHandle = await self._host.reconnect(
+            checked_life(session), binding, counter, token, value, ttl_ms, timeout_ms
+        )
         return handle
 
 
@@ -319,6 +208,6 @@ class BlockingSessionHost:
     ) -> BlockingSessionHandle:
         """Continue the life that you have verified. See `SessionHost.reconnect`."""
         handle: BlockingSessionHandle = self._run(
-            self._host.reconnect(session, binding, counter, token, value, ttl_ms, timeout_ms)
+            self._host.reconnect(checked_life(session), binding, counter, token, value, ttl_ms, timeout_ms)
         )
         return handle

@@ -6,6 +6,9 @@ import asyncio
 import logging
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
+from typing import Generic, TypeVar
+
+T = TypeVar("T")
 
 log = logging.getLogger("raftstore.node")
 
@@ -13,12 +16,12 @@ log = logging.getLogger("raftstore.node")
 BACKLOG_WORKERS_MAX = 256
 
 
-class Backlog:
-    """Calls `work(session_id)` for each session that is added, in order. Only the node's event loop uses it."""
+class Backlog(Generic[T]):
+    """Calls `work(session)` for each session that is added, in order. Only one event loop uses it."""
 
-    def __init__(self, work: Callable[[str], Awaitable[object]]) -> None:
+    def __init__(self, work: Callable[[T], Awaitable[object]]) -> None:
         self._work = work
-        self._waiting: OrderedDict[str, None] = OrderedDict()
+        self._waiting: OrderedDict[T, None] = OrderedDict()
         self._workers: dict[asyncio.Task[None] | None, None] = {}  # A dict keeps their order, for the simulator.
 
     @property
@@ -26,9 +29,9 @@ class Backlog:
         """Whether all work is done."""
         return not self._workers
 
-    def add(self, session_id: str) -> None:
+    def add(self, session: T) -> None:
         """Queue a session, unless it is queued already."""
-        self._waiting[session_id] = None
+        self._waiting[session] = None
         if len(self._workers) < BACKLOG_WORKERS_MAX:
             self._workers[asyncio.get_running_loop().create_task(self._run())] = None
 
@@ -42,10 +45,10 @@ class Backlog:
     async def _run(self) -> None:
         try:
             while self._waiting:
-                session_id, _ = self._waiting.popitem(last=False)
+                session, _ = self._waiting.popitem(last=False)
                 try:
-                    await self._work(session_id)
+                    await self._work(session)
                 except Exception:  # One session's problem must not hold up the others.
-                    log.exception("Background work for session %s has failed. The node goes on.", session_id)
+                    log.exception("Background work for session %s has failed. The node goes on.", session)
         finally:
             self._workers.pop(asyncio.current_task(), None)

@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 from abc import abstractmethod
 from contextlib import AsyncExitStack
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raftstore import ops
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
@@ -25,26 +25,27 @@ from raftstore.members import why_level_too_low
 from raftstore.store.core.peer_exchange import HandOverRequest
 from raftstore.store.core.proposals import TOKENS_EXHAUSTED, Request
 from raftstore.store.node.claim import AGAIN_S, Claim
-from raftstore.store.node.host.bindings import Bindings
 from raftstore.store.node.host.handles import REPLACED, BaseHandle
 from raftstore.store.node.host.writes import is_passing, is_same_binding
 from raftstore.store.node.upkeep import why_not_taken
 from raftstore.store.ownership import ATTACHED, TERMINATED, SessionRecord, to_session
 from raftstore.store.ownership.records import FROZEN, to_binding, why_stale
-from raftstore.store.ownership.sweep import LEFT_OVER, as_swept
+from raftstore.store.ownership.sweep import as_swept
 from raftstore.types import Binding, Reason
 
+if TYPE_CHECKING:
+    from raftstore.store.node.host.holder import Holder
+
 NEW_LOGIN = "NEW_LOGIN"  # why a life has ended that a login has replaced
-# With these reasons a session has lost its binding, although its client may still be there.
-_CLIENT_MAY_STAY = LEFT_OVER | {None, "FAILOVER", "AUTOMATIC_FAILOVER"}
 
 
 class Binder(Claim[BaseHandle]):
     """One call that ends with a handle. It rides out elections, and waits for lost owners, until its time is up."""
 
-    def __init__(self, bindings: Bindings, request: HandOverRequest) -> None:
-        super().__init__(bindings.node, request)
-        self._bindings = bindings
+    def __init__(self, holder: Holder, request: HandOverRequest) -> None:
+        super().__init__(holder.node, request)
+        self._holder = holder
+        self._bindings = holder.bindings
         self._nonce = request.nonce
         self._is_abandoned = False
         self._handle: BaseHandle | None = None
@@ -143,7 +144,7 @@ class Binder(Claim[BaseHandle]):
             raise Rejected(Reason.NODE_DRAINING, session, detail=detail, session_id=self._session_id)
 
     def _request(self, op: ops.Operation, *fields: Any) -> Request:
-        return self._bindings.requests.make(op, (self._session_id, *fields), self._left_ms())
+        return self._holder.requests.make(op, (self._session_id, *fields), self._left_ms())
 
     async def _commit(self, request: Request) -> SessionRecord:
         try:
@@ -180,7 +181,7 @@ class Binder(Claim[BaseHandle]):
             ):
                 core.replica.confirm(record)  # comeback.py explains why this is safe.
             if core.owned.owns(self._session_id, record.epoch):
-                return self._bindings.open(record)
+                return self._bindings.open(record, self._holder)
             if self._is_late():
                 break
             await asyncio.sleep(AGAIN_S)
@@ -193,14 +194,14 @@ class Login(Binder):
 
     def __init__(
         self,
-        bindings: Bindings,
+        holder: Holder,
         session_id: str,
         binding: Binding,
         ttl_ms: int,
         policy: str | None,
         value: bytes | None,
     ) -> None:
-        super().__init__(bindings, HandOverRequest(session_id, None, is_certain=True))
+        super().__init__(holder, HandOverRequest(session_id, None, is_certain=True))
         self._binding = binding
         self._terms = (binding, ttl_ms, policy)
         self._value = value
@@ -241,14 +242,14 @@ class Reconnect(Binder):
 
     def __init__(
         self,
-        bindings: Bindings,
+        holder: Holder,
         request: HandOverRequest,
         created_at_ms: int,
         binding: Binding,
         ttl_ms: int | None,
         value: bytes | None,
     ) -> None:
-        super().__init__(bindings, request)
+        super().__init__(holder, request)
         self._token = request.token
         self._created_at_ms = created_at_ms
         self._binding = binding
@@ -287,26 +288,19 @@ class Reconnect(Binder):
 class TakeUp(Binder):
     """Binds a session that has arrived, or has come back, to its client's last address."""
 
-    def __init__(self, bindings: Bindings, session_id: str) -> None:
-        super().__init__(bindings, HandOverRequest(session_id, None))
+    def __init__(self, holder: Holder, session_id: str) -> None:
+        super().__init__(holder, HandOverRequest(session_id, None))
 
     async def _first_look(self) -> None:
         self._check(self._record())
 
     def _check(self, record: SessionRecord | None) -> None:
-        if record is None or not self._is_waiting(record):
+        if record is None or not self._bindings.arrivals.is_waiting(record):
             raise NothingToTakeUp
-
-    def _is_waiting(self, record: SessionRecord) -> bool:
-        if record.owner != self._node.node_id or record.binding is None or self._bindings.is_taken(record.session_id):
-            return False
-        if record.state == ATTACHED:
-            return self._runtime.owned.owns(record.session_id, record.epoch)
-        return record.transferred if record.state == FROZEN else record.reason in _CLIENT_MAY_STAY
 
     async def _step_here(self, record: SessionRecord | None) -> SessionRecord | None:
         assert record is not None
-        if await self._bindings.unreleased.release_or_forget(self._session_id, self._left_ms()):
+        if await self._bindings.unreleased.release_or_forget(self._session_id, self._left_ms(), self._holder):
             return None
         if record.state == ATTACHED:
             return record

@@ -1,26 +1,25 @@
-"""Opens and ends the handles of a node's `SessionHost`, and queues the sessions that have arrived without one."""
+"""Opens and ends the handles of a node, which belong to its `SessionHost` or to its workers."""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raftstore.errors import InvalidArgument
 from raftstore.store.core.lease import LEASE_LAPSED, LOOP_STALLED
 from raftstore.store.core.proposals import Requests
-from raftstore.store.node.host.backlog import Backlog
+from raftstore.store.node.host.arrivals import Arrivals
 from raftstore.store.node.host.handles import REPLACED, BaseHandle
 from raftstore.store.node.host.keep_alive import KeepAlive
-from raftstore.store.node.host.unreleased import Unreleased
+from raftstore.store.node.host.unreleased import Release, Unreleased
 from raftstore.store.node.host.writes import HandleWrites
-from raftstore.store.node.session_lists import living_sessions
-from raftstore.store.ownership import ATTACHED, SessionRecord
+from raftstore.store.ownership import SessionRecord, to_session
 from raftstore.store.ownership.sweep import TTL_EXPIRED
 from raftstore.types import Reason
 
 if TYPE_CHECKING:
+    from raftstore.store.node.host.holder import Holder
     from raftstore.store.node.node import Node
     from raftstore.store.node.runtime import Runtime
 
@@ -32,47 +31,50 @@ class Bindings:
 
     def __init__(self, runtime: Runtime) -> None:
         self.runtime = runtime
-        self.is_used = False  # whether the node has a host
+        self.is_used = False  # whether the node has a host, or has had a worker
+        self.has_workers = False  # whether it is the latter
         self.unreleased = Unreleased(self)
         self.writes = HandleWrites(self)
         self.keep_alive = KeepAlive(self)
+        self.arrivals = Arrivals(self)
+        self.workers: dict[Holder, None] = {}  # those that are connected, or whose deadline may still run
         self._live: dict[str, BaseHandle] = {}
-        self._arrivals: Backlog | None = None
-        self._scan: asyncio.Task[None] | None = None
 
-    def configure(
-        self,
-        node: Node,
-        make_handle: Callable[[Bindings, SessionRecord], BaseHandle],
-        keep_alive_ms: int | None,
-        take_up: Callable[[str], Awaitable[None]] | None,
-        on_release: Callable[[Any], object] | None,
-    ) -> None:
-        """Serve a host from now on. Any thread may call this, before or after the node's start."""
-        runtime = self.runtime
-        if self.is_used or runtime.gateway.is_attached:
-            raise InvalidArgument("node", "already has a SessionHost or a gateway; serve all its sessions with one")
+    def serve_host(self, node: Node, release: Release | None) -> None:
+        """Serve an embedded host from now on. Any thread may call this, before or after the node's start."""
+        if self.is_used or self.runtime.gateway.is_attached:
+            problem = "already has a SessionHost, workers or a gateway; serve all its sessions in one way"
+            raise InvalidArgument("node", problem)
+        self._serve(node, release)
+
+    def serve_worker(self, worker: Holder, release: Release) -> None:
+        """Serve one more worker."""
+        if self.runtime.gateway.is_attached:
+            raise InvalidArgument("node", "is a gateway, which serves its sessions itself; use a node without one")
+        if self.is_used and not self.has_workers:
+            raise InvalidArgument("node", "has a SessionHost in its own process; use a node without one")
+        self.has_workers = True
+        self.workers[worker] = None
+        self._serve(worker.node, release)
+
+    def _serve(self, node: Node, release: Release | None) -> None:
         self.node = node
-        self.requests: Requests = node._requests
-        self._make_handle = make_handle
-        self.keep_alive.wanted_ms = keep_alive_ms
-        self.unreleased.on_release = on_release
+        self.requests: Requests = self.runtime.requests
+        self.unreleased.on_release = release
         self.is_used = True
-        if take_up is not None:
-            self._arrivals = Backlog(take_up)
-            runtime.dispatcher.take_up = self.offer
-            if runtime.is_open:
-                runtime.post(self._offer_all)
 
     def current(self, session_id: str) -> BaseHandle | None:
         """Return the session's handle, or None. It may have turned false a moment ago."""
         return self._live.get(session_id)
 
-    def open(self, record: SessionRecord) -> BaseHandle:
+    def open(self, record: SessionRecord, holder: Holder) -> BaseHandle:
         """Return a new handle for a session that is on the node's list."""
         self.runtime.owned.before_grant = self._replaced
         self._replaced(record.session_id)
-        handle = self._live[record.session_id] = self._make_handle(self, record)
+        handle = holder.make_handle(to_session(record))
+        handle._record = record
+        handle._holder = holder
+        self._live[record.session_id] = handle
         self.keep_alive.plan(handle)
         return handle
 
@@ -125,19 +127,8 @@ class Bindings:
             self.unreleased.add(handle)
 
     def offer(self, session_id: str) -> None:
-        """Give the program a handle for a session that is here without one, if it has `on_arrival`."""
-        if self._arrivals is not None and not self.runtime.core.is_stopping:
-            self._arrivals.add(session_id)
-
-    def _offer_all(self) -> None:
-        """Catch up with the sessions that have arrived before the host existed."""
-
-        async def scan() -> None:
-            async for record in living_sessions(self.runtime, self.runtime.node_id):
-                if record.state == ATTACHED or self.runtime.core.replica.waits_here(record):
-                    self.offer(record.session_id)
-
-        self._scan = asyncio.get_running_loop().create_task(scan())
+        """Give a program that has `on_arrival` a handle for a session that is here without one."""
+        self.arrivals.offer(session_id)
 
     async def stop(self, within_ms: int) -> bool:
         """End the background work, because the node stops. Returns whether all `on_release` calls have ended."""
@@ -146,8 +137,7 @@ class Bindings:
         for session_id in list(self._live):
             self.end(session_id, Reason.NODE_STOPPING)
         self.keep_alive.stop()
-        if self._arrivals is not None:
-            self._arrivals.cancel()
-        if self._scan is not None:
-            self._scan.cancel()
+        self.arrivals.stop()
+        for worker in list(self.workers):
+            await worker.wait_stopped()
         return await self.unreleased.stop(within_ms)

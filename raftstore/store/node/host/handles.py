@@ -4,6 +4,9 @@
 different nodes exclude each other (raftstore/store/core/lease.py). Within a node, `Bindings` keeps one handle for each
 session, and ends it before the session is put on the list again, whoever binds it. A reader asks the list first and the
 handle second. So if it finds the next binding on the list, it also finds that the handle has ended.
+
+A worker has the same handles. They ask its deadline instead of the list (raftstore/store/node/workers/deadline.py). It
+imports this file, so nothing here may import the node.
 """
 
 from __future__ import annotations
@@ -13,19 +16,34 @@ import threading
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Any, Protocol, Self
 
 from raftstore.errors import Unavailable
 from raftstore.store.node.bridge import settle
-from raftstore.store.ownership import SessionRecord, to_session
 from raftstore.types import Binding, Session
 
 if TYPE_CHECKING:
-    from raftstore.store.node.host.bindings import Bindings
+    from raftstore.store.node.host.holder import Holder
+    from raftstore.store.ownership import SessionRecord
 
 REPLACED = "REPLACED"  # why a handle has ended whose session was bound again at the same node
+WORKER_LOST = "WORKER_LOST"  # why one has ended whose worker has left, has died, or has missed its deadline
 
 Run = Callable[[Coroutine[object, None, None]], None]  # runs a coroutine, and blocks until it has ended
+Owns = Callable[[str, int], bool]  # whether this process may act now for a session under an epoch
+
+
+class Writes(Protocol):
+    """Carries out what a handle changes in its session."""
+
+    async def save(self, handle: Any, value: bytes, timeout_ms: int | None) -> None: ...
+
+    async def close(self, handle: Any) -> None: ...
+
+    async def logout(self, handle: Any, timeout_ms: int | None) -> None: ...
+
+
+MakeHandle = Callable[[Session, Owns, Writes], "BaseHandle"]
 
 
 class BaseHandle:
@@ -38,17 +56,19 @@ class BaseHandle:
     #: Why the handle has ended, or None. After a pause of the process, it is set a moment after the handle turns false.
     reason: str | None
 
-    def __init__(self, bindings: Bindings, record: SessionRecord) -> None:
-        session = to_session(record)
+    # Only the handles in a node's process have these. `Bindings.open` sets them.
+    _record: SessionRecord
+    _holder: Holder
+
+    def __init__(self, session: Session, owns: Owns, writes: Writes) -> None:
         assert session.binding is not None
         self.session_id = session.session_id
         self.epoch = session.epoch
         self.binding = session.binding
         self.session = session
         self.reason = None
-        self._writes = bindings.writes
-        self._record = record
-        self._owns = bindings.runtime.owned.owns
+        self._writes = writes
+        self._owns = owns
         self._is_live = True
         self._last_value: bytes | None = None  # what its `on_release` has returned
         self._waiters: list[Callable[[], object]] = []
@@ -95,7 +115,7 @@ class BaseHandle:
 
 
 class SessionHandle(BaseHandle):
-    """Your right to serve one session over one connection. `SessionHost` returns it.
+    """Your right to serve one session over one connection. `SessionHost` and `WorkerHost` return it.
 
     It is true until the session leaves, the node's lease lapses, or a newer binding replaces it, also on the same node.
     Leaving `async with handle:` closes it.
@@ -140,8 +160,8 @@ class SessionHandle(BaseHandle):
 class BlockingSessionHandle(BaseHandle):
     """`SessionHandle` for programs with threads. Leaving `with handle:` closes it."""
 
-    def __init__(self, run: Run, bindings: Bindings, record: SessionRecord) -> None:
-        super().__init__(bindings, record)
+    def __init__(self, run: Run, session: Session, owns: Owns, writes: Writes) -> None:
+        super().__init__(session, owns, writes)
         self._run = run
 
     def __enter__(self) -> Self:

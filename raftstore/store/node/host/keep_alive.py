@@ -13,6 +13,7 @@ from raftstore.store.node.host.handles import BaseHandle
 
 if TYPE_CHECKING:
     from raftstore.store.node.host.bindings import Bindings
+    from raftstore.store.node.host.holder import Holder
 
 log = logging.getLogger("raftstore.node")
 
@@ -20,24 +21,23 @@ RENEW_AGAIN_S = 0.5  # how long a host waits after a renewal of a time to live h
 
 
 class KeepAlive:
-    """The renewals of one host. Only the node's event loop uses it, unless a method says otherwise."""
+    """The renewals of one node. Only the node's event loop uses it, unless a method says otherwise."""
 
     def __init__(self, bindings: Bindings) -> None:
         self._bindings = bindings
         self._runtime = bindings.runtime
-        self.wanted_ms: int | None = None  # the host's time to live, or None if it renews nothing
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._backlog = Backlog(self._renew)
 
-    def ttl_ms(self) -> int | None:
-        """Return the time to live that a renewal gives, or None. Any thread may call this."""
-        if self.wanted_ms is None:
+    def ttl_ms(self, holder: Holder) -> int | None:
+        """Return the time to live that the holder's renewals give, or None. Any thread may call this."""
+        if holder.keep_alive_ms is None:
             return None
-        return min(self.wanted_ms, int(self._runtime.machine.params["ttl_max_ms"]))
+        return min(holder.keep_alive_ms, int(self._runtime.machine.params["ttl_max_ms"]))
 
     def plan(self, handle: BaseHandle, pause_s: float = 0.0) -> None:
         """Schedule the next renewal of the handle's session, no sooner than after the pause."""
-        ttl_ms = self.ttl_ms()
+        ttl_ms = self.ttl_ms(handle._holder)
         if ttl_ms is None or self._bindings.current(handle.session_id) is not handle:
             return
         self.cancel(handle.session_id)
@@ -61,7 +61,7 @@ class KeepAlive:
             return
         writes = self._bindings.writes
         try:
-            await writes.write(handle, ops.renew, (self.ttl_ms(),), writes.default_timeout_ms())
+            await writes.write(handle, ops.renew, (self.ttl_ms(handle._holder),), writes.default_timeout_ms())
         except RaftstoreError as problem:
             log.debug("session %s was not renewed: %s", session_id, problem)
             self.plan(handle, RENEW_AGAIN_S)

@@ -4,13 +4,15 @@ A handle ends at once, and its `on_release` runs afterwards. The node waits for 
 by choice, and before it gets another handle here. So a program never sets a binding up while it tears the previous one
 down. A callback that has failed is called again at the next such occasion, and a last value that the cluster has not
 saved in time is written again then.
+
+A worker hears of the end at once, and runs its callback by itself. So here its handles only wait for the confirmation.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -26,10 +28,13 @@ from raftstore.types import Reason
 
 if TYPE_CHECKING:
     from raftstore.store.node.host.bindings import Bindings
+    from raftstore.store.node.host.holder import Holder
 
 log = logging.getLogger("raftstore.callbacks")
 
 _VALUE = ops.Value()
+
+Release = Callable[[Any], Awaitable[object]]  # has a handle released, and returns its last value
 
 
 class LastValueNotSavedError(Exception):
@@ -50,7 +55,7 @@ class Unreleased:
     def __init__(self, bindings: Bindings) -> None:
         self._bindings = bindings
         self._runtime = bindings.runtime
-        self.on_release: Callable[[Any], object] | None = None
+        self.on_release: Release | None = None
         self._entries: dict[str, _Entry] = {}
         self._backlog = Backlog(self._release_in_background)
 
@@ -58,19 +63,36 @@ class Unreleased:
         """Call `on_release` for a handle that has just ended."""
         if self.on_release is not None:
             self._entries[handle.session_id] = _Entry(handle)
-            self._backlog.add(handle.session_id)
+            if not self._bindings.has_workers:
+                self._backlog.add(handle.session_id)
+
+    def confirm(self, handle: BaseHandle) -> None:
+        """Note that a worker has released its handle, and has left no last value."""
+        entry = self._entries.get(handle.session_id)
+        if entry is not None and entry.handle is handle and entry.call is None:
+            self._forget(entry)
+
+    def holder_of(self, session_id: str) -> Holder | None:
+        """Return who has an ended handle of the session that is still to be released, or None."""
+        entry = self._entries.get(session_id)
+        return None if entry is None else entry.handle._holder
 
     def is_releasing(self, handle: BaseHandle) -> bool:
         """Return whether the handle's `on_release` is running, or has left a last value that is not saved yet."""
         entry = self._entries.get(handle.session_id)
-        return entry is not None and entry.handle is handle and entry.call is not None
+        return entry is not None and entry.handle is handle and (entry.call is not None or self._bindings.has_workers)
 
     def tick(self) -> None:
         """Forget failed releases and last values of sessions that have left. Call this now and then."""
         for session_id, entry in list(self._entries.items()):
             is_settled = entry.call.done() if entry.call is not None else self._backlog.is_idle
-            if is_settled and living(self._runtime, session_id, self._runtime.node_id) is None:
-                del self._entries[session_id]
+            if is_settled and self._has_left(session_id):
+                self._forget(entry)
+
+    def _has_left(self, session_id: str) -> bool:
+        if self._bindings.has_workers:  # The session may come back, and go to another worker than this entry's.
+            return session_id not in self._runtime.machine.sessions
+        return living(self._runtime, session_id, self._runtime.node_id) is None
 
     async def stop(self, within_ms: int) -> bool:
         """Wait for the callbacks that are due, because the node stops. Returns whether all have ended in time."""
@@ -110,11 +132,12 @@ class Unreleased:
             if not isinstance(problem, Rejected) or may_succeed_later(self._runtime, problem):
                 raise LastValueNotSavedError(str(problem)) from None
 
-    async def release_or_forget(self, session_id: str, left_ms: int) -> bool:
+    async def release_or_forget(self, session_id: str, left_ms: int, taker: Holder) -> bool:
         """Release an ended handle if there is one, and return whether there was. The next handle covers a failure.
 
         Raises Unavailable if a gap in the lease has interrupted the write of the last value. The value is kept then,
-        because the session is offered again if it comes back.
+        because the session is offered again if it comes back. Also raises it if the release fails, and the next handle
+        is for another worker.
         """
         if not self.must_release(session_id):
             return False
@@ -125,8 +148,11 @@ class Unreleased:
         except Exception as problem:
             if isinstance(problem, LastValueNotSavedError) and self._runtime.owned.fences != fences:
                 raise Unavailable(Reason.LEASE_LOST, str(problem)) from None
+            if not isinstance(problem, LastValueNotSavedError) and self.holder_of(session_id) not in (None, taker):
+                raise self._runtime.releases.failure(session_id, problem) from None
             log.warning("session %s gets a new handle, although its release has failed: %r", session_id, problem)
-            self._entries.pop(session_id, None)
+            if entry := self._entries.get(session_id):
+                self._forget(entry)
         return True
 
     async def _release_in_background(self, session_id: str) -> None:
@@ -149,7 +175,7 @@ class Unreleased:
     async def _call(self, entry: _Entry) -> None:
         assert self.on_release is not None
         try:
-            result = await self._runtime.dispatcher.run_release([self.on_release], entry.handle)
+            result = await self.on_release(entry.handle)
         except BaseException:
             entry.call = None
             raise
@@ -163,3 +189,4 @@ class Unreleased:
     def _forget(self, entry: _Entry) -> None:
         if self._entries.get(entry.handle.session_id) is entry:
             del self._entries[entry.handle.session_id]
+            entry.handle._holder.forget(entry.handle)

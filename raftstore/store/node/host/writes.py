@@ -53,7 +53,7 @@ def is_same_binding(record: SessionRecord, bound: SessionRecord) -> bool:
 
 
 class HandleWrites:
-    """The writes of one host. Any event loop may await `save`, `logout` and `close`. The rest is for the node's."""
+    """The writes of one node. Any event loop may await `save`, `logout` and `close`. The rest is for the node's."""
 
     def __init__(self, bindings: Bindings) -> None:
         self._bindings = bindings
@@ -127,15 +127,19 @@ class HandleWrites:
             if self._leaving.get(session_id) is handle:
                 del self._leaving[session_id]
 
-    def drop(self, handle: BaseHandle) -> None:
+    def drop(self, handle: BaseHandle, reason: str = "DETACHED") -> None:
         """End a handle that the program does not want, and detach its session in the background."""
         record = self._record_of(handle)
         if record is not None:
-            self._bindings.end(handle.session_id, "DETACHED")
-            if self._runtime.owned.strike(handle.session_id):
-                self._runtime.fenced([(handle.session_id, handle.epoch)], "DETACHED")
-            self._runtime.comeback.note_late(record)
-            self._runtime.core.replica.detach_later(record, "DETACHED")
+            self._bindings.end(handle.session_id, reason)
+            self.detach_later(record, reason)
+
+    def detach_later(self, record: SessionRecord, reason: str) -> None:
+        """Stop acting for a binding that has no live handle, and detach its session in the background."""
+        if self._runtime.owned.strike(record.session_id):
+            self._runtime.fenced([(record.session_id, record.epoch)], reason)
+        self._runtime.comeback.note_late(record)
+        self._runtime.core.replica.detach_later(record, reason)
 
     def _record_of(self, handle: BaseHandle) -> SessionRecord | None:
         """Return the session if it still has this handle's binding, and no newer handle."""
@@ -177,7 +181,7 @@ class HandleWrites:
             if record is None or is_outdated:
                 raise self._has_ended(handle)
             left_ms = max(1, (until_ns - clock.now_ns()) // 1_000_000)
-            request = self._bindings.requests.make(op, (record.session_id, record.state_version, *fields), left_ms)
+            request = handle._holder.requests.make(op, (record.session_id, record.state_version, *fields), left_ms)
             request.is_upkeep = op is ops.renew
             request.is_in_release = handle.reason is not None and not op.gives_up
             request.is_own_version = True

@@ -1,0 +1,219 @@
+"""`WorkerHost` gives a process beside `raftstore run` the calls and the handles of `SessionHost`, in both forms."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from functools import partial
+from typing import Self, TypeVar
+
+from raftstore.client.worker.dial import dial
+from raftstore.client.worker.worker import Options, Worker
+from raftstore.errors import InvalidArgument, Unavailable
+from raftstore.store.node.callback_threads import CallbackThreads
+from raftstore.store.node.host.handles import BlockingSessionHandle, MakeHandle, SessionHandle
+from raftstore.system.clock import SystemClock
+from raftstore.system.threads import LoopThread
+from raftstore.types import Binding, Reason, Session
+
+T = TypeVar("T")
+
+WORKER_START_MS = 30_000  # how long `WorkerHost.start` waits for its node by default
+WORKER_LAST_CALLBACKS_S = 5.0  # how long a blocking worker that stops waits for its calls, and then for its callbacks
+
+
+def _worker_at(socket: str | os.PathLike[str], make_handle: MakeHandle, options: Options) -> Worker:
+    if not isinstance(socket, (str, os.PathLike)):
+        raise InvalidArgument("socket", "must be the path of a node's Unix socket; a Node needs a SessionHost")
+    path = os.fspath(socket)
+    if not path or path.startswith(("tcp:", "http:", "https:")):
+        raise InvalidArgument("socket", 'must be the path of a Unix socket; give the node api = "unix:PATH"')
+    path = os.path.abspath(path.removeprefix("unix:"))
+    return Worker(path, partial(dial, path), SystemClock(), make_handle, options)
+
+
+class WorkerHost:
+    """`SessionHost` for a process beside `raftstore run`. `socket` is the path of that node's API. For example::
+
+        async with WorkerHost("run/vpn-1.sock", keep_alive=True) as host:
+            handle = await host.login("alice", binding=binding, value=sealed_key)
+
+    The other arguments, the calls and the handles are those of `SessionHost`. A node can have many workers, each with
+    its own options. Each arrival goes to one of those that have `on_arrival`.
+
+    The host connects in the background, and again after the node has restarted. Without a connection its calls raise
+    `Unavailable`. It renews one deadline for all its handles on the event loop where it was made or first used. If that
+    loop is blocked for most of the node's `loop_stall_max_ms`, all handles end.
+    """
+
+    def __init__(
+        self,
+        socket: str | os.PathLike[str],
+        *,
+        ttl_ms: int | None = None,
+        keep_alive: bool = False,
+        on_arrival: Callable[[SessionHandle], object] | None = None,
+        on_release: Callable[[SessionHandle], Awaitable[bytes | None] | bytes | None] | None = None,
+    ) -> None:
+        self._worker = _worker_at(socket, SessionHandle, Options(ttl_ms, keep_alive, on_arrival, on_release))
+        with suppress(RuntimeError):  # No loop runs yet, so the first call connects.
+            self._worker.begin()
+
+    async def __aenter__(self) -> Self:
+        try:
+            await self.start()
+        except BaseException:
+            await self.stop()
+            raise
+        return self
+
+    async def __aexit__(self, *_exc: object) -> None:
+        await self.stop()
+
+    async def start(self, *, wait_ms: int = WORKER_START_MS) -> None:
+        """Wait until the node is connected and holds its lease. Raises Unavailable after `wait_ms`.
+
+        Raises InvalidArgument at once if the node is a gateway, or has a `SessionHost` of its own.
+        """
+        await self._worker.on_own_loop(self._worker.start(wait_ms))
+
+    async def stop(self) -> None:
+        """End and release all handles, and disconnect. Without this their sessions wait for the deadline."""
+        if not self._worker.is_forked:
+            await self._worker.on_own_loop(self._worker.stop())
+
+    async def login(
+        self,
+        session_id: str | None = None,
+        *,
+        binding: Binding,
+        value: bytes | None = None,
+        ttl_ms: int | None = None,
+        policy: str | None = None,
+        timeout_ms: int | None = None,
+    ) -> SessionHandle:
+        """Begin a new life of the session. See `SessionHost.login`."""
+        call = self._worker.login(session_id, binding, value, ttl_ms, policy, timeout_ms)
+        handle: SessionHandle = await self._worker.on_own_loop(call)
+        return handle
+
+    async def get(self, session_id: str, *, timeout_ms: int | None = None) -> Session:
+        """Return the living session. See `SessionHost.get`."""
+        return await self._worker.on_own_loop(self._worker.get(session_id, timeout_ms))
+
+    async def reconnect(
+        self,
+        session: Session,
+        *,
+        binding: Binding,
+        counter: int | None = None,
+        token: bytes | None = None,
+        value: bytes | None = None,
+        ttl_ms: int | None = None,
+        timeout_ms: int | None = None,
+    ) -> SessionHandle:
+        """Continue the life that you have verified. See `SessionHost.reconnect`."""
+        call = self._worker.reconnect(session, binding, counter, token, value, ttl_ms, timeout_ms)
+        handle: SessionHandle = await self._worker.on_own_loop(call)
+        return handle
+
+
+class BlockingWorkerHost:
+    """`WorkerHost` for programs with threads. Any thread may call it, and each call blocks until it is done.
+
+    It renews its deadline on a thread of its own, so neither a busy program nor a blocked callback ends its handles.
+    Callbacks run on another thread, as those of a `BlockingNode` do.
+    """
+
+    def __init__(
+        self,
+        socket: str | os.PathLike[str],
+        *,
+        ttl_ms: int | None = None,
+        keep_alive: bool = False,
+        on_arrival: Callable[[BlockingSessionHandle], object] | None = None,
+        on_release: Callable[[BlockingSessionHandle], bytes | None] | None = None,
+    ) -> None:
+        make_handle = partial(BlockingSessionHandle, self._run)
+        self._worker = _worker_at(socket, make_handle, Options(ttl_ms, keep_alive, on_arrival, on_release))
+        self._calls = LoopThread("raftstore-worker")
+        self._callbacks = self._worker.dispatcher.threads = CallbackThreads("raftstore-worker-callbacks")
+        self._callbacks.start()
+        self._calls.start(asyncio.new_event_loop())
+        self._run(self._begin())
+
+    async def _begin(self) -> None:
+        self._worker.begin()
+
+    def _run(self, work: Coroutine[object, None, T]) -> T:
+        """Run a coroutine on the worker's loop, in the caller's context, and block until it has ended."""
+        if not self._calls.is_running:
+            work.close()
+            raise self._worker.why_unusable() or Unavailable(Reason.NODE_STOPPING, "this host's thread has ended")
+        with self._callbacks.calling():
+            call = self._calls.submit(work)
+            try:
+                return call.result()
+            finally:
+                call.cancel()  # This thread may have been interrupted, for example by Ctrl-C, and then nobody waits.
+
+    def __enter__(self) -> Self:
+        try:
+            self.start()
+        except BaseException:
+            self.stop()
+            raise
+        return self
+
+    def __exit__(self, *_exc: object) -> None:
+        self.stop()
+
+    def start(self, *, wait_ms: int = WORKER_START_MS) -> None:
+        """Wait until the node is connected and holds its lease. See `WorkerHost.start`."""
+        self._run(self._worker.start(wait_ms))
+
+    def stop(self) -> None:
+        """End and release all handles, disconnect, and end the host's threads."""
+        if self._calls.is_running:
+            with suppress(Unavailable):  # Another thread has stopped the host meanwhile.
+                self._run(self._worker.stop())
+            self._calls.stop(WORKER_LAST_CALLBACKS_S)
+            self._calls.ended.result()
+            self._callbacks.stop(WORKER_LAST_CALLBACKS_S)
+
+    def login(
+        self,
+        session_id: str | None = None,
+        *,
+        binding: Binding,
+        value: bytes | None = None,
+        ttl_ms: int | None = None,
+        policy: str | None = None,
+        timeout_ms: int | None = None,
+    ) -> BlockingSessionHandle:
+        """Begin a new life of the session. See `SessionHost.login`."""
+        call = self._worker.login(session_id, binding, value, ttl_ms, policy, timeout_ms)
+        handle: BlockingSessionHandle = self._run(call)
+        return handle
+
+    def get(self, session_id: str, *, timeout_ms: int | None = None) -> Session:
+        """Return the living session. See `SessionHost.get`."""
+        return self._run(self._worker.get(session_id, timeout_ms))
+
+    def reconnect(
+        self,
+        session: Session,
+        *,
+        binding: Binding,
+        counter: int | None = None,
+        token: bytes | None = None,
+        value: bytes | None = None,
+        ttl_ms: int | None = None,
+        timeout_ms: int | None = None,
+    ) -> BlockingSessionHandle:
+        """Continue the life that you have verified. See `SessionHost.reconnect`."""
+        call = self._worker.reconnect(session, binding, counter, token, value, ttl_ms, timeout_ms)
+        handle: BlockingSessionHandle = self._run(call)
+        return handle

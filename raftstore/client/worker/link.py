@@ -1,0 +1,173 @@
+"""One connection of a worker to its node: its requests, its events and its deadline.
+
+Messages are handled one by one, and a `release` event makes its handle false before the next line is looked at. So the
+worker has applied all earlier events when it takes a deadline. raftstore/store/node/workers/deadline.py says why.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import Callable
+from functools import partial
+from typing import Protocol
+
+from raftstore.store.node.workers.wire import Lines, Message, ProtocolError
+from raftstore.system.clock import Clock
+from raftstore.types import OpId
+
+log = logging.getLogger("raftstore.worker")
+
+WORKER_ASKS_PER_DEADLINE = 4  # A worker asks again when one in so many parts of its deadline has passed.
+WORKER_ASK_MIN_S = 0.02  # It asks at most so often, for example while its node has no lease.
+WORKER_SILENCE_MAX_S = 5.0  # A worker without a deadline gives its connection up if the node is silent for so long.
+
+OnAnswer = Callable[[Message | None], object]  # gets the answer, or None if the connection has ended first
+
+
+class LinkObserver(Protocol):
+    """What a worker does with the news of a connection."""
+
+    def arrived(self, link: NodeLink, event: Message) -> None:
+        """Take the handle of a session that has arrived."""
+
+    def ended(self, link: NodeLink, number: int, reason: str) -> None:
+        """Make a handle false before returning, and have it released."""
+
+    def forget(self, link: NodeLink, number: int) -> None:
+        """Drop a handle whose release has failed."""
+
+    def lapsed(self, link: NodeLink) -> None:
+        """End all live handles, because the deadline has passed."""
+
+    def renewed(self, link: NodeLink) -> None:
+        """Note that a deadline runs again."""
+
+    def disconnected(self, link: NodeLink) -> None:
+        """End all handles, because no event can arrive any more."""
+
+
+class NodeLink(Lines):
+    """Any thread may call `holds`. The rest is for the worker's event loop."""
+
+    op_id: OpId  # names the node's process for an OutcomeUnknown, since the hello
+
+    def __init__(self, clock: Clock, observer: LinkObserver) -> None:
+        super().__init__()
+        self.closed = asyncio.Event()
+        self._now_ns = clock.now_ns
+        self._observer = observer
+        self._until_ns = 0
+        self._last_id = 0
+        self._waiting: dict[int, OnAnswer] = {}
+        self._next_ask: asyncio.TimerHandle | None = None
+        self._watch: asyncio.TimerHandle | None = None
+
+    @property
+    def in_flight(self) -> int:
+        """How many requests have no answer yet."""
+        return len(self._waiting)
+
+    def request(self, message: Message, on_answer: OnAnswer) -> None:
+        """Send a request. `on_answer` is called once, in the order of the stream."""
+        self._last_id += 1
+        message["id"] = self._last_id
+        self._waiting[self._last_id] = on_answer
+        self.send(message)
+
+    def received(self, message: Message) -> None:
+        try:
+            if "event" in message:
+                self._apply(message)
+            else:
+                self._waiting[message["id"]](message)
+                del self._waiting[message["id"]]
+        except (KeyError, TypeError, ValueError) as problem:
+            raise ProtocolError(f"the node has sent a message that makes no sense: {problem!r}") from None
+
+    def _apply(self, event: Message) -> None:
+        match event["event"]:
+            case "release":
+                self._observer.ended(self, event["handle"], event["reason"])
+            case "arrival":
+                self._observer.arrived(self, event)
+            case "forget":
+                self._observer.forget(self, event["handle"])
+            case "error":
+                raise ProtocolError(f"the node says: {event['problem']}")
+
+    def broken(self, problem: str) -> None:
+        log.warning("this worker closes its connection: %s", problem)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        self._until_ns = 0
+        for timer in filter(None, (self._next_ask, self._watch)):
+            timer.cancel()
+        self._observer.disconnected(self)
+        waiting, self._waiting = self._waiting, {}
+        for on_answer in waiting.values():
+            on_answer(None)
+        self.closed.set()
+
+    def forget_after_fork(self) -> None:
+        """Give up this copy of the connection, because a child that read from it would take the parent's events."""
+        self._until_ns = 0
+        connection = self.transport.get_extra_info("socket") if self.is_connected else None
+        self.is_connected = False
+        if connection is not None and connection.fileno() >= 0:
+            with open(os.devnull, "rb") as nothing:
+                os.dup2(nothing.fileno(), connection.fileno(), inheritable=False)
+
+    # --- the deadline ----------------------------------------------------------------------------------------------
+    def holds(self, _session_id: str = "", _epoch: int = 0) -> bool:
+        """Return whether the deadline runs. This is what each handle asks."""
+        until_ns = self._until_ns  # The clock is read last, so a pause in between gives no wrong yes.
+        return self._now_ns() < until_ns
+
+    def ask_for_deadline(self) -> None:
+        """Ask now, and from then on again after each answer."""
+        self.request({"op": "deadline"}, partial(self._granted, self._now_ns()))
+        if self._watch is None:
+            self._watch = self._loop.call_later(WORKER_SILENCE_MAX_S, self._give_up)
+
+    def _granted(self, asked_ns: int, answer: Message | None) -> None:
+        if answer is None:
+            return
+        self._take(self._deadline_ns(asked_ns, answer["valid_ms"]))
+        left_s = (self._until_ns - self._now_ns()) / 1e9
+        pause_s = max(WORKER_ASK_MIN_S, left_s / WORKER_ASKS_PER_DEADLINE)
+        self._next_ask = self._loop.call_later(pause_s, self.ask_for_deadline)
+        if self._watch is not None:
+            self._watch.cancel()
+        self._watch_deadline()
+
+    def _deadline_ns(self, asked_ns: int, valid_ms: int) -> int:
+        """A deadline counts from before the request, because the answer may have been delayed for any time."""
+        return asked_ns + valid_ms * 1_000_000
+
+    def _take(self, until_ns: int) -> None:
+        """Move the deadline on. Handles that may have been false in between end first, so that they stay false."""
+        previous_ns = self._until_ns
+        had_gap = self._report_gap(previous_ns)
+        self._until_ns = max(previous_ns, until_ns)
+        if not had_gap:  # This thread may have been paused just before it stored the new end.
+            had_gap = self._report_gap(previous_ns)
+        if had_gap and self.holds():
+            self._observer.renewed(self)
+
+    def _report_gap(self, until_ns: int) -> bool:
+        if self._now_ns() < until_ns:
+            return False
+        self._observer.lapsed(self)
+        return True
+
+    def _watch_deadline(self) -> None:
+        if self._report_gap(self._until_ns):
+            self._watch = self._loop.call_later(WORKER_SILENCE_MAX_S, self._give_up)
+        else:
+            self._watch = self._loop.call_later((self._until_ns - self._now_ns()) / 1e9, self._watch_deadline)
+
+    def _give_up(self) -> None:
+        self.hang_up(f"the node has not answered for {WORKER_SILENCE_MAX_S:g} s")

@@ -1,0 +1,65 @@
+"""`GET /v1/worker` turns a connection to the API into that of a worker (raftstore/store/node/workers)."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING
+
+from aiohttp import web
+
+from raftstore.store.admin import bodies
+from raftstore.store.admin.answers import invalid
+from raftstore.store.admin.roles import asked, caller_of
+from raftstore.store.admin.routes import ApiAnswer, Handlers, route
+from raftstore.store.node.workers.link import WorkerLink
+from raftstore.store.node.workers.wire import WORKER_PATH, WORKER_PROTOCOL
+from raftstore.store.transport.certs import GATEWAY
+
+if TYPE_CHECKING:
+    from raftstore.store.node.node import Node
+
+_UPGRADE = {"Connection": "Upgrade", "Upgrade": WORKER_PROTOCOL}
+
+
+class WorkerHandlers(Handlers):
+    """Serves the workers of one node. Each keeps its slot of the API, which bounds their number."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._links: set[WorkerLink] = set()
+
+    def stop(self) -> None:
+        """Hang up on every worker, because the server closes."""
+        for link in list(self._links):
+            link.flush()
+            link.transport.abort()
+
+    @route(
+        "connectWorker",
+        "GET",
+        WORKER_PATH,
+        GATEWAY,
+        ApiAnswer(101, "From here on the connection carries the worker protocol."),
+        description=f"Send the headers `Connection: Upgrade` and `Upgrade: {WORKER_PROTOCOL}`. The manual's page "
+        '"The worker protocol" describes what follows. A generated client cannot use this.',
+        errors=(ApiAnswer(426, "The header `Upgrade` is missing, or names another version.", bodies.InvalidAnswer),),
+        is_stream=True,
+    )
+    async def connect(self, request: web.Request) -> web.StreamResponse:
+        """Connect a worker process."""
+        if request.headers.get("Upgrade") != WORKER_PROTOCOL:
+            refusal = invalid("Upgrade", f"must be {WORKER_PROTOCOL}, the version that this node speaks", 426)
+            refusal.headers["Upgrade"] = WORKER_PROTOCOL
+            return refusal
+        caller = caller_of(request)
+        link = WorkerLink(asked(self._node, request))
+        response = web.StreamResponse(status=101, headers=_UPGRADE)
+        response.force_close()
+        caller.upgrade(link)
+        self._links.add(link)
+        try:
+            await response.prepare(request)
+            await asyncio.wait({caller.left})
+        finally:
+            self._links.remove(link)
+        return response

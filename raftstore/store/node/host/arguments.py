@@ -1,0 +1,37 @@
+"""Checks of a host's arguments that need no node, so that a worker makes them too."""
+
+from __future__ import annotations
+
+import hashlib
+
+from raftstore import ops
+from raftstore.errors import InvalidArgument
+from raftstore.types import Session
+
+TOKEN_BYTES_MAX = 1_024  # A longer token is refused. Pass its hash instead.
+TTL_MS = ops.Number("ttl_ms", 1, optional=True)
+KEEP_ALIVE = ops.Flag("keep_alive")
+BINDING = ops.Transport("binding")
+MAYBE_VALUE = ops.Value(optional=True)
+_COUNTER = ops.Number("counter", 1)
+
+
+def checked_life(session: Session) -> tuple[str, int]:
+    """Return what names the life that a caller has verified: the session's id and the time of its creation."""
+    if not isinstance(session, Session):
+        raise InvalidArgument("session", "must be the Session whose value you have verified; `get` returns it")
+    return session.session_id, session.created_at_ms
+
+
+def checked_proof(counter: int | None, token: bytes | None) -> bytes | None:
+    """Return the digest of the token, or None for a counter. Raises InvalidArgument unless exactly one is valid."""
+    if (counter is None) == (token is None):
+        raise InvalidArgument("counter", "give either a counter or a token, to prove that the request is no replay")
+    if token is None:
+        if type(counter) is int and counter > ops.NUMBER_MAX:
+            raise InvalidArgument("counter", f"{_COUNTER.problem}; pass a random nonce as `token`, in bytes")
+        _COUNTER.validate(counter)
+        return None
+    if not isinstance(token, bytes) or not 0 < len(token) <= TOKEN_BYTES_MAX:
+        raise InvalidArgument("token", f"must be 1 to {TOKEN_BYTES_MAX} bytes; convert a number with its to_bytes()")
+    return hashlib.blake2b(token, digest_size=ops.TOKEN_DIGEST_BYTES).digest()

@@ -1,0 +1,118 @@
+"""Finds a holder for each session that is here without a handle: it has arrived, has come back, or lost its worker."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from typing import TYPE_CHECKING
+
+from raftstore import ops
+from raftstore.errors import RaftstoreError
+from raftstore.store.node.host.backlog import Backlog
+from raftstore.store.node.host.handles import WORKER_LOST, BaseHandle
+from raftstore.store.node.session_lists import living, living_sessions
+from raftstore.store.ownership import ATTACHED, SessionRecord
+from raftstore.store.ownership.records import FROZEN
+from raftstore.store.ownership.sweep import LEFT_OVER
+
+if TYPE_CHECKING:
+    from raftstore.store.node.host.bindings import Bindings
+    from raftstore.store.node.host.holder import Holder
+
+# With these reasons a session has lost its binding, although its client may still be there.
+_CLIENT_MAY_STAY = LEFT_OVER | {None, "FAILOVER", "AUTOMATIC_FAILOVER", WORKER_LOST}
+
+
+class Arrivals:
+    """The holders that have `on_arrival`, and the sessions that wait for one. For the node's event loop."""
+
+    def __init__(self, bindings: Bindings) -> None:
+        self._bindings = bindings
+        self._runtime = bindings.runtime
+        self._takers: deque[Holder] = deque()
+        self._offered = Backlog(self._take_up)
+        self._orphans = Backlog(self._detach)
+        self._scan: asyncio.Task[None] | None = None
+
+    def add_taker(self, holder: Holder) -> None:
+        """Give this holder its share of the arrivals. Any thread may add the first one, even before the start."""
+        if holder in self._takers:
+            return
+        self._takers.append(holder)
+        if len(self._takers) == 1:
+            self._runtime.dispatcher.take_up = self._bindings.offer
+            if self._runtime.is_open:
+                self._runtime.post(self._offer_all)
+
+    def remove_taker(self, holder: Holder) -> None:
+        """Give this holder no more arrivals."""
+        if holder in self._takers:
+            self._takers.remove(holder)
+        if not self._takers:
+            self._runtime.dispatcher.take_up = None
+
+    def offer(self, session_id: str) -> None:
+        """Queue a session for a new handle, if anybody takes arrivals."""
+        if self._takers and not self._runtime.core.is_stopping:
+            self._offered.add(session_id)
+
+    def orphan(self, handle: BaseHandle) -> None:
+        """Pass on the session of an ended handle whose worker serves it no longer, or detach it if nobody takes it."""
+        if self._takers:
+            self._bindings.offer(handle.session_id)
+        elif not self._runtime.core.is_stopping:
+            self._orphans.add(handle)
+
+    def is_waiting(self, record: SessionRecord) -> bool:
+        """Return whether the session is here without a handle, and its client may still be at its last address."""
+        runtime = self._runtime
+        if record.owner != runtime.node_id or record.binding is None or self._bindings.is_taken(record.session_id):
+            return False
+        if record.state == ATTACHED:
+            return runtime.owned.owns(record.session_id, record.epoch)
+        return record.transferred if record.state == FROZEN else record.reason in _CLIENT_MAY_STAY
+
+    def stop(self) -> None:
+        """Cancel all work, because the node stops."""
+        self._offered.cancel()
+        self._orphans.cancel()
+        if self._scan is not None:
+            self._scan.cancel()
+
+    async def _take_up(self, session_id: str) -> None:
+        if self._takers:
+            await self._taker_of(session_id).take_up(session_id)
+            return
+        record = living(self._runtime, session_id, self._runtime.node_id)  # The last taker has left since the offer.
+        if record is not None and record.state == ATTACHED and self.is_waiting(record):
+            self._bindings.writes.detach_later(record, WORKER_LOST)
+
+    def _taker_of(self, session_id: str) -> Holder:
+        """The takers take turns. But one that has not released the session yet gets it back."""
+        previous = self._bindings.unreleased.holder_of(session_id)
+        if previous is not None and previous in self._takers:
+            return previous
+        self._takers.rotate()
+        return self._takers[0]
+
+    async def _detach(self, handle: BaseHandle) -> None:
+        writes = self._bindings.writes
+        try:
+            await writes.write(handle, ops.detach, (WORKER_LOST,), writes.default_timeout_ms())
+        except RaftstoreError:
+            writes.drop(handle, WORKER_LOST)
+        else:
+            self._bindings.offer(handle.session_id)  # A taker may have come meanwhile.
+
+    def _offer_all(self) -> None:
+        """Catch up with the sessions that have arrived while there was no taker."""
+
+        async def scan() -> None:
+            async for record in living_sessions(self._runtime, self._runtime.node_id):
+                is_left = record.reason == WORKER_LOST or self._runtime.core.replica.waits_here(record)
+                if is_left or (record.state == ATTACHED and not self._bindings.is_taken(record.session_id)):
+                    self._bindings.offer(record.session_id)
+
+        if self._scan is not None:
+            self._scan.cancel()
+        self._scan = asyncio.get_running_loop().create_task(scan())

@@ -1,0 +1,139 @@
+"""Whoever holds handles at a node, with its options and its calls: an embedded host, or one of several workers."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from abc import ABC, abstractmethod
+from typing import TYPE_CHECKING, Any
+
+from raftstore import ops
+from raftstore.errors import RaftstoreError, Rejected, Unavailable
+from raftstore.store.core.peer_exchange import HandOverRequest
+from raftstore.store.node.claim import AGAIN_S
+from raftstore.store.node.host.arguments import BINDING, KEEP_ALIVE, MAYBE_VALUE, TTL_MS, checked_proof
+from raftstore.store.node.host.binders import Binder, Login, NothingToTakeUp, Reconnect, TakeUp
+from raftstore.store.node.host.handles import BaseHandle
+from raftstore.store.node.host.writes import is_passing
+from raftstore.types import Binding, Reason, Session, SessionState
+
+if TYPE_CHECKING:
+    from raftstore.store.node.node import Node
+
+log = logging.getLogger("raftstore.node")
+
+
+class Holder(ABC):
+    """Any event loop may await `login`, `get` and `reconnect`. The rest is for the node's."""
+
+    def __init__(self, node: Node, ttl_ms: int | None, keep_alive: bool) -> None:
+        TTL_MS.validate(ttl_ms)
+        KEEP_ALIVE.validate(keep_alive)
+        self.node = node
+        self.requests = node._requests  # They name the holder in the audit trail.
+        self._runtime = node._runtime
+        self.bindings = self._runtime.bindings
+        self._ttl_ms = ttl_ms or node.config.sessions.ttl_default_ms
+        self.keep_alive_ms = self._ttl_ms if keep_alive else None
+        self._calls = 0  # logins and reconnects under way
+
+    @abstractmethod
+    def make_handle(self, session: Session) -> BaseHandle:
+        """Return a handle of this holder's kind."""
+
+    @abstractmethod
+    def announce(self, handle: BaseHandle) -> None:
+        """Give the program the handle of a session that has arrived."""
+
+    def forget(self, handle: BaseHandle) -> None:  # noqa: B027 - only a worker keeps anything
+        """Drop an ended handle, because the node will not ask for its release again."""
+
+    async def wait_stopped(self) -> None:  # noqa: B027 - an embedded handle asks the node itself
+        """Return when none of this holder's handles can be true any more. The node has ended them all."""
+
+    async def login(
+        self,
+        session_id: str | None,
+        binding: Binding,
+        value: bytes | None,
+        ttl_ms: int | None,
+        policy: str | None,
+        timeout_ms: int | None,
+    ) -> Any:
+        """Begin a new life of the session, and return its handle."""
+        session_id = self._runtime.id_of_new_session(session_id, self._runtime.environment.entropy)
+        ttl_ms = self._ttl_ms if ttl_ms is None else ttl_ms
+        self.requests.make(ops.create, (session_id, binding, ttl_ms, policy))
+        BINDING.validate(binding)
+        MAYBE_VALUE.validate(value)
+        timeout_ms = self.bindings.writes.checked_timeout(timeout_ms)
+        return await self._bind(Login(self, session_id, binding, ttl_ms, policy, value), timeout_ms)
+
+    async def get(self, session_id: str, timeout_ms: int | None) -> Session:
+        """Return the living session."""
+        clock = self._runtime.clock
+        until_ns = clock.now_ns() + self.bindings.writes.checked_timeout(timeout_ms) * 1_000_000
+        while True:
+            try:
+                session = await self.node.get(session_id, timeout_ms=max(1, (until_ns - clock.now_ns()) // 1_000_000))
+                break
+            except Unavailable as refusal:
+                if clock.now_ns() >= until_ns or not await self.node._bridge.run(self._is_passing(refusal)):
+                    raise
+            await asyncio.sleep(AGAIN_S)
+        if session.state is SessionState.TERMINATED:
+            raise Rejected(Reason.SESSION_TERMINATED, session)
+        return session
+
+    async def _is_passing(self, refusal: Unavailable) -> bool:
+        return is_passing(self._runtime, refusal)
+
+    async def reconnect(
+        self,
+        life: tuple[str, int],
+        binding: Binding,
+        counter: int | None,
+        token: bytes | None,
+        value: bytes | None,
+        ttl_ms: int | None,
+        timeout_ms: int | None,
+    ) -> Any:
+        """Continue a life, which the session's id and the time of its creation name. Returns the new handle."""
+        session_id, created_at_ms = life
+        digest = checked_proof(counter, token)
+        timeout_ms = self.bindings.writes.checked_timeout(timeout_ms)
+        ttl_ms = self.bindings.keep_alive.ttl_ms(self) if ttl_ms is None else ttl_ms
+        self.requests.make(ops.reconnect, (session_id, 0, binding, counter, digest, ttl_ms, value))
+        request = HandOverRequest(session_id, counter, token=digest)
+        binder = Reconnect(self, request, created_at_ms, binding, ttl_ms, value)
+        return await self._bind(binder, timeout_ms)
+
+    async def _bind(self, binder: Binder, timeout_ms: int) -> BaseHandle:
+        try:
+            return await self.node._bridge.run(self._run(binder, timeout_ms))
+        except asyncio.CancelledError:
+            self._runtime.post(binder.abandon)
+            raise
+
+    async def _run(self, binder: Binder, timeout_ms: int) -> BaseHandle:
+        runtime = self._runtime
+        if self._calls >= runtime.config.limits.pending_ops_max:
+            runtime.count_refusal(Reason.OVERLOADED)
+            detail = f"{self._calls} logins and reconnects are under way; try again, or raise limits.pending_ops_max"
+            raise Unavailable(Reason.OVERLOADED, detail)
+        self._calls += 1
+        try:
+            return await binder.run(timeout_ms)
+        finally:
+            self._calls -= 1
+
+    async def take_up(self, session_id: str) -> None:
+        """Bind a session that waits here, and announce its handle."""
+        try:
+            handle = await TakeUp(self, session_id).run(self.bindings.writes.default_timeout_ms())
+        except NothingToTakeUp:
+            return
+        except RaftstoreError as problem:  # It is offered again when the lease is back, or its freeze has timed out.
+            log.info("%s has not taken up session %s: %s", self.node.node_id, session_id, problem)
+            return
+        self.announce(handle)

@@ -1,0 +1,9 @@
+"""The node's end of the worker protocol (docs/worker-protocol.md). The other end is in raftstore/client/worker.
+
+| file | job |
+|---|---|
+| `deadline.py` | A worker's deadline. **Read here why no two workers serve one session.** |
+| `worker.py` | One worker as the holder of handles: their events, their releases, and the loss of the worker. |
+| `link.py` | One connection: it reads requests, and answers them. |
+| `wire.py` | The lines and their bounds. Both ends use it. |
+"""

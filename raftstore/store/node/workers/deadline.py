@@ -1,0 +1,87 @@
+"""The one deadline that covers all sessions of a worker. "Never two" for workers rests on this file.
+
+A worker serves a handle only while its deadline runs, and until it reads the handle's `release` event. Four rules make
+that safe, although the worker and its node may each be paused, killed or slow:
+
+1. **The deadline ends before the node's right does** (`Deadline.grant`). The node grants a duration that ends no later
+   than `owns` would turn false, so within the logged lease and the short one. The worker counts it from before its own
+   request, so a delay only shortens it. A takeover, and a new process of this node, wait for that lease. A graceful
+   shutdown ends the lease early, so it first waits for each worker (`Worker.wait_stopped`).
+2. **Events come before later deadlines** (`Worker.renew`). Both share one ordered stream, and the node reports all
+   handles that have ended before it grants. Suppose that the cluster takes a session away without asking: it expires,
+   or another node ends it or takes it over. Nobody else can serve it until the lease has ended that the log had granted
+   by then. A later lease counts only when this node has applied the loss, which ends the handle. So a deadline either
+   lies within the earlier lease, or reaches the worker after the event.
+3. **A session leaves by choice only after its release** (`Worker.release`). That is the worker's confirmation, or the
+   end of its last deadline. A closed connection is neither, because the worker may not have noticed it. Moves, ends and
+   new handles for any worker of this node all wait for the release (raftstore/store/node/host/unreleased.py).
+4. **Trouble stays with its worker** (`Worker.fail_release`, `Worker.lose`). A failed release fails only the call that
+   waits for it. When a deadline passes, the node ends that worker's handles and no others. By rule 2 a worker that
+   wakes up learns this before it has a deadline again.
+
+A deadline belongs to one connection, so one from a restarted node revives no handle of the previous process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from raftstore.store.node.runtime import Runtime
+
+# A worker that has asked for a deadline counts as alive for so long, even if the node had no lease to give.
+WORKER_HEARD_MS = 250
+# How long a node goes on reading before it gives a worker up. The node itself may have been the one that was paused.
+WORKER_LAST_WORD_S = 0.02
+
+_NS_PER_MS = 1_000_000
+_MILLION = 1_000_000
+
+
+class Deadline:
+    """What the node has granted to one worker. It calls `on_passed` when the worker has certainly stopped serving."""
+
+    def __init__(self, runtime: Runtime, on_passed: Callable[[], None]) -> None:
+        self._runtime = runtime
+        self._on_passed = on_passed
+        self._granted_ns = 0  # No deadline that the worker may have taken ends later.
+        self._heard_until_ns = 0
+        self._timer: asyncio.TimerHandle | None = None
+
+    @property
+    def may_run(self) -> bool:
+        """Whether the worker may still believe in a deadline."""
+        return self._runtime.clock.now_ns() < self._granted_ns
+
+    def grant(self) -> int:
+        """Return for how many milliseconds the worker may serve, counted from before its request."""
+        now_ns = self._runtime.clock.now_ns()
+        until_ns = self._limit_ns()
+        self._granted_ns = max(self._granted_ns, until_ns)
+        self._heard_until_ns = now_ns + WORKER_HEARD_MS * _NS_PER_MS
+        self.watch()
+        drift_ppm = int(self._runtime.machine.params["max_clock_drift_ppm"])
+        return max(0, until_ns - now_ns) * (_MILLION - drift_ppm) // _MILLION // _NS_PER_MS
+
+    def _limit_ns(self) -> int:
+        """Return the latest time that a deadline may reach. It is never later than the end of either lease."""
+        return self._runtime.owned.own_until_ns if self._runtime.is_open else 0
+
+    def watch(self) -> None:
+        """Make sure that `on_passed` is called. A worker without a deadline gets a moment to ask for one."""
+        if self._timer is None:
+            self._heard_until_ns = self._runtime.clock.now_ns() + WORKER_HEARD_MS * _NS_PER_MS
+            self._look()
+
+    def _look(self, *, is_last: bool = False) -> None:
+        loop = asyncio.get_running_loop()
+        left_ns = max(self._granted_ns, self._heard_until_ns) - self._runtime.clock.now_ns()
+        if left_ns > 0:
+            self._timer = loop.call_later(left_ns / 1e9, self._look)
+        elif not is_last:
+            self._timer = loop.call_later(WORKER_LAST_WORD_S, lambda: self._look(is_last=True))
+        else:
+            self._timer = None
+            self._on_passed()

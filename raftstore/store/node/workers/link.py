@@ -1,0 +1,228 @@
+"""The node's end of one worker's connection: it checks each request, carries it out, and answers it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine
+from typing import TYPE_CHECKING, Any
+
+from raftstore import ops
+from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
+from raftstore.store.node.host.arguments import MAYBE_VALUE
+from raftstore.store.node.workers.wire import WORKER_CALLS_MAX, Lines, Message, ProtocolError, decoded
+from raftstore.store.node.workers.worker import Worker, shown
+from raftstore.types import Binding, Reason
+
+if TYPE_CHECKING:
+    from raftstore.store.node.node import Node
+
+log = logging.getLogger("raftstore.node")
+
+PROBLEM_CHARS_MAX = 200  # So much of a worker's own text appears in errors and logs.
+
+_FIELDS = {
+    op: frozenset({"op", "id", *fields})
+    for op, fields in {
+        "hello": ("ttl_ms", "keep_alive", "arrivals"),
+        "deadline": (),
+        "leave": (),
+        "login": ("session_id", "binding", "value", "ttl_ms", "policy", "timeout_ms"),
+        "get": ("session_id", "timeout_ms"),
+        "reconnect": ("session_id", "created_at_ms", "binding", "counter", "token", "value", "ttl_ms", "timeout_ms"),
+        "save": ("handle", "value", "timeout_ms"),
+        "close": ("handle",),
+        "logout": ("handle", "timeout_ms"),
+    }.items()
+}
+_RELEASED_FIELDS = frozenset({"op", "handle", "value", "problem"})
+_BINDING_FIELDS = frozenset(Binding._fields)
+_ID = ops.Number("id")
+_HANDLE = ops.Number("handle", 1)
+_CREATED_AT_MS = ops.Number("created_at_ms")
+_ARRIVALS = ops.Flag("arrivals")
+
+Call = Callable[[Message], Coroutine[object, None, Message]]
+
+
+class WorkerLink(Lines):
+    """Serves one connection on the node's event loop. The audit trail names whom `node` was `asked_by`."""
+
+    _worker: Worker  # since its hello
+
+    def __init__(self, node: Node) -> None:
+        super().__init__()
+        self._node = node
+        self._has_greeted = False
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._at_once: dict[str, Callable[[Message], Message]] = {
+            "hello": self._hello,
+            "deadline": self._deadline,
+            "leave": self._leave,
+        }
+        self._calls: dict[str, Call] = {
+            "login": self._login,
+            "get": self._get,
+            "reconnect": self._reconnect,
+            "save": self._save,
+            "close": self._close,
+            "logout": self._logout,
+        }
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Calls in flight go on, and end by their timeouts."""
+        super().connection_lost(exc)
+        if self._has_greeted:
+            self._worker.disconnect()
+
+    def broken(self, problem: str) -> None:
+        log.warning("%s closes the connection of a worker: %s", self._node.node_id, problem)
+        self.send({"event": "error", "problem": problem})
+
+    def received(self, message: Message) -> None:
+        op = message.get("op")
+        if op != "hello" and not self._has_greeted:
+            raise ProtocolError('the first request must have "op": "hello"')
+        if op == "released":
+            self._released(message)
+            return
+        if not _ID.allows(message.get("id")):
+            raise ProtocolError(f"a request's id {_ID.problem}")
+        try:
+            self._begin(op, message)
+        except (InvalidArgument, Unavailable) as problem:
+            self.send({"id": message["id"], "error": _error_of(problem)})
+
+    def _begin(self, op: object, request: Message) -> None:
+        if not isinstance(op, str) or op not in _FIELDS:
+            raise InvalidArgument("op", f"must be one of {', '.join(_FIELDS)}, released")
+        _check_fields(request, _FIELDS[op])
+        if op in self._at_once:
+            self.send({"id": request["id"], **self._at_once[op](request)})
+            return
+        # Only the first of these for each handle takes time, and the worker could not make up for a refusal.
+        if len(self._tasks) >= WORKER_CALLS_MAX and op not in ("close", "logout"):
+            self._node._runtime.count_refusal(Reason.OVERLOADED)
+            raise Unavailable(Reason.OVERLOADED, f"this worker has {WORKER_CALLS_MAX} calls under way; try again")
+        task = self._loop.create_task(self._answer(self._calls[op], request))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _answer(self, call: Call, request: Message) -> None:
+        try:
+            answer = await call(request)
+        except (InvalidArgument, Rejected, Unavailable, OutcomeUnknown) as problem:
+            answer = {"error": _error_of(problem)}
+        except Exception:
+            log.exception("a worker's %s has failed", request["op"])
+            self.hang_up("internal error, and the node's log says more")
+            return
+        answer["id"] = request["id"]
+        self.send(answer)
+
+    # --- requests that are answered at once ------------------------------------------------------------------------
+    def _hello(self, request: Message) -> Message:
+        if self._has_greeted:
+            raise InvalidArgument("op", "hello counts only once for each connection")
+        runtime = self._node._opened()
+        arrivals = request.get("arrivals", False)
+        _ARRIVALS.validate(arrivals)
+        self._worker = Worker(self._node, self.send, request.get("ttl_ms"), request.get("keep_alive", False), arrivals)
+        self._has_greeted = True
+        return {"node": runtime.node_id, "incarnation": f"{runtime.incarnation:016x}"}
+
+    def _deadline(self, _request: Message) -> Message:
+        return {"valid_ms": self._worker.renew()}
+
+    def _leave(self, _request: Message) -> Message:
+        self._worker.leave()
+        return {}
+
+    def _released(self, message: Message) -> None:
+        """It has no answer, so a mistake in it ends the connection."""
+        try:
+            _check_fields(message, _RELEASED_FIELDS)
+            number = _number_of(message)
+            value = decoded(message, "value")
+            MAYBE_VALUE.validate(value)
+        except InvalidArgument as mistake:
+            raise ProtocolError(f"released: {mistake}") from None
+        # The calls that came before it begin in the next turn, and must still find the handle.
+        self._loop.call_soon(self._note_released, number, value, message.get("problem"))
+
+    def _note_released(self, number: int, value: bytes | None, problem: object) -> None:
+        handle = self._worker.find(number)
+        if handle is None:
+            return
+        if problem is None:
+            self._worker.confirm_release(handle, value)
+        else:
+            self._worker.fail_release(handle, str(problem)[:PROBLEM_CHARS_MAX])
+
+    # --- calls -----------------------------------------------------------------------------------------------------
+    async def _login(self, request: Message) -> Message:
+        get = request.get
+        terms = (decoded(request, "value"), get("ttl_ms"), get("policy"), get("timeout_ms"))
+        return self._worker.hand_out(await self._worker.login(get("session_id"), _binding_of(request), *terms))
+
+    async def _get(self, request: Message) -> Message:
+        return {"session": shown(await self._worker.get(_required(request, "session_id"), request.get("timeout_ms")))}
+
+    async def _reconnect(self, request: Message) -> Message:
+        get = request.get
+        _CREATED_AT_MS.validate(_required(request, "created_at_ms"))
+        life = (_required(request, "session_id"), request["created_at_ms"])
+        proof = (get("counter"), decoded(request, "token"))
+        terms = (decoded(request, "value"), get("ttl_ms"), get("timeout_ms"))
+        return self._worker.hand_out(await self._worker.reconnect(life, _binding_of(request), *proof, *terms))
+
+    async def _save(self, request: Message) -> Message:
+        value = decoded(request, "value")
+        if value is None:
+            raise InvalidArgument("value", "is missing")
+        handle = self._worker.require(_number_of(request))
+        await self._worker.bindings.writes.save(handle, value, request.get("timeout_ms"))
+        return {"session": shown(handle.session)}
+
+    async def _close(self, request: Message) -> Message:
+        handle = self._worker.find(_number_of(request))
+        if handle is not None:
+            await self._worker.bindings.writes.close(handle)
+        return {}
+
+    async def _logout(self, request: Message) -> Message:
+        handle = self._worker.require(_number_of(request))
+        await self._worker.bindings.writes.logout(handle, request.get("timeout_ms"))
+        return {}
+
+
+def _check_fields(message: Message, known: frozenset[str]) -> None:
+    """Refuse an unknown field, because a worker that has misspelt one could believe that the node has obeyed it."""
+    if not message.keys() <= known:
+        name = min(message.keys() - known)[: ops.ID_CHARS_MAX]
+        raise InvalidArgument(name, f"is an unknown field; known are {', '.join(sorted(known))}")
+
+
+def _required(request: Message, field: str) -> Any:
+    if request.get(field) is None:
+        raise InvalidArgument(field, "is missing")
+    return request[field]
+
+
+def _number_of(message: Message) -> int:
+    number: int = _required(message, "handle")
+    _HANDLE.validate(number)
+    return number
+
+
+def _binding_of(request: Message) -> Binding:
+    fields = request.get("binding")
+    if type(fields) is not dict or fields.keys() != _BINDING_FIELDS:
+        raise InvalidArgument("binding", "must be an object with transport_id, proto and remote")
+    return Binding(**fields)
+
+
+def _error_of(problem: InvalidArgument | Rejected | Unavailable | OutcomeUnknown) -> Message:
+    if isinstance(problem, InvalidArgument):
+        return {"outcome": "invalid", "field": problem.field, "problem": problem.problem}
+    return problem.as_dict()

@@ -1,0 +1,121 @@
+"""The framing of the worker protocol: one JSON object on each line. Both ends use this, so it imports no node."""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from base64 import b64decode, b64encode
+from typing import Any, cast
+
+import orjson
+
+from raftstore.errors import InvalidArgument
+
+WORKER_PATH = "/v1/worker"
+WORKER_PROTOCOL = "raftstore-worker/1"  # the value of the header Upgrade
+
+WORKER_LINE_BYTES_MAX = 16_384  # A longer line ends a worker's connection.
+WORKER_UNSENT_BYTES_MAX = 32 << 20  # The connection also ends if so much waits for a peer that does not read.
+WORKER_CALLS_MAX = 4_096  # calls of one worker at once. One more is refused with OVERLOADED.
+
+Message = dict[str, Any]
+
+
+class ProtocolError(Exception):
+    """The peer has sent something that the protocol does not allow."""
+
+
+class Lines(asyncio.Protocol, ABC):
+    """One end of a connection. It handles messages in order, and writes once for each turn of the event loop.
+
+    Of its transport it needs `write`, `get_write_buffer_size`, `close` and `abort`.
+    """
+
+    def __init__(self) -> None:
+        self.is_connected = False
+        self._loop = asyncio.get_running_loop()
+        self._unread = b""
+        self._unsent: list[bytes] = []
+
+    @abstractmethod
+    def received(self, message: Message) -> None:
+        """Handle one message. Raise ProtocolError to end the connection."""
+
+    @abstractmethod
+    def broken(self, problem: str) -> None:
+        """Report why this end is about to close the connection."""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast("asyncio.Transport", transport)  # uvloop's class does not derive from asyncio's
+        self.is_connected = True
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.is_connected = False
+
+    def data_received(self, data: bytes) -> None:
+        if not self.is_connected:
+            return
+        *lines, self._unread = (self._unread + data).split(b"\n")
+        try:
+            for line in lines:
+                self.received(_parsed(line))
+            _check_length(self._unread)
+        except ProtocolError as problem:  # To skip a line could mean to miss an event.
+            self.hang_up(str(problem))
+
+    def send(self, message: Message) -> None:
+        """Queue a message behind all earlier ones. Without a connection it is dropped."""
+        if not self.is_connected:
+            return
+        if not self._unsent:
+            self._loop.call_soon(self.flush)
+        self._unsent.append(orjson.dumps(message, option=orjson.OPT_APPEND_NEWLINE))
+
+    def flush(self) -> None:
+        """Write the queued messages now."""
+        self._write()
+        if self.is_connected and self.transport.get_write_buffer_size() > WORKER_UNSENT_BYTES_MAX:
+            self.hang_up(f"more than {WORKER_UNSENT_BYTES_MAX} bytes wait for the other end to read them")
+
+    def hang_up(self, problem: str) -> None:
+        """End the connection because of a problem, without waiting for the peer to read."""
+        if self.is_connected:
+            self.broken(problem)
+            self._write()
+            self.is_connected = False
+            self.transport.abort()
+
+    def _write(self) -> None:
+        unsent, self._unsent = self._unsent, []
+        if unsent and self.is_connected:
+            self.transport.write(b"".join(unsent))
+
+
+def _check_length(line: bytes) -> None:
+    if len(line) > WORKER_LINE_BYTES_MAX:
+        raise ProtocolError(f"a line is longer than {WORKER_LINE_BYTES_MAX} bytes")
+
+
+def _parsed(line: bytes) -> Message:
+    _check_length(line)
+    try:
+        message = orjson.loads(line)
+    except orjson.JSONDecodeError as problem:
+        raise ProtocolError(f"a line is not JSON: {problem}") from None
+    if type(message) is not dict:
+        raise ProtocolError("a line is not a JSON object")
+    return message
+
+
+def encoded(value: bytes | None) -> str | None:
+    """Return bytes as a message holds them."""
+    return None if value is None else b64encode(value).decode()
+
+
+def decoded(message: Message, field: str) -> bytes | None:
+    """Return the bytes in a field, or None if it is absent or null. Raises InvalidArgument."""
+    text = message.get(field)
+    try:
+        return None if text is None else b64decode(text, validate=True)
+    except (TypeError, ValueError):
+        raise InvalidArgument(field, "must be a Base64 text") from None

@@ -1,0 +1,231 @@
+"""One worker as its node sees it: the holder of handles that live in another process. deadline.py has the rules."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable
+from typing import TYPE_CHECKING, cast
+
+from raftstore.errors import Rejected
+from raftstore.store.node import dispatch, waiting
+from raftstore.store.node.host.handles import WORKER_LOST, BaseHandle
+from raftstore.store.node.host.holder import Holder
+from raftstore.store.node.workers.deadline import Deadline
+from raftstore.store.node.workers.wire import Message, encoded
+from raftstore.system.wording import counted
+from raftstore.types import Reason, Session
+
+if TYPE_CHECKING:
+    from raftstore.store.node.node import Node
+
+log = logging.getLogger("raftstore.node")
+
+WORKER_ANSWER_MAX_S = 0.5  # A worker gets so much longer than RELEASE_MAX_S, so that it can report its own timeout.
+
+
+class ReleaseFailedError(Exception):
+    """A worker has answered that it could not release a session."""
+
+
+class RemoteHandle(BaseHandle):
+    """The node's copy of a handle that a worker has."""
+
+    def __init__(self, worker: Worker, number: int, session: Session) -> None:
+        super().__init__(session, worker.bindings.runtime.owned.owns, worker.bindings.writes)
+        self.worker = worker
+        self.number = number
+        self.is_asked = False  # whether a `release` event is unanswered
+        self.is_released = False
+        self.is_overdue = False  # whether somebody has waited for its release in vain
+        self.left_value: bytes | None = None  # what the worker has confirmed the release with
+        self.answer: asyncio.Future[str | None] | None = None  # gets None for a release, or the worker's problem
+
+    def _end(self, reason: str) -> None:
+        is_news = self.reason is None
+        super()._end(reason)
+        if is_news:
+            self.worker.note_ended(self)
+
+
+class Worker(Holder):
+    """For the node's event loop, unless a method says otherwise. `send` queues a message for the worker."""
+
+    def __init__(
+        self, node: Node, send: Callable[[Message], None], ttl_ms: int | None, keep_alive: bool, arrivals: bool
+    ) -> None:
+        super().__init__(node, ttl_ms, keep_alive)
+        self._send = send
+        self._wants_arrivals = arrivals
+        self._is_connected = True
+        self._deadline = Deadline(self._runtime, self.lose)
+        self._last_number = 0
+        self._handles: dict[int, RemoteHandle] = {}  # those that the worker was sent, until they are released
+        self._ended: deque[RemoteHandle] = deque()  # those whose end it has not been sent yet
+        self._is_telling = False
+        self._fences = self._runtime.owned.fences
+        self.bindings.serve_worker(self, lambda handle: handle.worker.release(handle))
+
+    # --- handles ---------------------------------------------------------------------------------------------------
+    def make_handle(self, session: Session) -> RemoteHandle:
+        self._last_number += 1
+        return RemoteHandle(self, self._last_number, session)
+
+    def hand_out(self, handle: RemoteHandle) -> Message:
+        """Return the fields that give the worker a new handle. Send them in this turn of the loop."""
+        self._handles[handle.number] = handle
+        self._deadline.watch()
+        if handle.reason is not None:
+            self.note_ended(handle)
+        return {"handle": handle.number, "session": shown(handle.session)}
+
+    def announce(self, handle: BaseHandle) -> None:
+        self._send({"event": "arrival", **self.hand_out(cast("RemoteHandle", handle))})
+
+    def find(self, number: int) -> RemoteHandle | None:
+        """Return a handle of this worker, or None if it is released."""
+        return self._handles.get(number)
+
+    def require(self, number: int) -> RemoteHandle:
+        """Return a handle of this worker. Raises Rejected if it is released."""
+        if number not in self._handles:
+            raise Rejected(Reason.OWNERSHIP_CONFLICT, detail="the handle has ended")
+        return self._handles[number]
+
+    # --- events and deadlines --------------------------------------------------------------------------------------
+    def renew(self) -> int:
+        """Return a new deadline as a duration in milliseconds. All events that must precede it are queued by then."""
+        valid_ms = self._deadline.grant()
+        self._end_fenced()
+        self._tell_ended()
+        if self._wants_arrivals:
+            self.bindings.arrivals.add_taker(self)
+        return valid_ms
+
+    def _end_fenced(self) -> None:
+        """End the handles that the watchdog's thread has fenced, because it may not have reported them yet."""
+        fences = self._runtime.owned.fences
+        if fences != self._fences:
+            self._fences = fences
+            for handle in list(self._handles.values()):
+                if not handle and self.bindings.current(handle.session_id) is handle:
+                    self.bindings.end(handle.session_id, "LOOP_STALLED")
+                    self._ask_once(handle)
+
+    def note_ended(self, handle: RemoteHandle) -> None:
+        """Tell the worker soon that a handle has ended. The watchdog's thread may call this, too."""
+        self._ended.append(handle)
+        if not self._is_telling:
+            self._is_telling = True
+            self._runtime.post(self._tell_ended)
+
+    def _tell_ended(self) -> None:
+        self._is_telling = False
+        while self._ended:
+            self._ask_once(self._ended.popleft())
+
+    def _ask_once(self, handle: RemoteHandle) -> None:
+        if not handle.is_asked and handle.number in self._handles:
+            handle.is_asked = True
+            self._send({"event": "release", "handle": handle.number, "reason": handle.reason})
+
+    # --- releases --------------------------------------------------------------------------------------------------
+    async def release(self, handle: RemoteHandle) -> bytes | None:
+        """Return the last value when the worker has confirmed the release of an ended handle, or is lost.
+
+        Raises ReleaseFailedError or TimeoutError if it lives and does not confirm.
+        """
+        if not handle.is_released:
+            self._ask_once(handle)
+            handle.answer = asyncio.get_running_loop().create_future()
+            try:
+                async with asyncio.timeout(dispatch.RELEASE_MAX_S + WORKER_ANSWER_MAX_S):
+                    problem = await handle.answer
+            finally:
+                handle.is_overdue = not handle.is_released
+            if problem is not None:
+                raise ReleaseFailedError(problem)
+        return handle.left_value
+
+    def confirm_release(self, handle: RemoteHandle, value: bytes | None) -> None:
+        """Note that the worker serves a handle no longer. It may say so unasked."""
+        del self._handles[handle.number]
+        handle.is_released = True
+        handle.left_value = value
+        was_live = self._end_here(handle)
+        _answer(handle, None)
+        if value is None:
+            self.bindings.unreleased.confirm(handle)
+        if was_live:
+            self.bindings.arrivals.orphan(handle)
+        elif handle.is_overdue:
+            self.bindings.offer(handle.session_id)
+
+    def fail_release(self, handle: RemoteHandle, problem: str) -> None:
+        """Fail the call that waits for this release. The next one asks the worker again."""
+        if self._end_here(handle):
+            self.bindings.arrivals.orphan(handle)
+        self._tell_ended()
+        handle.is_asked = False
+        _answer(handle, problem)
+
+    def _end_here(self, handle: RemoteHandle) -> bool:
+        """End the node's copy of a handle. Returns whether it was live."""
+        is_current = self.bindings.current(handle.session_id) is handle
+        return is_current and self.bindings.end(handle.session_id, WORKER_LOST)
+
+    def forget(self, handle: BaseHandle) -> None:
+        number = cast("RemoteHandle", handle).number
+        if number in self._handles:
+            self._tell_ended()
+            del self._handles[number]
+            self._send({"event": "forget", "handle": number})
+
+    # --- the end ---------------------------------------------------------------------------------------------------
+    def leave(self) -> None:
+        """Give the worker no more arrivals."""
+        self._wants_arrivals = False
+        self.bindings.arrivals.remove_taker(self)
+
+    def disconnect(self) -> None:
+        """Handle the end of the connection. That releases nothing, because the worker's deadline may still run."""
+        self._is_connected = False
+        self.leave()
+        self._deadline.watch()
+
+    def lose(self) -> None:
+        """Take all sessions from the worker, because its deadline has passed. It may ask for a new one later."""
+        self.bindings.arrivals.remove_taker(self)
+        if not self._is_connected:
+            self.bindings.workers.pop(self, None)
+        if self._handles and self._runtime.is_open:
+            sessions = counted(len(self._handles), "session")
+            cause = "has missed its deadline" if self._is_connected else "has disconnected"
+            log.warning(
+                "%s: a worker of %s %s, and loses %s", self.node.node_id, self.requests.asked_by, cause, sessions
+            )
+        for handle in list(self._handles.values()):
+            was_live = self._end_here(handle)
+            self._ask_once(handle)
+            self.confirm_release(handle, None)
+            if was_live:
+                self.bindings.arrivals.orphan(handle)
+
+    async def wait_stopped(self) -> None:
+        """The node grants nothing any more, so this ends with the last deadline at the latest."""
+        while self._handles and self._deadline.may_run:  # noqa: ASYNC110 - either of the two ends it
+            await asyncio.sleep(waiting.LOOK_AGAIN_S)
+
+
+def _answer(handle: RemoteHandle, problem: str | None) -> None:
+    if handle.answer is not None and not handle.answer.done():
+        handle.answer.set_result(problem)
+
+
+def shown(session: Session) -> Message:
+    """Return a session as a message holds it."""
+    fields = cast("Message", session.as_dict())
+    if session.value is not None:
+        fields["value"] = encoded(session.value)
+    return fields
