@@ -10,7 +10,7 @@ import pytest
 
 ROOT = Path(__file__).parents[1]
 BUILD = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["hatch"]["build"]
-MODULES: list[str] = BUILD["targets"]["wheel"]["hooks"]["mypyc"]["include"]
+MODULES: list[str] = BUILD["targets"]["wheel"]["hooks"]["custom"]["include"]
 
 
 def names_of_two_exceptions(source: str) -> list[str]:

@@ -1,0 +1,59 @@
+"""The build hook that adds compiled modules to the wheel if HATCH_BUILD_HOOK_ENABLE_MYPYC=1 is set.
+
+It compiles in a temporary copy. In the source tree, Python would import the compiled modules in place of their sources,
+also after these have changed.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+
+from hatchling.builders.hooks.plugin.interface import BuildHookInterface
+
+SWITCH = "HATCH_BUILD_HOOK_ENABLE_MYPYC"
+PACKAGE = "raftstore"
+
+
+def is_wanted() -> bool:
+    """Return whether the user has asked for the compiled build."""
+    return os.environ.get(SWITCH) in ("1", "true")
+
+
+class CompileHook(BuildHookInterface):
+    """Compiles the modules that pyproject.toml lists. If that fails, so does the build."""
+
+    def dependencies(self) -> list[str]:
+        return list(self.config["compiler-dependencies"]) if is_wanted() else []
+
+    def initialize(self, version: str, build_data: dict[str, Any]) -> None:
+        if not is_wanted():
+            return
+        if version == "editable":
+            sys.exit(
+                f"An editable installation runs the sources, so it cannot be compiled. Drop -e, or unset {SWITCH}."
+            )
+        self._scratch = tempfile.TemporaryDirectory(prefix="raftstore-build-")
+        copy = Path(self._scratch.name)
+        shutil.copytree(Path(self.root, PACKAGE), copy / PACKAGE, ignore=shutil.ignore_patterns("*.so", "__pycache__"))
+        self._compile(copy)
+        for module in (*copy.glob("*.so"), *copy.glob(f"{PACKAGE}/**/*.so")):
+            build_data["force_include"][str(module)] = str(module.relative_to(copy))
+        build_data["pure_python"] = False
+        build_data["infer_tag"] = True
+
+    def _compile(self, copy: Path) -> None:
+        modules = [path.lstrip("/") for path in self.config["include"]]
+        command = [sys.executable, "-m", "mypyc", *self.config["mypy-args"], *modules]
+        environment = {**os.environ, "MYPYC_OPT_LEVEL": self.config["opt-level"]}
+        if subprocess.run(command, cwd=copy, env=environment, check=False).returncode:
+            sys.exit(f"mypyc failed, see above. It needs a C compiler and Python's headers. Or unset {SWITCH}.")
+
+    def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
+        if is_wanted():
+            self._scratch.cleanup()
