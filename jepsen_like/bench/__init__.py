@@ -6,9 +6,9 @@ targets/                 one transition and one read on each system, as a caller
 host, load               the process with the callers, and the callers
 caller_process           that process as the benchmark sees it
 limits                   how fast the disk, the loopback network and the serializer of this machine are
-trials/                  what a comparison does not show: outages, a minority, idle nodes, long load, gateways
+trials/                  what a comparison does not show: outages, a minority, idle nodes, many sessions, gateways
 run, parts               the rounds of the comparison, and all parts of a run in order
-results, findings, plot  the tables, the list of targets with what was reached, and the picture
+results, findings, plot  the tables of the comparison and of the trials, and the picture
 histogram, processes     how latencies are counted, and what processes have used
 command                  the command line
 """

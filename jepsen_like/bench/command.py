@@ -31,8 +31,8 @@ from raftstore.system.time_options import Duration
 
 CONCURRENCY = (1, 64, 256)
 CALLERS_MAX = 4_096
-FULL = {"rounds": 3, "seconds": 2.0, "warm_up_seconds": 1.0}
-QUICK = {"rounds": 1, "seconds": 0.4, "warm_up_seconds": 0.2}
+FULL = {"rounds": 3, "seconds": 2.0, "warm_up_seconds": 1.0, "working_set": 100_000}
+QUICK = {"rounds": 1, "seconds": 0.4, "warm_up_seconds": 0.2, "working_set": 0}
 TABLE_WIDTH = 170
 ALL = "all"
 INTERRUPTED = 255
@@ -90,7 +90,7 @@ def _installations(_context: click.Context, _option: click.Parameter, given: tup
 
 
 @click.command("bench")
-@click.option("--quick", is_flag=True, help="Take less than a minute: one short round of the cases that have targets.")
+@click.option("--quick", is_flag=True, help="Take less than a minute: one short round of the main cases.")
 @click.option(
     "--peers",
     default=",".join(USUAL),
@@ -104,7 +104,7 @@ def _installations(_context: click.Context, _option: click.Parameter, given: tup
     metavar="VENV",
     callback=_installations,
     help="A virtual environment with another release or build of raftstore. It takes turns with this one in the parts "
-    "comparison and gateways.",
+    "comparison, fleet, drain, restart and gateways.",
 )
 @click.option(
     "--concurrency",
@@ -130,7 +130,12 @@ def _installations(_context: click.Context, _option: click.Parameter, given: tup
 @click.option(
     "--sessions",
     type=click.IntRange(3_000, 2_000_000),
-    help="How many sessions the part scale creates. [1000000; quick: 20000]",
+    help="How many sessions the parts scale, restart and drain create. [1000000, drain: 100000; quick: 20000]",
+)
+@click.option(
+    "--working-set",
+    type=click.IntRange(0, 1_000_000),
+    help="Through how many sessions the callers of the case transition-many go. 0 leaves it out. [100000; quick: 0]",
 )
 @click.option(
     "--clients",
@@ -161,6 +166,7 @@ def bench_command(
     concurrency: tuple[int, ...],
     seconds: float | None,
     round_count: int | None,
+    working_set: int | None,
     parts: tuple[str, ...],
     store: Path,
     **sizes: Any,
@@ -171,16 +177,17 @@ def bench_command(
     system is not installed, the output says how to get it. The figures go to bench.json, bench.txt and bench.png in
     STORE/bench/TIME.
 
-    The exit status is 0 if everything that is installed was measured, and 1 if a system or a trial failed. Missed
-    targets do not change it.
+    The exit status is 0 if everything that is installed was measured, and 1 if a system or a trial failed.
     """
     usual = QUICK if quick else FULL
     measured, absent = present(peers if COMPARISON in parts else ())
     if COMPARISON in parts:
         measured |= {peer.name: peer for peer in map(of_installation, sizes["beside"])}
+    if working_set is None:
+        working_set = int(usual["working_set"])
     plan = Plan(
         tuple(measured),
-        cases_of(concurrency, few=quick) if COMPARISON in parts else (),
+        cases_of(concurrency, few=quick, working_set=working_set) if COMPARISON in parts else (),
         round_count or int(usual["rounds"]),
         seconds or usual["seconds"],
         usual["warm_up_seconds"],
@@ -234,6 +241,7 @@ def complete(
             "rounds": plan.rounds,
             "seconds": plan.seconds,
             "cases": [case.name for case in plan.cases],
+            "working_set": max((case.sessions for case in plan.cases), default=0),
             "kinds": KINDS,
         },
         "peers": {name: {"version": peer.presence().version, "about": peer.about} for name, peer in measured.items()},
@@ -241,6 +249,7 @@ def complete(
         "limits": limits,
         "summary": summary,
         "targets": findings.rows([*findings.compared(summary, limits, is_asked=bool(plan.cases)), *found["findings"]]),
+        "figures": findings.figures(found["findings"]),
         "trials": dict(found["trials"]),
         "problems": list(found["problems"]),
         "limits_by_turn": list(found["limits"]),
@@ -253,7 +262,7 @@ def report(result: Mapping[str, Any], directory: Path) -> str:
     text = io.StringIO()
     console = Console(file=text, width=TABLE_WIDTH, highlight=False)
     of_gateways = gateway_findings.tables(result["trials"].get("gateways", {}))
-    for table in [*results.tables(result), *of_gateways, findings.table(result["targets"])]:
+    for table in [*results.tables(result), *of_gateways, *findings.tables(result["figures"])]:
         console.print(table)
     (directory / "bench.txt").write_text(text.getvalue())
     write_json(directory / "bench.json", result)

@@ -1,7 +1,7 @@
-"""The table of targets: what was measured, what was to be reached, and by how much a target was missed.
+"""The findings of a run: the table of what the trials measured, and the key `targets` of bench.json.
 
-The trials bring their own findings. Those of the comparison are made here, from its figures and from the limits of the
-machine in the same run. What could not be measured has a row too, which says why.
+That key was released, so it still has each figure beside a bound, for programs that read it. The output for people
+shows no bounds. The findings of the comparison are made here, and exist only for that key.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ RATE_MIN = 60_000.0
 RATE_GOAL = 120_000.0
 ASYNCIO_CLIENT = "etcd-aetcd"
 NATIVE_BEST = "etcd-wire"
-NOT_COMPARED = "not asked for: --parts comparison"
+NOT_ASKED = "not asked for"
+NOT_COMPARED = f"{NOT_ASKED}: --parts comparison"
 # People read the subject of a target. Programs that read bench.json know it by its key.
 SUBJECTS = {
     "1": "throughput",
@@ -149,7 +150,7 @@ def _round_trips_us(known: Mapping[str, float], count: int) -> float:
 
 
 def rows(findings: Sequence[Finding]) -> list[dict[str, Any]]:
-    """Return the findings as bench.json holds them, in the order of their targets."""
+    """Return the findings that have a bound, as the key `targets` holds them."""
     return [
         {
             "target": finding.target,
@@ -163,45 +164,28 @@ def rows(findings: Sequence[Finding]) -> list[dict[str, Any]]:
             "note": finding.note,
         }
         for finding in sorted(findings, key=lambda finding: finding.target)
+        if finding.bound is not None
     ]
 
 
-# ---- for people
+def figures(findings: Sequence[Finding]) -> list[dict[str, Any]]:
+    """Return what the trials that were asked for have measured, as the key `figures` holds it."""
+    return [
+        {"what": finding.what, "measured": finding.measured, "unit": finding.unit, "note": finding.note}
+        for finding in findings
+        if not finding.note.startswith(NOT_ASKED)
+    ]
 
 
-def table(targets: Sequence[Mapping[str, Any]]) -> Table:
-    """Return the table for people. `targets` comes from `rows`."""
-    found = Table(title="targets: measured beside what is to be reached", title_justify="left")
-    found.add_column("", no_wrap=True)
-    found.add_column("what")
-    for column in ("measured", "target"):
-        found.add_column(column, justify="right", no_wrap=True)
-    found.add_column("met?")
-    for number, row in enumerate(targets):
-        is_last = number + 1 == len(targets) or targets[number + 1]["target"] != row["target"]
-        is_known = row["measured"] is not None
-        found.add_row(
-            row["subject"],
-            row["what"],
-            _shown(row["measured"], row["unit"]) if is_known else "",
-            f"{'>=' if row['at_least'] else '<='} {_shown(row['bound'], row['unit'])}" if row["unit"] else "",
-            verdict(row),
-            end_section=is_last,
-        )
-    return found
-
-
-def verdict(row: Mapping[str, Any]) -> str:
-    """Return whether a target was met, by how much it was missed, or why it was not measured."""
-    note = f"; {row['note']}" if row["note"] else ""
-    if row["met"] is None:
-        return f"not measured{note}"
-    if row["met"]:
-        return f"met{note}"
-    if not row["bound"]:
-        return f"MISSED{note}"
-    ratio = row["measured"] / row["bound"]
-    return f"MISSED: {ratio:.2f} of it{note}" if row["at_least"] else f"MISSED: {ratio:.2f} times as much{note}"
+def tables(measured: Sequence[Mapping[str, Any]]) -> list[Table]:
+    """Return the table for people, or none if no trial has run. `measured` comes from `figures`."""
+    table = Table("what", title="trials", title_justify="left")
+    table.add_column("measured", justify="right", no_wrap=True)
+    table.add_column("notes")
+    for row in measured:
+        value = "not measured" if row["measured"] is None else _shown(row["measured"], row["unit"])
+        table.add_row(row["what"], value, row["note"])
+    return [table] if measured else []
 
 
 def _shown(value: float, unit: str) -> str:

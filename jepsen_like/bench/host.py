@@ -56,9 +56,9 @@ class Host:
         found: Callable[..., Awaitable[dict[str, Any]]] = getattr(self, name, None) or getattr(self._target, name)
         return found
 
-    async def prepare(self, callers: int) -> dict[str, Any]:
-        """Create a session for each caller."""
-        await self._load.prepare(callers)
+    async def prepare(self, sessions: int) -> dict[str, Any]:
+        """Create sessions until the callers have so many."""
+        await self._load.prepare(sessions)
         return {}
 
     async def load(self, kind: str, callers: int, seconds: float) -> dict[str, Any]:

@@ -8,6 +8,7 @@ nothing.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import time
 import uuid
 from collections import Counter
@@ -15,6 +16,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from jepsen_like.bench.histogram import HdrHistogram
+from jepsen_like.bench.plan import MANY
 from jepsen_like.bench.targets.base import DataPath, Refused, Target
 
 RACERS = 8  # So many callers share a session in the case "race".
@@ -41,16 +43,17 @@ class BenchLoad:
         self._refused = 0
         self._failures: Counter[str] = Counter()
 
-    async def prepare(self, callers: int) -> None:
-        """Create sessions until there is one for each caller."""
-        slots = asyncio.Semaphore(CREATES_AT_ONCE)
+    async def prepare(self, sessions: int) -> None:
+        """Create sessions until there are so many. Each caller needs at least one."""
+        missing = iter(range(sessions - len(self._ids)))
 
-        async def make(session_id: str) -> None:
-            async with slots:
+        async def creator() -> None:
+            for _ in missing:
+                session_id = uuid.uuid4().hex
                 self._versions[session_id] = await self._target.create(session_id)
-            self._ids.append(session_id)
+                self._ids.append(session_id)
 
-        await asyncio.gather(*(make(uuid.uuid4().hex) for _ in range(callers - len(self._ids))))
+        await asyncio.gather(*(creator() for _ in range(CREATES_AT_ONCE)))
 
     async def run(self, kind: str, callers: int, seconds: float) -> dict[str, Any]:
         """Let the callers work for some time, and return what happened.
@@ -61,7 +64,7 @@ class BenchLoad:
         self._failures = Counter()
         if kind == "owns":
             return self._owns(seconds)
-        ops = [self._op(kind, number) for number in range(callers)]
+        ops = [self._op(kind, number, callers) for number in range(callers)]
         latencies: list[int] = []
         begun = time.perf_counter_ns()
         end = begun + int(seconds * 1e9)
@@ -94,8 +97,11 @@ class BenchLoad:
                 continue
             latencies.append(clock() - begun)
 
-    def _op(self, kind: str, number: int) -> Op:
+    def _op(self, kind: str, number: int, callers: int) -> Op:
         """Return what caller `number` does again and again."""
+        if kind == MANY:
+            share = itertools.cycle(self._ids[number::callers])
+            return lambda: self._change(next(share))
         if kind == "race":
             return self._racer(self._ids[number // RACERS])
         session_id = self._ids[number]

@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from jepsen_like.bench import limits
+from jepsen_like.bench.findings import NOT_ASKED
 from jepsen_like.bench.peers.base import Peer
 from jepsen_like.bench.plan import Plan
 from jepsen_like.bench.run import Say, in_directory, rounds
@@ -43,9 +44,7 @@ async def run_parts(plan: Plan, peers: Mapping[str, Peer], trials: Sequence[Tria
             figures[trial.name] = result.figures
             findings += result.findings
     chosen = {trial.name for trial in trials}
-    findings += [
-        missing(trial, f"not asked for: --parts {name}") for name, trial in TRIALS.items() if name not in chosen
-    ]
+    findings += [missing(trial, f"{NOT_ASKED}: --parts {name}") for name, trial in TRIALS.items() if name not in chosen]
     return {**found, "trials": figures, "findings": findings}
 
 

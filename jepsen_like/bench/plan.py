@@ -9,8 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
+MANY = "transition-many"
 KINDS = {
     "transition": "version-checked transition of one's own session",
+    MANY: "the same, but each caller goes through its share of very many sessions",
     "race": "the same, several callers on one session: one wins, the others are refused and look again",
     "read": "linearizable read",
     "read-local": "read of the node's own copy",
@@ -22,11 +24,15 @@ PLACES = ("leader", "follower", "all")
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """One measurement: what callers do, how many there are for each node, and at which nodes."""
+    """One measurement: what callers do, how many there are for each node, and at which nodes.
+
+    `sessions` is how many the callers of all nodes have together. Each caller has at least one.
+    """
 
     kind: str
     callers: int
     place: str
+    sessions: int = 0
 
     def __post_init__(self) -> None:
         if self.kind not in KINDS or self.place not in PLACES or self.callers < 1:
@@ -60,11 +66,12 @@ class Plan:
         return self.rounds * len(self.peers) * (len(self.cases) * self.seconds + self.warm_up_seconds)
 
 
-def cases_of(concurrency: Sequence[int], *, few: bool = False) -> tuple[Case, ...]:
+def cases_of(concurrency: Sequence[int], *, few: bool = False, working_set: int = 0) -> tuple[Case, ...]:
     """Return the cases for these numbers of callers.
 
     One caller measures latency, on the leader and on a follower. More callers measure throughput, at one node and at
-    all. Then come the other kinds of ops. With `few` there are only the cases that have targets.
+    all. Then come the other kinds of ops. With `few` there are only the main cases. The case with a
+    `working_set` of many sessions comes last, so that these do not slow the others down.
     """
     found: list[Case] = []
     for callers in concurrency:
@@ -74,4 +81,6 @@ def cases_of(concurrency: Sequence[int], *, few: bool = False) -> tuple[Case, ..
     found += [Case("read", 1, "leader"), Case("read", 1, "follower"), Case("owns", 1, "leader")]
     if not few:
         found += [Case(kind, middle, "all") for kind in ("read", "read-local", "race", "mixed")]
+    if working_set:
+        found.append(Case(MANY, max(concurrency), "all", working_set))
     return tuple(dict.fromkeys(found))

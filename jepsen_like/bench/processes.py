@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import re
 import shutil
 import subprocess
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from pathlib import Path
 
 TICKS = os.sysconf("SC_CLK_TCK")
@@ -36,6 +37,16 @@ def _cpu_clock(pid: int) -> int:
 def rate(before: float | None, after: float | None, seconds: float) -> float | None:
     """Return by how much a count has grown in each second."""
     return None if before is None or after is None else (after - before) / seconds
+
+
+async def core_percent(pids: Mapping[str, int], seconds: float) -> dict[str, float]:
+    """Watch processes for some time, and return the share of a core that each has used. Ended ones are left out."""
+    begun = time.monotonic()
+    before = {name: cpu_seconds(pid) for name, pid in pids.items()}
+    await asyncio.sleep(seconds)
+    took_s = time.monotonic() - begun
+    shares = {name: rate(before[name], cpu_seconds(pid), took_s) for name, pid in pids.items()}
+    return {name: 100 * share for name, share in shares.items() if share is not None}
 
 
 def resident_bytes(pid: int) -> int | None:

@@ -14,10 +14,18 @@ from typing import Any
 from rich.table import Table
 
 from jepsen_like.bench.histogram import HdrHistogram, merged
+from jepsen_like.bench.peers.base import CALLERS
 
 OURS = "raftstore"
 QUANTILES = {"p50_us": 0.5, "p90_us": 0.9, "p99_us": 0.99, "p999_us": 0.999}
-MEDIANS = ("per_second", "cpu_us_per_op", "syncs_per_op", "disk_bytes_per_op", "wire_bytes_per_op")
+MEDIANS = (
+    "per_second",
+    "cpu_us_per_op",
+    "node_cpu_us_per_op",
+    "syncs_per_op",
+    "disk_bytes_per_op",
+    "wire_bytes_per_op",
+)
 SYNCS = ("sync_op_ms", "sync_op_idle_ms", "sync_page_ms")
 UNKNOWN = "not known"
 
@@ -90,7 +98,7 @@ def _us(value_ns: int | None) -> float | None:
 
 def _most(resident: Mapping[str, int | None]) -> int | None:
     """Return the memory of the largest node. Processes that hold only callers do not count."""
-    known = [size for name, size in resident.items() if size is not None and not name.endswith(" callers")]
+    known = [size for name, size in resident.items() if size is not None and not name.endswith(CALLERS)]
     return max(known, default=None)
 
 
@@ -141,15 +149,16 @@ def _measured(result: Mapping[str, Any]) -> Table:
     table.add_column("peer", no_wrap=True)
     for column in ("per s", "p50 us", "p99 us", "p50 in floors", "ours/its rate", "ours/its p50", "CPU us"):
         table.add_column(column, justify="right")
-    for column in ("syncs", "disk B", "wire B", "node MiB", "refused"):
+    for column in ("nodes' CPU us", "syncs", "disk B", "wire B", "node MiB", "refused"):
         table.add_column(column, justify="right")
     entries = result["summary"]
     for number, entry in enumerate(entries):
         is_last = number + 1 == len(entries) or entries[number + 1]["case"] != entry["case"]
         table.add_row(*_cells(entry), end_section=is_last)
     table.caption = (
-        "Per op: CPU of nodes and callers, syncs of all nodes, bytes that became dirty in files, bytes on TCP between "
-        f"nodes. Floor: fdatasync + TLS round trip, for reads the round trip. ?: {UNKNOWN}."
+        "Per op: CPU of nodes and callers, CPU of the nodes if they run apart, syncs of all nodes, bytes that became "
+        "dirty in files, bytes on TCP between nodes. "
+        f"Floor: fdatasync + TLS round trip, for reads the round trip. ?: {UNKNOWN}."
     )
     return table
 
@@ -168,6 +177,7 @@ def _cells(entry: Mapping[str, Any]) -> list[str]:
         "" if is_ours else _times(entry["ours_to_its_rate"]),
         "" if is_ours else _times(entry["ours_to_its_p50"]),
         _shown(entry["cpu_us_per_op"], ",.1f"),
+        "" if entry["node_cpu_us_per_op"] is None else f"{entry['node_cpu_us_per_op']:,.1f}",
         _shown(entry["syncs_per_op"], ".3f"),
         _shown(entry["disk_bytes_per_op"], ",.0f"),
         _shown(entry["wire_bytes_per_op"], ",.0f"),

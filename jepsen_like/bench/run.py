@@ -13,13 +13,15 @@ from typing import Any, TypeVar
 
 from jepsen_like.bench import limits, processes
 from jepsen_like.bench.histogram import HdrHistogram, merged
-from jepsen_like.bench.peers.base import BenchCluster, Peer
+from jepsen_like.bench.peers.base import CALLERS, BenchCluster, Peer
 from jepsen_like.bench.plan import Case, Plan
 from jepsen_like.scratch import scratch_directory
 from raftstore.errors import RaftstoreError
 
 Say = Callable[[str], None]
 T = TypeVar("T")
+
+CREATES_PER_SECOND_MIN = 100  # at each node. A system that is slower counts as failed.
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +78,9 @@ async def measure(cluster: BenchCluster, case: Case, seconds: float) -> dict[str
     """Do one measurement: let the callers of the chosen nodes work, and see what all processes use meanwhile."""
     leader = await cluster.leader()
     nodes = chosen(case.place, cluster.callers.node_ids, leader)
-    await asyncio.gather(*(cluster.ask(node, "prepare", callers=case.callers) for node in nodes))
+    sessions = max(case.callers, -(-case.sessions // len(nodes)))
+    takes_s = sessions / CREATES_PER_SECOND_MIN
+    await asyncio.gather(*(cluster.ask(node, "prepare", takes_s=takes_s, sessions=sessions) for node in nodes))
     before = await usage(cluster)
     asked = {"kind": case.kind, "callers": case.callers, "seconds": seconds}
     answers = await asyncio.gather(*(cluster.ask(node, "load", takes_s=seconds, **asked) for node in nodes))
@@ -104,9 +108,13 @@ async def usage(cluster: BenchCluster) -> Usage:
 
 
 def figures(answers: Sequence[Mapping[str, Any]], before: Usage, after: Usage) -> dict[str, Any]:
-    """Return what one measurement found. Figures "per op" count only the ops that succeeded."""
+    """Return what one measurement found. Figures "per op" count only the ops that succeeded.
+
+    The CPU time of the nodes alone is known only if the callers have processes of their own.
+    """
     ops = sum(answer["ops"] for answer in answers)
     cpu = {name: _grown(before.cpu_seconds.get(name), used) for name, used in after.cpu_seconds.items()}
+    of_nodes = [used for name, used in cpu.items() if not name.endswith(CALLERS)]
     written = [_grown(before.written_bytes.get(name), used) for name, used in after.written_bytes.items()]
     return {
         "ops": ops,
@@ -116,6 +124,7 @@ def figures(answers: Sequence[Mapping[str, Any]], before: Usage, after: Usage) -
         "latency": merged(HdrHistogram.from_json(answer["latency"]) for answer in answers).as_json(),
         "cpu_seconds": cpu,
         "cpu_us_per_op": _per(_total(list(cpu.values())), ops, 1e6),
+        "node_cpu_us_per_op": _per(_total(of_nodes), ops, 1e6) if len(of_nodes) < len(cpu) else None,
         "syncs_per_op": _per(_grown(before.syncs, after.syncs), ops),
         "disk_bytes_per_op": _per(_total(written), ops),
         "wire_bytes_per_op": _per(_grown(before.sent_bytes, after.sent_bytes), ops),

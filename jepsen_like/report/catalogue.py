@@ -25,7 +25,7 @@ class Listed(NamedTuple):
     """One row of the list.
 
     `word` is PASS, FAIL or UNKNOWN. It is "no verdict" while the run goes on and after a crash, and "bench" for a
-    benchmark. `failed` names the checkers that did not pass, or the targets that a benchmark missed.
+    benchmark. `failed` names the checkers that did not pass.
     """
 
     path: str  # below the store: NAME/TIME, or sim-SEED
@@ -63,7 +63,7 @@ def _when(run: Path) -> float:
 def listed(run: Path, store: Path) -> Listed:
     """Return the row of one run. If its files are damaged, the row has no verdict."""
     if (run / BENCH_FILE).exists():
-        return _bench(run, store)
+        return _row(run, store, word="bench", look="none", events=None, seed=None, failed=())
     results = _object(run / "results.json")
     test = _object(run / "test.json")
     word, look = word_of(valid_of(results)) if "valid" in results else ("no verdict", "none")
@@ -78,14 +78,6 @@ def listed(run: Path, store: Path) -> Listed:
         seed=test.get("seed"),
         failed=tuple(failed),
     )
-
-
-def _bench(run: Path, store: Path) -> Listed:
-    """Return the row of a benchmark, which has figures but no verdict."""
-    targets = _object(run / BENCH_FILE).get("targets")
-    rows = [row for row in targets if isinstance(row, dict)] if isinstance(targets, list) else []
-    missed = dict.fromkeys(str(row.get("subject") or row.get("what")) for row in rows if row.get("met") is False)
-    return _row(run, store, word="bench", look="none", events=None, seed=None, failed=tuple(missed))
 
 
 def _row(run: Path, store: Path, **told: Any) -> Listed:

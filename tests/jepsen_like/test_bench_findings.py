@@ -1,4 +1,4 @@
-"""Tests of the table of targets, which says which targets are met, missed or not measured."""
+"""Tests of the table of the trials' figures, and of the key `targets` that bench.json keeps."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ def entry(case: str, peer: str, **figures: Any) -> dict[str, Any]:
     return {"case": case, "peer": peer, **figures}
 
 
-def told(rows: list[dict[str, Any]]) -> str:
+def told(found: list[Finding]) -> str:
     text = io.StringIO()
-    Console(file=text, width=200).print(findings.table(rows))
+    Console(file=text, width=200).print(*findings.tables(findings.figures(found)))
     return text.getvalue()
 
 
@@ -45,22 +45,25 @@ def test_a_target_is_met_up_to_its_bound_and_at_it() -> None:
     assert row(measured=999.9, at_least=True)["met"] is False
 
 
-def test_a_target_that_is_missed_says_by_how_much() -> None:
-    """The table says that a value is twice its upper bound, or half of its lower bound."""
-    assert findings.verdict(row(measured=2_000.0)) == "MISSED: 2.00 times as much"
-    assert findings.verdict(row(measured=500.0, at_least=True)) == "MISSED: 0.50 of it"
-    assert findings.verdict(row(measured=3.0, bound=0.0)) == "MISSED"
+def test_people_see_figures_without_bounds() -> None:
+    """A figure without a bound is shown too, and stays out of `targets`."""
+    found = [Finding("4", "leader killed", 2_000.0, "ms", 1_234.0), Finding("7", "leader", 8.5, "%")]
+    text = told(found)
+    assert "2,000 ms" in text and "8.50 %" in text
+    assert "1,234" not in text and "MISSED" not in text
+    assert [one["what"] for one in findings.rows(found)] == ["leader killed"]
 
 
-def test_what_could_not_be_measured_has_a_row_that_says_why() -> None:
+def test_what_could_not_be_measured_has_a_row_unless_nobody_asked_for_it() -> None:
     """Such a target counts as neither met nor missed."""
-    found = row(measured=None, note="nobody led")
-    assert found["met"] is None
-    assert "not measured; nobody led" in told([found])
+    assert row(measured=None)["met"] is None
+    text = told([Finding("4", "outage", None, "ms", 1.0, note="nobody led")])
+    assert "not measured" in text and "nobody led" in text
+    assert told([parts.missing(MadeUp(), f"{findings.NOT_ASKED}: --parts outage")]).strip() == ""
 
 
 def test_ratios_of_the_comparison_stand_beside_the_targets() -> None:
-    """For throughput, latency and reads, the table shows the measured ratio beside the bound."""
+    """For throughput, latency and reads, bench.json has the measured ratio beside the bound."""
     summary = [
         entry("transition/256/all", "raftstore", per_second=50_000.0),
         entry("transition/256/all", "etcd-aetcd", ours_to_its_rate=11.0),
@@ -120,7 +123,7 @@ def test_a_trial_that_fails_is_named_and_its_target_is_not_measured(monkeypatch:
 
 
 def test_a_trial_that_nobody_asked_for_has_a_row(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The table says what is missing from it, and one that ran brings its own rows."""
+    """`targets` says what is missing from it, and one that ran brings its own rows."""
     monkeypatch.setattr(parts.limits, "measure", no_limits)
     monkeypatch.setattr(parts, "TRIALS", {"outage": MadeUp(), "other": MadeUp("other", target="5")})
     found = asyncio.run(parts.run_parts(NO_COMPARISON, {}, [MadeUp()], lambda _text: None))

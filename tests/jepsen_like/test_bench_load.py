@@ -84,6 +84,20 @@ def run(target: Dictionary, kind: str, callers: int) -> dict[str, Any]:
     return asyncio.run(work())
 
 
+def test_callers_go_through_all_sessions_of_a_working_set_evenly() -> None:
+    """No two callers share a session, so nothing is refused."""
+    target = Dictionary()
+
+    async def work() -> dict[str, Any]:
+        load = BenchLoad(target)
+        await load.prepare(100)
+        return await load.run("transition-many", 4, SECONDS)
+
+    told = asyncio.run(work())
+    assert (len(target.versions), told["refused"]) == (100, 0)
+    assert 1 < min(target.versions.values()) >= max(target.versions.values()) - 2
+
+
 def test_each_caller_moves_a_session_of_its_own() -> None:
     """There is one session per caller, and every success counts as one version and one latency."""
     target = Dictionary()

@@ -43,3 +43,11 @@ def test_callers_are_where_the_case_says() -> None:
     """Callers are on the leader, on one other node, or on all nodes."""
     nodes = ["n1", "n2", "n3"]
     assert [chosen(place, nodes, "n1") for place in ("leader", "follower", "all")] == [["n1"], ["n2"], nodes]
+
+
+def test_the_case_with_many_sessions_comes_last_and_has_the_most_callers() -> None:
+    """Its sessions stay, and would slow down the cases after it."""
+    assert cases_of((1, 256), working_set=100_000) == (
+        *cases_of((1, 256)),
+        Case("transition-many", 256, "all", 100_000),
+    )

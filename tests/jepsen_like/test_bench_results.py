@@ -30,6 +30,7 @@ def row(peer: str, per_second: float, latency_us: int, **more: Any) -> dict[str,
         "per_second": per_second,
         "latency": HdrHistogram([latency_us * 1_000] * 10).as_json(),
         "cpu_us_per_op": 50.0,
+        "node_cpu_us_per_op": 30.0,
         "syncs_per_op": None,
         "disk_bytes_per_op": 700.0,
         "wire_bytes_per_op": 400.0,
@@ -114,9 +115,31 @@ def test_an_absent_program_is_named_with_its_package(monkeypatch: pytest.MonkeyP
     assert absent == {"etcd-wire": "apt-get install etcd-server", "redis": "apt-get install redis-server"}
 
 
-def test_an_absent_client_is_named_with_its_package(monkeypatch: pytest.MonkeyPatch) -> None:
+def install_etcd(version: str, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    program = directory / "etcd"
+    program.write_text(f"#!/bin/sh\necho 'etcd Version: {version}'\necho 'Go Version: go1.24.0'\n")
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(directory))
+
+
+@pytest.mark.parametrize("version", ["3.5.16", "3.6.0-rc.1", "3.10.2", "4.0.0"])
+def test_the_version_of_etcd_is_named(version: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    install_etcd(version, tmp_path, monkeypatch)
+    measured, _ = command.present(("etcd-wire",))
+    assert measured["etcd-wire"].presence().version == version
+
+
+@pytest.mark.parametrize("version", ["3.4.23", "2.9.0", "dev"])
+def test_an_older_etcd_is_not_measured(version: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    install_etcd(version, tmp_path, monkeypatch)
+    measured, absent = command.present(("etcd-wire",))
+    assert measured == {}
+    assert f"is etcd {version}; put 3.5 or later first in PATH" in absent["etcd-wire"]
+
+
+def test_an_absent_client_is_named_with_its_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If only the Python client for etcd is missing, only that row is absent."""
-    monkeypatch.setattr(etcd.shutil, "which", lambda _name: "/bin/true")
+    install_etcd("3.5.16", tmp_path, monkeypatch)
     monkeypatch.setattr(etcd.importlib.util, "find_spec", lambda _name: None)
     measured, absent = command.present(("etcd-aetcd", "etcd-wire"))
     assert (list(measured), absent) == (["etcd-wire"], {"etcd-aetcd": "pip install aetcd"})
@@ -134,3 +157,12 @@ def test_use_per_op_is_that_of_all_processes_between_two_moments() -> None:
     assert (told["ops"], told["refused"], told["failures"], told["per_second"]) == (10, 2, {"Lost": 4}, 20.0)
     assert (told["cpu_us_per_op"], told["syncs_per_op"], told["wire_bytes_per_op"]) == (100_000.0, 2.0, 200.0)
     assert told["disk_bytes_per_op"] is None
+    assert told["node_cpu_us_per_op"] is None  # The callers run inside the nodes' processes.
+
+
+def test_the_cpu_time_of_the_nodes_leaves_out_that_of_their_callers() -> None:
+    answer = {"ops": 10, "refused": 0, "failures": {}, "seconds": 0.5, "latency": HdrHistogram([7]).as_json()}
+    before = Usage({"n1": 1.0, "n1 callers": 2.0}, {}, None, None)
+    after = Usage({"n1": 1.5, "n1 callers": 4.0}, {}, None, None)
+    told = figures([answer], before, after)
+    assert (told["cpu_us_per_op"], told["node_cpu_us_per_op"]) == (250_000.0, 50_000.0)

@@ -19,6 +19,9 @@ from jepsen_like.bench import limits, run
 from jepsen_like.bench.caller_process import BenchFailed
 from jepsen_like.bench.peers import PEERS
 from jepsen_like.bench.plan import Case, Plan
+from jepsen_like.bench.trials.base import Trial
+from jepsen_like.bench.trials.bulk import Drain, Restart
+from jepsen_like.bench.trials.fleet import Fleet
 from jepsen_like.cli import main
 from raftstore.testing.child import python_environment
 from raftstore.testing.waiting import wait_until
@@ -98,6 +101,19 @@ def test_every_peer_that_is_here_does_transitions_races_and_reads(name: str) -> 
     assert [row["case"] for row in found["rows"]] == [case.name for case in cases]
     assert all(row["ops"] > 0 and row["failures"] == {} for row in found["rows"])
     assert found["rows"][1]["refused"] > 0
+
+
+@pytest.mark.parametrize(
+    "trial",
+    [Fleet(nodes=3, voters=1, settle_seconds=0, seconds=0.5), Drain(sessions=300), Restart(sessions=300)],
+    ids=lambda trial: trial.name,
+)
+def test_a_small_trial_has_figures_and_leaves_no_process(trial: Trial, short_directory: Path) -> None:
+    result = asyncio.run(trial.run(short_directory, lambda _text: None))
+    assert result.findings
+    assert all(finding.measured is not None and finding.measured > 0 for finding in result.findings)
+    assert json.loads(json.dumps(result.figures)) == result.figures
+    assert processes_of(short_directory) == []
 
 
 def test_the_machines_limits_are_measured(short_directory: Path) -> None:

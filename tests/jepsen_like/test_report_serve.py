@@ -107,27 +107,18 @@ def test_simulated_runs_are_listed_too(store: Path) -> None:
 
 
 def test_runs_of_the_benchmark_are_listed_beside_those_of_tests(store: Path) -> None:
-    """They have no verdict. The list names the targets that they missed, and links to their table and picture."""
+    """They have no verdict. The list links to their table and picture."""
     run = store / "bench" / "20260104T030405.000"
     run.mkdir(parents=True)
-    targets = [
-        {"subject": "outages", "met": False},
-        {"subject": "outages", "met": False},
-        {"subject": "refusals", "met": True},
-        {"what": "owns(), p50", "met": False},  # as earlier releases wrote it
-    ]
-    (run / "bench.json").write_text(json.dumps({"targets": [*targets, {"subject": "scale", "met": None}]}))
+    (run / "bench.json").write_text(json.dumps({"targets": [{"subject": "outages", "met": False}]}))
     (run / "bench.txt").write_text("figures")
     (run / "bench.png").write_bytes(b"\x89PNG")
     row = catalogue.listed(catalogue.directories(store)[0], store)
-    assert (row.name, row.word, row.failed) == ("bench", "bench", ("outages", "owns(), p50"))
-    assert "outages" in catalogue.render(store)
+    assert (row.name, row.word, row.failed) == ("bench", "bench", ())
+    assert "outages" not in catalogue.render(store)
     text = catalogue.render_directory(run, row.path)
     assert '<img src="bench.png"' in text and 'href="bench.txt"' in text
     assert find(store, f"{row.path}/bench.txt") is not None
-    for damaged in ("", "[]", '{"targets": 3}', '{"targets": [3]}'):
-        (run / "bench.json").write_text(damaged)
-        assert catalogue.listed(run, store).failed == ()
 
 
 def test_an_empty_store_says_so(tmp_path: Path) -> None:

@@ -19,6 +19,7 @@ from raftstore.testing.processes import ProcessCluster
 from raftstore.testing.waiting import until
 
 NODES = ("n1", "n2", "n3")
+CALLERS = " callers"  # ends the name of a process that holds no node
 POLL_S = 0.05
 LEADER_WAIT_S = 20.0
 
@@ -115,7 +116,7 @@ class BenchCluster:
         Those that have ended are among them, so that no figure silently lacks their share.
         """
         servers = {node: process.pid for node, process in self.servers.processes.items()}
-        suffix = " callers" if servers else ""
+        suffix = CALLERS if servers else ""
         callers = {node + suffix: process.pid for node, process in self.callers.processes.items()}
         return servers | callers
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import importlib.util
+import re
 import shutil
 import subprocess
 from collections.abc import Mapping
@@ -22,7 +23,9 @@ from jepsen_like.bench.plan import Case
 from raftstore.testing.files import free_ports
 from raftstore.testing.waiting import until
 
+VERSION_MIN = (3, 5)  # 3.4 needs far more CPU time, so a ratio to it would flatter raftstore.
 HOW_TO_GET = "apt-get install etcd-server"
+TOO_OLD = "{program} is etcd {version}; put 3.5 or later first in PATH, such as etcd-server of Debian 13"
 CLIENT_HOW_TO_GET = "pip install aetcd"
 READY_WAIT_S = 30.0
 ASK_TIMEOUT = aiohttp.ClientTimeout(total=2.0)
@@ -44,7 +47,11 @@ class Etcd:
         if self.target == "etcd_aetcd" and importlib.util.find_spec("aetcd") is None:
             return Presence(None, CLIENT_HOW_TO_GET)
         told = subprocess.run([program, "--version"], capture_output=True, text=True, check=False).stdout
-        return Presence(told.partition("\n")[0].rpartition(" ")[2] or "unknown")
+        version = told.partition("\n")[0].rpartition(" ")[2]
+        numbers = re.match(r"(\d+)\.(\d+)", version)
+        if numbers is None or (int(numbers[1]), int(numbers[2])) < VERSION_MIN:
+            return Presence(None, TOO_OLD.format(program=program, version=version or "of an unknown version"))
+        return Presence(version)
 
     def supports(self, case: Case) -> bool:
         return case.kind != "owns"

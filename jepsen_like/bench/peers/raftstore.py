@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from jepsen_like.bench.peers.base import NODES, BenchCluster, Presence, starting
-from jepsen_like.bench.plan import Case
+from jepsen_like.bench.plan import MANY, Case
 from jepsen_like.cluster.installation import Installation
 from raftstore import IS_COMPILED
 from raftstore.config import ClusterConfig
@@ -87,7 +87,8 @@ class RaftstoreHttp:
         return _presence()
 
     def supports(self, case: Case) -> bool:
-        return case.kind != "owns"
+        """Creating very many sessions would take minutes."""
+        return case.kind not in ("owns", MANY)
 
     async def start(self, directory: Path) -> BenchCluster:
         nodes = LocalProcesses(NODES, directory=directory, storage=STORAGE)

@@ -7,6 +7,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from jepsen_like.bench.trials.base import Trial
+from jepsen_like.bench.trials.bulk import Drain, Restart
+from jepsen_like.bench.trials.fleet import Fleet
 from jepsen_like.bench.trials.gateways import Gateways
 from jepsen_like.bench.trials.idle import Idle
 from jepsen_like.bench.trials.minority import Minority
@@ -14,11 +16,15 @@ from jepsen_like.bench.trials.outage import Outage
 from jepsen_like.bench.trials.scale import Scale
 from jepsen_like.bench.trials.soak import Soak
 
-TRIALS: dict[str, Trial] = {trial.name: trial for trial in (Outage(), Minority(), Idle(), Soak(), Scale(), Gateways())}
+TRIALS: dict[str, Trial] = {
+    trial.name: trial
+    for trial in (Outage(), Minority(), Idle(), Fleet(), Soak(), Scale(), Drain(), Restart(), Gateways())
+}
 QUICK: dict[str, Mapping[str, Any]] = {
     "outage": {"kills": 3},
     "minority": {"seconds": 1.0},
     "idle": {"settle_seconds": 2.0, "seconds": 5.0},
+    "fleet": {"settle_seconds": 2.0, "seconds": 5.0},
     "soak": {"soak_seconds": 10.0},
     "scale": {
         "sessions": 20_000,
@@ -28,6 +34,8 @@ QUICK: dict[str, Mapping[str, Any]] = {
         "snapshot_every_entries": 500,
         "due_after_ms": 5_000,
     },
+    "drain": {"sessions": 20_000},
+    "restart": {"sessions": 20_000},
     "gateways": {"client_counts": (250,), "settle_seconds": 2.0, "seconds": 5.0, "repeats": 1, "gate_turns": 20},
 }
 """Fields of a trial that --quick sets."""

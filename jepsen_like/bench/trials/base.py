@@ -1,7 +1,7 @@
 """What a trial is: it tries one promise about speed on real nodes that a comparison of rates does not show.
 
-A trial returns figures, for whoever wants to look closer, and findings. A finding is one measured value beside the
-bound that it must keep. The table of targets says whether it does.
+A trial returns figures, for whoever wants to look closer, and findings. A finding is one measured value, which the
+output shows. Its bound only goes into the key `targets` of bench.json (see findings.py).
 """
 
 from __future__ import annotations
@@ -15,20 +15,20 @@ from jepsen_like.bench.run import Say
 
 @dataclass(frozen=True)
 class Finding:
-    """One row of the table of targets. If `measured` is None, `note` says why nothing was measured."""
+    """One figure of a trial. If `measured` is None, `note` says why nothing was measured."""
 
     target: str  # its key in `SUBJECTS` of bench/findings.py
     what: str
     measured: float | None
     unit: str
-    bound: float
+    bound: float | None = None
     at_least: bool = False  # whether `bound` is the least allowed value, and not the greatest
     note: str = ""
 
     @property
     def is_met(self) -> bool | None:
         """Whether the target was met, or None if that is not known."""
-        if self.measured is None:
+        if self.measured is None or self.bound is None:
             return None
         return self.measured >= self.bound if self.at_least else self.measured <= self.bound
 
@@ -54,7 +54,7 @@ class Trial(Protocol):
 
     @property
     def target(self) -> str:
-        """The number of the target that the trial is about."""
+        """The key of the trial's subject in `SUBJECTS` of bench/findings.py."""
 
     @property
     def estimate_seconds(self) -> float:

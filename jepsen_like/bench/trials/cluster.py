@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 from jepsen_like.bench.caller_process import BenchFailed
 from jepsen_like.bench.peers.base import NODES, POLL_S, BenchCluster
 from jepsen_like.bench.peers.raftstore import RaftstoreEmbedded
+from jepsen_like.cluster.installation import Installation
 from raftstore.system.clock import SystemClock
 from raftstore.testing.child import EXIT_WAIT_S
 from raftstore.testing.waiting import until
@@ -111,13 +112,16 @@ async def nap(seconds: float) -> None:
 
 @contextlib.asynccontextmanager
 async def three_nodes(
-    directory: Path, target: str = "raftstore_trials", **settings: Mapping[str, int]
+    directory: Path,
+    target: str = "raftstore_trials",
+    installation: Installation | None = None,
+    **settings: Mapping[str, int],
 ) -> AsyncIterator[TrialCluster]:
     """Start three nodes, which are ready inside this context and gone after it.
 
-    `settings` are tables of cluster.conf.
+    With `installation` they are those of another release. `settings` are tables of cluster.conf.
     """
-    cluster = await RaftstoreEmbedded(target=target, settings=settings).start(directory)
+    cluster = await RaftstoreEmbedded(target=target, settings=settings, installation=installation).start(directory)
     try:
         trial = TrialCluster(cluster)
         await trial.leader()

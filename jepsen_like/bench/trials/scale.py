@@ -12,7 +12,7 @@ Three nodes hold `sessions` sessions. One run measures in this order:
 
 An event loop stalls when a timer on it fires late. On a machine with few processors full load alone makes loops late.
 So each stall is shown beside that of the same load without a snapshot, and beside that of a loop with nothing to do in
-another process. It is also measured under a light load. `scale_findings.py` compares the results with the targets.
+another process. It is also measured under a light load. `scale_findings.py` sums the results up.
 """
 
 from __future__ import annotations
@@ -45,6 +45,7 @@ EXPIRY_WAIT_S = 120.0
 EXPIRY_WALK_S = 0.5  # how long callers work before the trial looks again at how many sessions are left
 PHASE_S = 300.0  # how long a single request may take beyond the usual time
 WALK_S = 2.0  # how long callers work before the trial looks whether the other work is done
+NO_SWEEPS = {"freeze_timeout_ms": 3_600_000, "reattach_window_ms": 36_000_000}
 
 T = TypeVar("T")
 
@@ -92,8 +93,7 @@ async def nodes(directory: Path, snapshot_every_entries: int) -> AsyncIterator[T
     """Start three nodes. Their timeouts are longer than the trial, so that no sweep disturbs a measurement."""
     await asyncio.to_thread(directory.mkdir)
     storage = {"snapshot_every_entries": snapshot_every_entries}
-    sessions = {"freeze_timeout_ms": 3_600_000, "reattach_window_ms": 36_000_000}
-    async with three_nodes(directory, "raftstore_scale", storage=storage, sessions=sessions) as cluster:
+    async with three_nodes(directory, "raftstore_scale", storage=storage, sessions=NO_SWEEPS) as cluster:
         yield cluster
 
 
