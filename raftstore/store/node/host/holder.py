@@ -45,6 +45,10 @@ class Holder(ABC):
     def announce(self, handle: BaseHandle) -> None:
         """Give the program the handle of a session that has arrived."""
 
+    def is_unconfirmed(self, handle: BaseHandle) -> bool:
+        """Return whether another process has this ended handle, and has not confirmed its release."""
+        return False
+
     def forget(self, handle: BaseHandle) -> None:  # noqa: B027 - only a worker keeps anything
         """Drop an ended handle, because the node will not ask for its release again."""
 

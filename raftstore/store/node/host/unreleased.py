@@ -84,13 +84,14 @@ class Unreleased:
 
     def tick(self) -> None:
         """Forget failed releases and last values of sessions that have left. Call this now and then."""
-        for session_id, entry in list(self._entries.items()):
+        for entry in list(self._entries.values()):
             is_settled = entry.call.done() if entry.call is not None else self._backlog.is_idle
-            if is_settled and self._has_left(session_id):
+            if is_settled and self._has_left(entry.handle):
                 self._forget(entry)
 
-    def _has_left(self, session_id: str) -> bool:
-        if self._bindings.has_workers:  # The session may come back, and go to another worker than this entry's.
+    def _has_left(self, handle: BaseHandle) -> bool:
+        session_id = handle.session_id
+        if handle._holder.is_unconfirmed(handle):  # The session may come back, and go to another worker.
             return session_id not in self._runtime.machine.sessions
         return living(self._runtime, session_id, self._runtime.node_id) is None
 

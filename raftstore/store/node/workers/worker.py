@@ -175,6 +175,9 @@ class Worker(Holder):
         is_current = self.bindings.current(handle.session_id) is handle
         return is_current and self.bindings.end(handle.session_id, WORKER_LOST)
 
+    def is_unconfirmed(self, handle: BaseHandle) -> bool:
+        return not cast("RemoteHandle", handle).is_released
+
     def forget(self, handle: BaseHandle) -> None:
         number = cast("RemoteHandle", handle).number
         if number in self._handles:
