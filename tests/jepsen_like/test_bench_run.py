@@ -22,6 +22,7 @@ from jepsen_like.bench.plan import Case, Plan
 from jepsen_like.bench.trials.base import Trial
 from jepsen_like.bench.trials.bulk import Drain, Restart
 from jepsen_like.bench.trials.fleet import Fleet
+from jepsen_like.bench.trials.resting_worker import RestingWorker
 from jepsen_like.cli import main
 from raftstore.testing.child import python_environment
 from raftstore.testing.waiting import wait_until
@@ -95,17 +96,24 @@ def test_every_peer_that_is_here_does_transitions_races_and_reads(name: str) -> 
         assert peer.presence().missing
         return
     cases = (Case("transition", 2, "all"), Case("race", 8, "leader"), Case("mixed", 2, "all"))
+    if name.startswith("raftstore-worker"):  # It names no version, so its callers cannot race for one.
+        cases = (Case("transition", 2, "all"), Case("transition-many", 2, "all", 30))
     plan = Plan((name,), cases, rounds=1, seconds=SECONDS, warm_up_seconds=0.05)
     found = asyncio.run(run.rounds(plan, {name: peer}, lambda _text: None))
     assert found["problems"] == []
     assert [row["case"] for row in found["rows"]] == [case.name for case in cases]
     assert all(row["ops"] > 0 and row["failures"] == {} for row in found["rows"])
-    assert found["rows"][1]["refused"] > 0
+    assert all(row["refused"] > 0 for row in found["rows"] if row["case"].startswith("race"))
 
 
 @pytest.mark.parametrize(
     "trial",
-    [Fleet(nodes=3, voters=1, settle_seconds=0, seconds=0.5), Drain(sessions=300), Restart(sessions=300)],
+    [
+        Fleet(nodes=3, voters=1, settle_seconds=0, seconds=0.5),
+        Drain(sessions=300),
+        Restart(sessions=300),
+        RestingWorker(handles=100, settle_seconds=0, seconds=0.5),
+    ],
     ids=lambda trial: trial.name,
 )
 def test_a_small_trial_has_figures_and_leaves_no_process(trial: Trial, short_directory: Path) -> None:

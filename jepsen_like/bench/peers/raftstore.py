@@ -1,4 +1,4 @@
-"""raftstore itself, inside the callers' processes or behind its HTTP API.
+"""raftstore itself, inside the callers' processes, or behind its socket: with workers, or with the HTTP API.
 
 It uses mutual TLS, syncs every write and keeps its audit trail, as in service.
 """
@@ -81,7 +81,7 @@ class RaftstoreHttp:
     """raftstore as a process of its own for each node. Its callers use its Unix socket."""
 
     name: str = "raftstore-http"
-    about: str = "the same through the HTTP API: `raftstore run` and its client in a process of their own per node"
+    about: str = "`raftstore run` and a client of its HTTP API per node; a transition is one request, `reattach`"
 
     def presence(self) -> Presence:
         return _presence()
@@ -91,12 +91,36 @@ class RaftstoreHttp:
         return case.kind not in ("owns", MANY)
 
     async def start(self, directory: Path) -> BenchCluster:
-        nodes = LocalProcesses(NODES, directory=directory, storage=STORAGE)
-        given = {node: {"target": "raftstore_http", "endpoint": nodes.endpoint(node)} for node in NODES}
-        cluster = BenchCluster(directory, given, _ports(nodes.config))
-        cluster.servers = nodes
-        async with starting(cluster):
-            nodes.start(*NODES)
-            await nodes.bootstrap()
-            await nodes.wait_ready(*NODES)
-        return cluster
+        return await _beside_nodes(directory, {"target": "raftstore_http"})
+
+
+@dataclass(frozen=True)
+class RaftstoreWorker:
+    """raftstore as a process of its own for each node, with one worker. `saves` chooses what a transition is."""
+
+    name: str = "raftstore-worker"
+    about: str = "`raftstore run` and a WorkerHost per node; a transition is `reconnect`: a read, a release, a commit"
+    saves: bool = False
+
+    def presence(self) -> Presence:
+        return _presence()
+
+    def supports(self, case: Case) -> bool:
+        """A worker names no version, and has no read of the node's own copy."""
+        return case.kind in ("transition", MANY) or (case.kind in ("read", "owns") and not self.saves)
+
+    async def start(self, directory: Path) -> BenchCluster:
+        return await _beside_nodes(directory, {"target": "raftstore_worker", "saves": self.saves})
+
+
+async def _beside_nodes(directory: Path, target: Mapping[str, Any]) -> BenchCluster:
+    """Start `raftstore run` for each node, and callers that use its Unix socket."""
+    nodes = LocalProcesses(NODES, directory=directory, storage=STORAGE)
+    given = {node: {**target, "endpoint": nodes.endpoint(node)} for node in NODES}
+    cluster = BenchCluster(directory, given, _ports(nodes.config))
+    cluster.servers = nodes
+    async with starting(cluster):
+        nodes.start(*NODES)
+        await nodes.bootstrap()
+        await nodes.wait_ready(*NODES)
+    return cluster

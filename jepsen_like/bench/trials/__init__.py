@@ -13,17 +13,30 @@ from jepsen_like.bench.trials.gateways import Gateways
 from jepsen_like.bench.trials.idle import Idle
 from jepsen_like.bench.trials.minority import Minority
 from jepsen_like.bench.trials.outage import Outage
+from jepsen_like.bench.trials.resting_worker import RestingWorker
 from jepsen_like.bench.trials.scale import Scale
 from jepsen_like.bench.trials.soak import Soak
 
 TRIALS: dict[str, Trial] = {
     trial.name: trial
-    for trial in (Outage(), Minority(), Idle(), Fleet(), Soak(), Scale(), Drain(), Restart(), Gateways())
+    for trial in (
+        Outage(),
+        Minority(),
+        Idle(),
+        RestingWorker(),
+        Fleet(),
+        Soak(),
+        Scale(),
+        Drain(),
+        Restart(),
+        Gateways(),
+    )
 }
 QUICK: dict[str, Mapping[str, Any]] = {
     "outage": {"kills": 3},
     "minority": {"seconds": 1.0},
     "idle": {"settle_seconds": 2.0, "seconds": 5.0},
+    "worker": {"seconds": 5.0},
     "fleet": {"settle_seconds": 2.0, "seconds": 5.0},
     "soak": {"soak_seconds": 10.0},
     "scale": {
