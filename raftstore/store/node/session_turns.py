@@ -47,10 +47,12 @@ class SessionTurns:
             queue.waiting.append(nonce)
         has_turn = False
         try:
-            async with asyncio.timeout(timeout_s):
-                while somebody_left := self._try_to_take(queue, nonce):
-                    await somebody_left.wait()
-                has_turn = True
+            if somebody_left := self._try_to_take(queue, nonce):  # Most turns are free, and need no timer.
+                async with asyncio.timeout(timeout_s):
+                    while somebody_left:
+                        await somebody_left.wait()
+                        somebody_left = self._try_to_take(queue, nonce)
+            has_turn = True
             yield
         finally:
             self._leave(session_id, queue, nonce, has_turn)
