@@ -1,0 +1,87 @@
+// Command go_worker shows how a program in another language uses the worker protocol.
+//
+//	go_worker SOCKET
+//
+// It reads commands from its standard input, where a VPN would read packets, and answers each with one line:
+//
+//	login ID               begins a session
+//	reconnect ID COUNTER   continues it here, wherever it was
+//	packet ID              "passed" or "dropped"
+//	logout ID              ends it
+//
+// It exits when the connection ends. A VPN would connect again, or leave that to its service manager.
+package main
+
+import (
+	"bufio"
+	"fmt"
+	"log"
+	"os"
+)
+
+var binding = Fields{"transport_id": fmt.Sprint("stdin-", os.Getpid()), "proto": "text", "remote": "localhost"}
+
+func main() {
+	if len(os.Args) != 2 {
+		log.Fatal("usage: go_worker SOCKET")
+	}
+	worker, err := Connect(os.Args[1])
+	if err != nil {
+		log.Fatal(err)
+	}
+	go func() {
+		<-worker.Done
+		log.Fatal("the connection to the node has ended: ", worker.Err)
+	}()
+	fmt.Println("connected")
+	handles := map[string]uint64{}
+	for input := bufio.NewScanner(os.Stdin); input.Scan(); {
+		if err := execute(worker, handles, input.Text()); err != nil {
+			fmt.Println("error:", err)
+		}
+	}
+}
+
+func execute(worker *Worker, handles map[string]uint64, line string) error {
+	var command, id string
+	var counter uint64
+	words, _ := fmt.Sscan(line, &command, &id, &counter)
+	var answer Message
+	var err error
+	switch {
+	case command == "packet" && words == 2:
+		if !worker.Pass(handles[id], func() { fmt.Println("passed") }) {
+			fmt.Println("dropped")
+		}
+		return nil
+	case command == "logout" && words == 2:
+		if _, err = worker.Call("logout", Fields{"handle": handles[id]}); err == nil {
+			delete(handles, id)
+			fmt.Println("logged out")
+		}
+		return err
+	case command == "login" && words == 2:
+		// A VPN authenticates the client first, and stores its sealed key as "value".
+		answer, err = worker.Call("login", Fields{"session_id": id, "binding": binding})
+	case command == "reconnect" && words == 3:
+		answer, err = reconnect(worker, id, counter)
+	default:
+		err = fmt.Errorf("type login ID, reconnect ID COUNTER, packet ID or logout ID")
+	}
+	if err == nil {
+		handles[id] = answer.Handle
+		fmt.Println("serving", id, "in epoch", answer.Session.Epoch)
+	}
+	return err
+}
+
+func reconnect(worker *Worker, id string, counter uint64) (Message, error) {
+	found, err := worker.Call("get", Fields{"session_id": id})
+	if err != nil {
+		return found, err
+	}
+	// A VPN verifies the request and its counter here, with the key in found.Session.Value.
+	return worker.Call("reconnect", Fields{
+		"session_id": id, "created_at_ms": found.Session.CreatedAtMs, "binding": binding, "counter": counter,
+	})
+}
