@@ -1,4 +1,4 @@
-"""A small VPN over UDP whose sessions outlive their nodes. Each of its three nodes embeds raftstore.
+"""A small VPN over UDP whose sessions outlive their nodes. Each node embeds raftstore, or has worker processes.
 
 **This is a teaching example. Its protocol has had no security review, so do not protect real traffic with it.**
 
@@ -7,6 +7,7 @@
 | file | job |
 |---|---|
 | `server.py` | One node. **All that concerns raftstore is here.** |
+| `worker.py` | The same server as a worker beside `raftstore run`. The script `with-workers` starts a node with two. |
 | `client.py` | Logs in, and keeps its session when its node or its own address changes. |
 | `protocol.py`, `channel.py` | The messages, and the traffic keys and counters of one binding. |
 | `cookies.py` | Proves that a request is fresh, and that its sender receives packets at its source address. |

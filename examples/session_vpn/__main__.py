@@ -6,6 +6,7 @@ import logging
 import signal
 import sys
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 import click
@@ -26,7 +27,7 @@ tun_option = click.option("--tun", metavar="NAME", help="Pass IP packets through
 
 @click.group()
 def commands() -> None:
-    """A small VPN on three nodes that embed raftstore. It is a teaching example, and its protocol has had no review."""
+    """A small VPN on three nodes of raftstore. It is a teaching example, and its protocol has had no review."""
 
 
 @commands.command()
@@ -59,9 +60,10 @@ def node(config: Path, node_id: str, keys_file: Path, tun: str | None) -> None:
 
 
 async def run_node(node: "raftstore.Node", keys: NodeKeys, tun: str | None) -> None:
-    from .server import Server
+    from .server import Server, public_address
 
-    server = Server(node, keys, None if tun is None else Tun(tun, GATEWAY.ip))
+    address = public_address(node.config, node.node_id)
+    server = Server(partial(raftstore.SessionHost, node), address, keys, None if tun is None else Tun(tun, GATEWAY.ip))
     await server.listen()
     await node.start(wait_ms=None)  # A new cluster waits for its bootstrap, however long that takes.
     failure = asyncio.create_task(node.wait_failed())
@@ -72,6 +74,18 @@ async def run_node(node: "raftstore.Node", keys: NodeKeys, tun: str | None) -> N
     server.close()
     if not failure.cancelled():
         raise click.ClickException(failure.result())
+
+
+@commands.command()
+@click.argument("config", type=FILE)
+@click.argument("node_id")
+@click.argument("keys_file", type=FILE)
+def worker(config: Path, node_id: str, keys_file: Path) -> None:
+    """Run one of several workers beside `raftstore run`. It echoes each packet. SIGTERM passes its clients on."""
+    from .worker import run_worker
+
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s, worker %(process)d: %(message)s")
+    asyncio.run(run_worker(raftstore.ClusterConfig.load(config), node_id, read_node_keys(keys_file)))
 
 
 @commands.command()

@@ -110,7 +110,7 @@ class Client(asyncio.DatagramProtocol):
     def send(self, packet: bytes) -> None:
         """Send a packet through the tunnel. It is lost if no node serves the session."""
         if self.channel is not None:
-            self.transmit(self.channel.encrypt(packet), self.node)
+            self.transmit(self.channel.encrypt(packet), self.channel.bound.tunnel)
 
     def ask(self, node: str) -> None:
         """Ask this node to serve the session, or to begin one if there is none yet."""

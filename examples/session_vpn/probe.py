@@ -51,7 +51,7 @@ class Probe(Client):
         self._pinged = channel
         self._ping = secrets.token_bytes(16)  # A late answer to an earlier ping must not count.
         self._answered.clear()
-        self.transmit(channel.encrypt(self._ping), channel.bound.node)
+        self.transmit(channel.encrypt(self._ping), channel.bound.tunnel)
         await _wait(self._answered, PING_WAIT_S)
         return "yes" if self._answered.is_set() else "no"
 

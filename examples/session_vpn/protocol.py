@@ -88,9 +88,10 @@ class Bound(Signed):
     """This node serves the session now, with the traffic keys that are derived from this message."""
 
     node: str  # its public address
+    tunnel: str  # where it receives this binding's `Data`. Each worker process has an address of its own for that.
     epoch: int
     version: int  # of the session
-    serial: int  # orders the bindings that one process makes at one version
+    serial: int  # orders the bindings that one node makes at one version
     salt: bytes
 
 

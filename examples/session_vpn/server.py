@@ -11,16 +11,27 @@ inner address. Each user has exactly one, so the id is the user's name, and a se
 """
 
 import asyncio
-import itertools
 import logging
 import secrets
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import cast
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-from raftstore import Binding, Node, RaftstoreError, Reason, Rejected, Seal, SessionHandle, SessionHost, Unavailable
+from raftstore import (
+    Binding,
+    ClusterConfig,
+    RaftstoreError,
+    Reason,
+    Rejected,
+    Seal,
+    SessionHandle,
+    SessionHost,
+    Unavailable,
+    WorkerHost,
+)
 
 from .channel import Channel
 from .cookies import Cookies
@@ -55,6 +66,8 @@ SALT_BYTES = 16
 # These refusals say that another node was faster, or that this one takes no sessions. So the client goes to the owner.
 REDIRECTS = (Reason.OWNERSHIP_CONFLICT, Reason.NODE_DRAINING, Reason.NODE_NOT_LIVE)
 
+MakeHost = Callable[..., SessionHost | WorkerHost]  # gets the options that both take
+
 log = logging.getLogger("vpn")
 
 
@@ -70,15 +83,14 @@ class Tunnel:
 
 
 class Server(asyncio.DatagramProtocol):
-    """Serves the clients of one node. Without a TUN device it echoes each packet."""
+    """Serves clients at a node's public address. Without a TUN device it echoes each packet."""
 
-    def __init__(self, node: Node, keys: NodeKeys, tun: Tun | None = None, idle_s: float = IDLE_S) -> None:
-        public_address = node.config.node(node.node_id).public_address
-        if public_address is None:
-            raise ValueError(f'{node.node_id} needs a line such as public_address = "192.0.2.1:4500" in cluster.conf')
-        self.node = node
-        self.host = SessionHost(node, keep_alive=True, on_arrival=self.take_up, on_release=self.drop)
-        self.address = str(public_address)
+    def __init__(
+        self, make_host: MakeHost, address: str, keys: NodeKeys, tun: Tun | None = None, idle_s: float = IDLE_S
+    ) -> None:
+        self.host = make_host(keep_alive=True, on_arrival=self.take_up, on_release=self.drop)
+        self.address = address
+        self.tunnel_address = address
         self.tunnels: dict[str, Tunnel] = {}
         self._users = keys.users
         self._routes = {user.address.packed: user.name for user in keys.users.values()}
@@ -86,12 +98,11 @@ class Server(asyncio.DatagramProtocol):
         self._cookies = Cookies()
         self._tun = tun
         self._idle_s = idle_s
-        self._serials = itertools.count()
         self._requests: set[asyncio.Task[None]] = set()
 
-    async def listen(self) -> None:
+    async def listen(self, *, reuse_port: bool = False) -> None:
         loop = asyncio.get_running_loop()
-        await loop.create_datagram_endpoint(lambda: self, local_addr=parse_address(self.address))
+        await loop.create_datagram_endpoint(lambda: self, local_addr=parse_address(self.address), reuse_port=reuse_port)
         self._sweeper = asyncio.create_task(self._close_idle_tunnels())
         if self._tun is not None:
             self._tun.on_packet(self._from_inside)
@@ -192,7 +203,8 @@ class Server(asyncio.DatagramProtocol):
         user = self._users[handle.session_id]
         session_key = self._seal.open(handle.value or b"", user.name)
         version, salt = handle.session.state_version, secrets.token_bytes(SALT_BYTES)
-        bound = sign(Bound(self.address, handle.epoch, version, next(self._serials), salt), session_key)
+        serial = time.monotonic_ns()  # All workers of a node share this clock.
+        bound = sign(Bound(self.address, self.tunnel_address, handle.epoch, version, serial, salt), session_key)
         channel = Channel(user.name, session_key, bound, is_client=False)
         remote = parse_address(handle.binding.remote)
         self.tunnels[user.name] = Tunnel(handle, remote, user.address.packed, channel)
@@ -217,6 +229,13 @@ class Server(asyncio.DatagramProtocol):
             await asyncio.sleep(self._idle_s / 4)
             idle = [tunnel for tunnel in self.tunnels.values() if time.monotonic() - tunnel.heard_s > self._idle_s]
             await asyncio.gather(*(tunnel.handle.close() for tunnel in idle))
+
+
+def public_address(config: ClusterConfig, node_id: str) -> str:
+    address = config.node(node_id).public_address
+    if address is None:
+        raise ValueError(f'{node_id} needs a line such as public_address = "192.0.2.1:4500" in cluster.conf')
+    return str(address)
 
 
 def binding(remote: Address) -> Binding:

@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from jepsen_like.check.nodes.schedule import KINDS
 from jepsen_like.cli import main
-from tests.jepsen_like.node_checks import PROBE, check
+from tests.jepsen_like.node_checks import NODE_WITH_WORKERS, PROBE, check
 
 
 @pytest.mark.slow
@@ -22,6 +22,16 @@ def test_the_example_is_valid_under_each_kind_of_fault(tmp_path):
     assert json.loads((run / "results.json").read_text())["valid"] is True
     assert "client-9" in (run / "ownership.html").read_text()
     assert re.search(r"serving client-\d", (run / "vpn-1.log").read_text())
+
+
+@pytest.mark.slow
+def test_the_example_is_valid_with_two_workers_for_each_node(tmp_path):
+    status, said = check(tmp_path, "--ping-previous", node=NODE_WITH_WORKERS)
+    assert status == 0, said
+    assert "\nVALID: " in said and "Not checked" not in said
+    assert all(f"1 x {kind}" in said for kind in KINDS)
+    logs = [log.read_text() for log in (tmp_path / "store" / "latest").glob("vpn-?.log")]
+    assert max(len(set(re.findall(r"worker (\d+): serving client-", log))) for log in logs) == 2
 
 
 @pytest.mark.slow

@@ -26,8 +26,9 @@ class NeverAsks(server.Server):
 class AsksOnlyOwns(server.Server):
     """Keeps a tunnel for each connection, and serves them all while this node owns the session in their epoch."""
 
-    def __init__(self, *arguments):
-        super().__init__(*arguments)
+    def __init__(self, make_host, *arguments):
+        super().__init__(make_host, *arguments)
+        (self.node,) = make_host.args
         self.connections = defaultdict(list)
 
     def serve(self, handle):

@@ -3,13 +3,14 @@
 import asyncio
 import contextlib
 import os
+from functools import partial
 from ipaddress import IPv4Address
 
 from examples.session_vpn.client import Client
 from examples.session_vpn.keys import NodeKeys, User
 from examples.session_vpn.protocol import HELLO_NONCE_BYTES, Challenge, Hello, decode, sign
-from examples.session_vpn.server import IDLE_S, Server
-from raftstore import local_cluster
+from examples.session_vpn.server import IDLE_S, Server, public_address
+from raftstore import SessionHost, local_cluster
 from raftstore.testing.files import default_ids, free_ports
 from raftstore.testing.waiting import until
 from tests.support.effort import BUSY_TIMING
@@ -26,6 +27,14 @@ def of_kind(messages, kind):
 
 def last(messages, kind):
     return of_kind(messages, kind)[-1]
+
+
+class EmbeddedServer(Server):
+    """Keeps its node, so that a test can disturb it."""
+
+    def __init__(self, node, idle_s):
+        super().__init__(partial(SessionHost, node), public_address(node.config, node.node_id), KEYS, idle_s=idle_s)
+        self.node = node
 
 
 class WatchedClient(Client):
@@ -96,7 +105,7 @@ async def three_servers(idle_s=IDLE_S, timing=BUSY_TIMING, **settings):
     tables = {node_id: {"public_address": f"127.0.0.1:{port}"} for node_id, port in ports}
     async with local_cluster(tables, timing=timing, **settings) as nodes:
         with contextlib.ExitStack() as stack:
-            servers = [Server(node, KEYS, idle_s=idle_s) for node in nodes.values()]
+            servers = [EmbeddedServer(node, idle_s) for node in nodes.values()]
             for server in servers:
                 await server.listen()
                 stack.callback(server.close)

@@ -84,6 +84,7 @@ def test_under_the_policy_terminate_a_key_is_worthless_after_a_kill():
         ("node cluster.conf vpn-1 alice.user", "alice.user is not the file nodes.keys"),
         ("node cluster.conf vpn-9 nodes.keys", "vpn-9"),
         ("node cluster.conf vpn-1 nodes.keys", "vpn-1 needs a line such as public_address"),
+        ("worker cluster.conf vpn-1 nodes.keys", "vpn-1 needs a line such as public_address"),
     ],
 )
 def test_a_wrong_argument_is_named_without_a_traceback(words, said, tmp_path):

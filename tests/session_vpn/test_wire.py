@@ -12,7 +12,7 @@ from examples.session_vpn.keys import User
 from examples.session_vpn.protocol import BadPacket, Bound, Data, Reconnect, decode, encode, sign, verify
 
 KEY = bytes(32)
-BOUND = sign(Bound("127.0.0.1:1", 1, 1, 0, b"salt"), KEY)
+BOUND = sign(Bound("127.0.0.1:1", "127.0.0.1:1", 1, 1, 0, b"salt"), KEY)
 
 
 def both_ends(bound=BOUND):

@@ -1,0 +1,52 @@
+"""The server as one of several worker processes beside `raftstore run`. Only its host and its sockets differ.
+
+All workers of a node listen at its public address, where the kernel picks one for each client. But a session that
+arrives without its client can go to any worker. So each worker also has a port of its own for `Data`, and names it in
+`Bound`.
+"""
+
+import asyncio
+import signal
+from functools import partial
+
+from raftstore import ClusterConfig, WorkerHost
+
+from .keys import NodeKeys
+from .protocol import Address, Data, Message, encode, parse_address
+from .server import Server, public_address
+
+
+class WorkerServer(Server):
+    """Shares the public address with the other workers, and passes packets at a port of its own."""
+
+    async def listen(self, *, reuse_port: bool = True) -> None:
+        host, _ = parse_address(self.address)
+        loop = asyncio.get_running_loop()
+        self._own_udp, _ = await loop.create_datagram_endpoint(lambda: self, local_addr=(host, 0))
+        self.tunnel_address = f"{host}:{self._own_udp.get_extra_info('sockname')[1]}"
+        await super().listen(reuse_port=reuse_port)
+
+    def close(self) -> None:
+        super().close()
+        self._own_udp.close()
+
+    def _send(self, message: Message, remote: Address) -> None:
+        """A client's NAT lets in only what comes from an address that the client has sent to."""
+        if not isinstance(message, Data):
+            super()._send(message, remote)
+        elif not self._own_udp.get_write_buffer_size():
+            self._own_udp.sendto(encode(message), remote)
+
+
+async def run_worker(config: ClusterConfig, node_id: str, keys: NodeKeys) -> None:
+    """Serve until SIGTERM. The host connects whenever the node runs, so a worker outlives a restart of its node."""
+    socket = str(config.node(node_id).api)
+    server = WorkerServer(partial(WorkerHost, socket), public_address(config, node_id), keys)
+    await server.listen()
+    stopping = asyncio.Event()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, stopping.set)
+    await stopping.wait()
+    assert isinstance(server.host, WorkerHost)
+    await server.host.stop()
+    server.close()
