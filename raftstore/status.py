@@ -192,6 +192,7 @@ class Status(GatewayStatus):
     wall_ms: NotRequired[int]  #: The Unix time on its machine at that moment. Not in older releases.
     sessions_owned: int  #: For how many sessions this node may act.
     sessions_unserved: NotRequired[int]  #: How many are bound here while nobody acts for them. Not in older releases.
+    workers_connected: NotRequired[int]  #: How many worker processes are connected. Not in older releases.
     sessions_total: int  #: How many sessions the cluster has, including tombstones.
     sessions_ended: int  #: How many of them are tombstones: sessions that have ended and are still remembered.
     sessions_max: int  #: The limit for `sessions_total`.

@@ -19,7 +19,7 @@ from raftstore.compat.options import interval_option, rounds_option
 from raftstore.manage.causes import Condition
 from raftstore.manage.health import Health, check_health
 from raftstore.manage.takeover import takeovers
-from raftstore.manage.views import NO_MEMBER, NOT_IN_FILE, SERVES, Row, Unanswered, View, releases
+from raftstore.manage.views import NO_MEMBER, NOT_IN_FILE, SERVES, Row, Unanswered, View, answers, releases
 from raftstore.system.durations import format_duration
 
 WATCH_EVERY_S = 1.0
@@ -43,6 +43,8 @@ def status(target: Target, watch: bool, wide: bool, interval_s: float | None, ro
 
     COULD TAKE OVER says whether a gateway is fit for clients now, and else which step of the probe or which check
     fails. "unknown" is no alarm.
+
+    WORKERS counts the connected worker processes, and how often one has lost its sessions since the node's start.
 
     The command needs no leader. Nodes that cannot be reached from here are shown as the others see them.
 
@@ -101,8 +103,22 @@ def _render(health: Health, wide: bool) -> Group:
 def _further_columns(health: Health) -> dict[str, Mapping[str, object]]:
     """The cells by heading and node. A column of which no node tells anything is left out."""
     gateways = {name: Text(str(it), "red" if it.is_unfit else "") for name, it in takeovers(health.views).items()}
-    columns: dict[str, Mapping[str, object]] = {"RELEASE": releases(health.views), "COULD TAKE OVER": gateways}
+    columns: dict[str, Mapping[str, object]] = {
+        "WORKERS": _workers(health),
+        "RELEASE": releases(health.views),
+        "COULD TAKE OVER": gateways,
+    }
     return {heading: cells for heading, cells in columns.items() if cells}
+
+
+def _workers(health: Health) -> dict[str, str]:
+    """The cells by node, or none if no node has a worker or has lost one."""
+    cells = {}
+    for name, status in answers(health.views).items():
+        if "workers_connected" in status:
+            lost = status["counters"].get("workers_lost")
+            cells[name] = str(status["workers_connected"]) + (f" ({lost} lost)" if lost else "")
+    return cells if any(cell != "0" for cell in cells.values()) else {}
 
 
 def _wide_cells(view: View, row: Row) -> list[object]:

@@ -81,6 +81,16 @@ def test_different_releases_are_shown_without_an_alarm(cluster):
     assert told["causes"] == []
 
 
+def test_workers_are_shown_only_if_there_are_any(cluster):
+    idle = {"workers_connected": 0, "counters": {"workers_lost": 0}}
+    lines, _ = status_with(cluster, idle, idle)
+    assert "WORKERS" not in lines[0]
+    lines, told = status_with(cluster, {"workers_connected": 2, "counters": {"workers_lost": 1}}, idle)
+    assert lines[0].split()[-1] == "WORKERS"
+    assert lines[1].strip().endswith(" 2 (1 lost)") and lines[2].split()[-1] == "0"
+    assert told["causes"] == []
+
+
 def test_the_vpn_may_be_down_if_no_gateway_is_fit(cluster):
     failing = troubled("doubtful", "probes fail", forwarding="fails")
     lines, told = status_with(cluster, failing, failing)

@@ -38,6 +38,8 @@ class Bindings:
         self.keep_alive = KeepAlive(self)
         self.arrivals = Arrivals(self)
         self.workers: dict[Holder, None] = {}  # those that are connected, or whose deadline may still run
+        self.workers_connected = 0
+        self.workers_lost = 0  # how often a worker's deadline has passed while it had sessions
         self._live: dict[str, BaseHandle] = {}
 
     def serve_host(self, node: Node, release: Release | None) -> None:

@@ -66,6 +66,7 @@ class Worker(Holder):
         self._is_telling = False
         self._fences = self._runtime.owned.fences
         self.bindings.serve_worker(self, lambda handle: handle.worker.release(handle))
+        self.bindings.workers_connected += 1
 
     # --- handles ---------------------------------------------------------------------------------------------------
     def make_handle(self, session: Session) -> RemoteHandle:
@@ -194,6 +195,7 @@ class Worker(Holder):
     def disconnect(self) -> None:
         """Handle the end of the connection. That releases nothing, because the worker's deadline may still run."""
         self._is_connected = False
+        self.bindings.workers_connected -= 1
         self.leave()
         self._deadline.watch()
 
@@ -203,6 +205,7 @@ class Worker(Holder):
         if not self._is_connected:
             self.bindings.workers.pop(self, None)
         if self._handles and self._runtime.is_open:
+            self.bindings.workers_lost += 1
             sessions = counted(len(self._handles), "session")
             cause = "has missed its deadline" if self._is_connected else "has disconnected"
             log.warning(
