@@ -10,6 +10,7 @@ from typing import NamedTuple
 import pytest
 
 from raftstore.local import ChildProcess, LocalProcesses, python_environment
+from raftstore.store.admin.metrics import ApiMetrics
 from raftstore.testing.child import kill_all
 from raftstore.testing.waiting import until
 from tests.integration.recording_worker import now_ns
@@ -103,6 +104,8 @@ async def inflict_faults(cluster, workers):
         await workers.wait_served(name, by=name)
     status = await cluster.status("vpn-1")
     assert (status["workers_connected"], status["counters"]["workers_lost"]) == (2, 2), "a reload is no loss"
+    metrics = ApiMetrics(lambda: status).page().decode().splitlines()
+    assert {"raftstore_workers_connected 2.0", "raftstore_workers_lost_total 2.0"} <= set(metrics)
     assert "has disconnected, and loses" in cluster.log("vpn-1")
     assert "has missed its deadline, and loses" in cluster.log("vpn-1")
 
