@@ -172,9 +172,9 @@ class WorkerLink(Lines):
         get = request.get
         _CREATED_AT_MS.validate(_required(request, "created_at_ms"))
         life = (_required(request, "session_id"), request["created_at_ms"])
-        proof = (get("counter"), decoded(request, "token"))
+        counter, token = get("counter"), decoded(request, "token")
         terms = (decoded(request, "value"), get("ttl_ms"), get("timeout_ms"))
-        return self._worker.hand_out(await self._worker.reconnect(life, _binding_of(request), *proof, *terms))
+        return self._worker.hand_out(await self._worker.reconnect(life, _binding_of(request), counter, token, *terms))
 
     async def _save(self, request: Message) -> Message:
         value = decoded(request, "value")
