@@ -33,7 +33,7 @@ CONCURRENCY = (1, 64, 256)
 CALLERS_MAX = 4_096
 FULL = {"rounds": 3, "seconds": 2.0, "warm_up_seconds": 1.0, "working_set": 100_000}
 QUICK = {"rounds": 1, "seconds": 0.4, "warm_up_seconds": 0.2, "working_set": 0}
-TABLE_WIDTH = 170
+TABLE_WIDTH = 210
 ALL = "all"
 INTERRUPTED = 255
 

@@ -19,7 +19,7 @@ PEERS: dict[str, Peer] = {
         RaftstoreWorker("raftstore-worker-save", SAVES, saves=True),
         RaftstoreHttp(),
         Etcd("etcd-aetcd", "Raft; every sync on, no TLS; through its asyncio client aetcd", "etcd_aetcd"),
-        Etcd("etcd-wire", "the same through hand-made gRPC frames on one connection per process", "etcd_wire"),
+        Etcd("etcd-wire", "Raft; every sync on, no TLS; prebuilt gRPC messages; a transition is one Txn", "etcd_wire"),
         Redis(),
         Stock(),
     )

@@ -7,14 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any
 
 from jepsen_like.bench.peers.base import NODES, BenchCluster, Presence, starting
 from jepsen_like.bench.plan import MANY, Case
 from jepsen_like.cluster.installation import Installation
-from raftstore import IS_COMPILED
+from raftstore import IS_COMPILED, __version__
 from raftstore.config import ClusterConfig
 from raftstore.testing.files import loopback_nodes, write_cluster
 from raftstore.testing.processes import LocalProcesses
@@ -23,11 +22,7 @@ STORAGE = {"wal_segment_bytes": 64 << 20}  # the default of a real cluster; loca
 
 
 def _presence() -> Presence:
-    compiled = ", compiled" if IS_COMPILED else ""
-    try:
-        return Presence(version("raftstore") + compiled)
-    except PackageNotFoundError:
-        return Presence("from source" + compiled)
+    return Presence(__version__ + (", compiled" if IS_COMPILED else ""))
 
 
 def _ports(config: ClusterConfig) -> list[int]:
