@@ -43,7 +43,7 @@ from raftstore.store.node.fetch import Freezes
 from raftstore.store.node.first_start import begin_if_marked
 from raftstore.store.node.hand_over import hand_over
 from raftstore.store.node.holds import TAKES, why_held
-from raftstore.store.node.host.bindings import Bindings
+from raftstore.store.node.host.bindings import SERVED_BY_A_WORKER, Bindings
 from raftstore.store.node.listing import EventStream, Listings
 from raftstore.store.node.persistence import LOOKS_PER_S, Persistence
 from raftstore.store.node.promises import PROMISED, Promises
@@ -339,14 +339,16 @@ class Runtime(Admission):
 
     # --- steering --------------------------------------------------------------------------------------------------
     def submit(self, ticket: Ticket) -> None:
-        """Propose a caller's operation, unless it breaks a promise or takes a client from a gateway without a gate.
+        """Propose a caller's operation, unless it breaks a promise or takes a client from somebody who still serves it.
 
-        Never raises.
+        That is a worker, or a gateway without a gate. Never raises.
         """
         is_taking = ticket.request.op in TAKES and why_not_taken(self.core, ticket.request) is None
         refusal = why_held(self, ticket.request) if is_taking else None
         if ticket.request.gives_up and self.promises.would_break(ticket.request):
             refusal = PROMISED
+        if self.bindings.would_bypass_worker(ticket.request):
+            refusal = SERVED_BY_A_WORKER
         if refusal is not None:
             assert refusal.reason is not None
             self.count_refusal(refusal.reason)

@@ -22,10 +22,9 @@ def test_a_reconnect_at_the_same_node_ends_the_previous_handle(is_worker):
             new = await server.reconnect(counter=1)
             assert new and not old and new.epoch == old.epoch
             assert await old.wait_ended() == "REPLACED"
-            await server.node.attach("alice", binding=address())
-            if is_worker:  # An `attach` does not wait until the worker has read the event.
-                await new.wait_ended()
-            assert not new and new.reason == "REPLACED"
+            if not is_worker:  # A node refuses this for a worker's session.
+                await server.node.attach("alice", binding=address())
+                assert not new and new.reason == "REPLACED"
 
     asyncio.run(main())
 

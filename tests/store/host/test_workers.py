@@ -7,11 +7,23 @@ import subprocess
 import sys
 import time
 from contextlib import asynccontextmanager
+from functools import partial
 
 import pytest
 
-from raftstore import BlockingWorkerHost, InvalidArgument, SessionHost, SessionState, Unavailable, WorkerHost
+from raftstore import (
+    BlockingWorkerHost,
+    InvalidArgument,
+    OutcomeUnknown,
+    Reason,
+    SessionHost,
+    SessionState,
+    Unavailable,
+    WorkerHost,
+)
 from raftstore.local import LocalNode
+from raftstore.store.node import dispatch
+from raftstore.store.node.workers import link, wire
 from raftstore.store.node.workers.wire import WORKER_LINE_BYTES_MAX
 from raftstore.testing.waiting import until
 from tests.store.host.rig import PATIENCE_MS, Server, address, serve_api, servers, socket_of
@@ -30,8 +42,11 @@ class Bare:
         self.writer.write(f"GET /v1/worker HTTP/1.1\r\nHost: x\r\n{upgrade}\r\n\r\n".encode())
         return int((await self.reader.readuntil(b"\r\n\r\n")).split()[1])
 
+    def tell(self, op, **fields):
+        self.writer.write(json.dumps({"op": op, **fields}).encode() + b"\n")
+
     async def ask(self, op, **fields):
-        self.writer.write(json.dumps({"id": 1, "op": op, **fields}).encode() + b"\n")
+        self.tell(op, id=1, **fields)
         return await self.read()
 
     async def read(self):
@@ -50,10 +65,10 @@ def now_ns():
 
 
 @asynccontextmanager
-async def bare(node):
+async def bare(node, **hello):
     worker = Bare()
     assert await worker.connect(node) == 101
-    assert (await worker.ask("hello"))["node"] == node.node_id
+    assert (await worker.ask("hello", **hello))["node"] == node.node_id
     try:
         yield worker
     finally:
@@ -114,6 +129,81 @@ def test_a_session_changes_workers_only_after_its_release():
                 if event.get("session_id") == "alice":
                     assert event["asked_by"].startswith("local:")
                     break
+
+    asyncio.run(main())
+
+
+def test_a_release_is_forgotten_only_when_the_worker_has_answered(monkeypatch):
+    """A silent worker may not have read the event, and may still serve the handle."""
+    monkeypatch.setattr(dispatch, "RELEASE_MAX_S", 0.01)
+    long_deadline = {"timing": {"lease_ttl_ms": 30_000, "loop_stall_max_ms": 20_000}}
+
+    async def main():
+        async with (
+            servers(1, settings=long_deadline, is_worker=True) as (server,),
+            bare(server.node, arrivals=True) as worker,
+        ):
+            await worker.login()
+            with pytest.raises(OutcomeUnknown, match="NOT_RELEASED"):
+                await server.reconnect(counter=1)
+            assert (await worker.read())["event"] == "release"
+            await asyncio.sleep(1)  # Meanwhile the node tries to give this worker a new handle.
+            assert "valid_ms" in await worker.ask("deadline")
+            event = {"event": "release"}
+            while event["event"] == "release":
+                worker.tell("released", handle=1, problem="busy")
+                event = await worker.read()
+            assert event == {"event": "forget", "handle": 1}
+            arrival = await worker.read()
+            assert arrival["event"] == "arrival"
+            await worker.ask("leave")
+            worker.tell("released", handle=arrival["handle"])
+
+    asyncio.run(main())
+
+
+def test_no_other_caller_binds_a_session_that_a_worker_serves():
+    async def main():
+        async with servers(1, is_worker=True) as (server,):
+            handle = await server.login()
+            version = handle.session.state_version
+            for call in (server.node.attach, partial(server.node.reattach, expected_version=version)):
+                with pytest.raises(Unavailable, match="worker") as refusal:
+                    await call("alice", binding=address())
+                assert refusal.value.reason is Reason.NOT_RELEASED and handle
+            await handle.close()
+            await server.node.attach("alice", binding=address())
+
+    asyncio.run(main())
+
+
+def test_calls_beyond_the_bound_are_refused_and_the_deadline_is_not(monkeypatch):
+    monkeypatch.setattr(link, "WORKER_CALLS_MAX", 1)
+
+    async def main():
+        async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:
+            await worker.login()
+            waits = await worker.ask("close", handle=1)
+            assert waits["event"] == "release"
+            assert (await worker.ask("get", session_id="alice"))["error"]["reason"] == "OVERLOADED"
+            assert "valid_ms" in await worker.ask("deadline")
+            worker.tell("released", handle=1)
+            assert await worker.read() == {"id": 1}
+            assert "session" in await worker.ask("get", session_id="alice")
+
+    asyncio.run(main())
+
+
+def test_a_worker_that_does_not_read_loses_its_connection(monkeypatch, caplog):
+    monkeypatch.setattr(wire, "WORKER_UNSENT_BYTES_MAX", 1_000)
+
+    async def main():
+        async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:
+            bob = await server.login("bob")
+            worker.writer.transport.pause_reading()
+            worker.writer.write(b'{"id":1,"op":"?"}\n' * 10_000)
+            await until(lambda: "wait for the other end to read" in caplog.text)
+            await bob.save(b"still served")
 
     asyncio.run(main())
 

@@ -6,9 +6,10 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
+from raftstore import ops
 from raftstore.errors import InvalidArgument
 from raftstore.store.core.lease import LEASE_LAPSED, LOOP_STALLED
-from raftstore.store.core.proposals import Requests
+from raftstore.store.core.proposals import Answer, Request, Requests
 from raftstore.store.node.host.arrivals import Arrivals
 from raftstore.store.node.host.handles import REPLACED, BaseHandle
 from raftstore.store.node.host.keep_alive import KeepAlive
@@ -22,6 +23,10 @@ if TYPE_CHECKING:
     from raftstore.store.node.host.holder import Holder
     from raftstore.store.node.node import Node
     from raftstore.store.node.runtime import Runtime
+
+SERVED_BY_A_WORKER = Answer(
+    True, Reason.NOT_RELEASED, detail="a worker of this node has the session; reconnect at a worker, or detach it first"
+)
 
 
 class Bindings:
@@ -82,6 +87,15 @@ class Bindings:
 
     def _replaced(self, session_id: str) -> None:
         self.end(session_id, REPLACED)
+
+    def would_bypass_worker(self, request: Request) -> bool:
+        """Return whether the operation would bind a session again that a worker has not released.
+
+        The calls of workers wait for the release. Other callers do not, and would serve the session beside the worker.
+        """
+        if not self.has_workers or (request.op is not ops.attach and request.op is not ops.reattach):
+            return False
+        return request.session_id is not None and self.unreleased.must_release(request.session_id)
 
     def is_taken(self, session_id: str) -> bool:
         """Return whether the session has a handle, or the program is just closing one."""

@@ -137,8 +137,8 @@ class Unreleased:
         """Release an ended handle if there is one, and return whether there was. The next handle covers a failure.
 
         Raises Unavailable if a gap in the lease has interrupted the write of the last value. The value is kept then,
-        because the session is offered again if it comes back. Also raises it if the release fails, and the next handle
-        is for another worker.
+        because the session is offered again if it comes back. Also raises it if the release fails, unless the next
+        handle is for the same holder and that has heard of the end.
         """
         if not self.must_release(session_id):
             return False
@@ -149,12 +149,17 @@ class Unreleased:
         except Exception as problem:
             if isinstance(problem, LastValueNotSavedError) and self._runtime.owned.fences != fences:
                 raise Unavailable(Reason.LEASE_LOST, str(problem)) from None
-            if not isinstance(problem, LastValueNotSavedError) and self.holder_of(session_id) not in (None, taker):
+            if not isinstance(problem, LastValueNotSavedError) and not self._may_cover(session_id, taker, problem):
                 raise self._runtime.releases.failure(session_id, problem) from None
             log.warning("session %s gets a new handle, although its release has failed: %r", session_id, problem)
             if entry := self._entries.get(session_id):
                 self._forget(entry)
         return True
+
+    def _may_cover(self, session_id: str, taker: Holder, problem: Exception) -> bool:
+        """A worker that has not answered may still serve its handle, and the next one might never reach it."""
+        is_unanswered = self._bindings.has_workers and isinstance(problem, TimeoutError)
+        return self.holder_of(session_id) in (None, taker) and not is_unanswered
 
     async def _release_in_background(self, session_id: str) -> None:
         entry = self._entries.get(session_id)

@@ -63,7 +63,7 @@ class Deadline:
         self._heard_until_ns = now_ns + WORKER_HEARD_MS * _NS_PER_MS
         self.watch()
         drift_ppm = int(self._runtime.machine.params["max_clock_drift_ppm"])
-        return max(0, until_ns - now_ns) * (_MILLION - drift_ppm) // _MILLION // _NS_PER_MS
+        return _for_any_drift(max(0, until_ns - now_ns), drift_ppm) // _NS_PER_MS
 
     def _limit_ns(self) -> int:
         """Return the latest time that a deadline may reach. It is never later than the end of either lease."""
@@ -85,3 +85,8 @@ class Deadline:
         else:
             self._timer = None
             self._on_passed()
+
+
+def _for_any_drift(duration_ns: int, drift_ppm: int) -> int:
+    """Shorten a duration, so that a worker with a slow clock has stopped when a node with a fast one has counted it."""
+    return duration_ns * (_MILLION - drift_ppm) // (_MILLION + drift_ppm)

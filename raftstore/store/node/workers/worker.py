@@ -169,6 +169,8 @@ class Worker(Holder):
             self.bindings.arrivals.orphan(handle)
         self._tell_ended()
         handle.is_asked = False
+        if handle.answer is not None and handle.answer.cancelled():  # The call has timed out before this answer.
+            self.bindings.offer(handle.session_id)
         _answer(handle, problem)
 
     def _end_here(self, handle: RemoteHandle) -> bool:
