@@ -1,13 +1,14 @@
-"""Did the handles of `SessionHost` keep their promises?
+"""Did the handles of `SessionHost` and `WorkerHost` keep their promises?
 
 A server in the simulator records these events. Each value names its `handle`, and the order of the history is exact.
 
     handle_opened    the server has got it: whether it is `live`, its `state_version` and `binding`, and the `cluster`
-                     and `incarnation` of the process
+                     and `incarnation` of the node's process. A `worker` also names itself, and the session's `life`.
     handle_turned    its truth has changed to `live`, or its process has died. `is_drained` tells of its node.
     handle_ended     `wait_ended` has returned this `reason`
     handle_lingers   it is false and has not ended, although its process has run for `false_ms` since
     handle_release   `on_release` was called: its `outcome` (ok, fail or null), `until` when it ran, its last `value`
+    handle_lapsed    its worker has lost its deadline, its connection or its life, for the first time since it got this
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ TWO_LIVE = "two handles of one session were live at once"
 TRUE_AGAIN = "a handle that was false turned true again"
 NEVER_ENDED = "a handle was false and did not end"
 WRONG_RELEASE = "on_release did not run once, between the end of a handle and the next one"
+LOST_WITHOUT_CAUSE = "a worker that had kept its deadline was given up"
 # A handle whose time to live has run out ends with the sweep, or else when its node's lease lapses.
 RELEASE_MAX_NS = 3_000_000_000  # the documented timeout of `on_release`
 END_SLACK_MS = 5_000
@@ -35,12 +37,22 @@ class Handle:
 
     opened: Event
     turned_false: Event | None = None
+    lapsed: Event | None = None
     reason: str | None = None
     releases: list[Event] = field(default_factory=list)
 
     @property
     def was_live(self) -> bool:
         return bool(self.opened["value"]["live"])
+
+    @property
+    def server(self) -> str:
+        """The process that has the handle."""
+        return str(self.opened["value"].get("worker") or self.opened["value"]["incarnation"])
+
+    def has_lapsed_by(self, event: Event) -> bool:
+        """Whether its worker had lost its deadline by then. The node need not wait for such a worker."""
+        return self.lapsed is not None and self.lapsed["time"] <= event["time"]
 
     def __str__(self) -> str:
         return f"handle {self.opened['value']['handle']} of {self.opened['key']} (event {self.opened['index']})"
@@ -58,6 +70,8 @@ def handles_of(history: Sequence[Event]) -> dict[str, Handle]:
             handle.turned_false = handle.turned_false or event
         elif event["f"] == "handle_ended":
             handle.reason = value["reason"]
+        elif event["f"] == "handle_lapsed":
+            handle.lapsed = event
         elif event["f"] == "handle_release":
             handle.releases.append(event)
     return handles
@@ -65,7 +79,7 @@ def handles_of(history: Sequence[Event]) -> dict[str, Handle]:
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
     """Check all handles. test["has_on_release"] says whether the servers have that callback."""
-    errors = Errors(TWO_LIVE, TRUE_AGAIN, NEVER_ENDED, WRONG_RELEASE)
+    errors = Errors(TWO_LIVE, TRUE_AGAIN, NEVER_ENDED, WRONG_RELEASE, LOST_WITHOUT_CAUSE)
     handles = handles_of(history)
     patience_ms = int(test.get("lease_ttl_ms", 0)) + END_SLACK_MS
     live: dict[str, dict[str, Handle]] = {}  # by session and name
@@ -84,10 +98,13 @@ def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | No
             others.pop(value["handle"], None)
         elif value["handle"] in others:
             errors.add(TRUE_AGAIN, f"{handle} is still true at event {event['index']} ({event['f']})")
+        elif value.get("reason") == "WORKER_LOST" and handle.was_live and not handle.has_lapsed_by(event):
+            errors.add(LOST_WITHOUT_CAUSE, f"{handle} was taken from a worker whose deadline had not passed")
         elif value.get("false_ms", 0) > patience_ms:
             errors.add(NEVER_ENDED, f"{handle} has been false for {value['false_ms']} ms at event {event['index']}")
-    for what in _wrong_releases(list(handles.values())) if test.get("has_on_release") else ():
-        errors.add(WRONG_RELEASE, what)
+    if test.get("has_on_release"):
+        for what in (*_wrong_releases(list(handles.values())), *_early_successors(list(handles.values()))):
+            errors.add(WRONG_RELEASE, what)
     return errors.verdict(NAME, {"handles": len(handles)}, not_checked="" if handles else "no handle was recorded")
 
 
@@ -99,10 +116,23 @@ def _wrong_releases(handles: Sequence[Handle]) -> Iterator[str]:
             yield f"{handle} was released again after on_release had succeeded"
         if not handle.was_live:
             continue
-        place = (handle.opened["value"]["incarnation"], handle.opened["key"])
+        place = (handle.server, handle.opened["key"])
         before, previous[place] = previous.get(place), handle
         if before is not None and not _was_released_by(before, handle.opened["time"]):
             yield f"{handle} was opened before on_release had ended for {before}"
+
+
+def _early_successors(handles: Sequence[Handle]) -> Iterator[str]:
+    """A living session leaves a worker only after `on_release`, or when the worker's deadline has passed."""
+    previous: dict[tuple[str, str, int], Handle] = {}  # by cluster, session and life
+    for handle in handles:
+        opened = handle.opened
+        if not handle.was_live or "worker" not in opened["value"]:
+            continue
+        life = (opened["value"]["cluster"], opened["key"], opened["value"]["life"])
+        before, previous[life] = previous.get(life), handle
+        if before is not None and not before.has_lapsed_by(opened) and not _was_released_by(before, opened["time"]):
+            yield f"{handle} was opened while the worker of {before} had its deadline, and had not released it"
 
 
 def _has_succeeded_in_time(release: Event) -> bool:

@@ -138,6 +138,8 @@ def _evictions(story: Story) -> Iterator[Finding]:
         end = handle.turned_false
         if end is None or not handle.was_live or handle.reason not in EVICTIONS or end["value"]["is_drained"]:
             continue
+        if handle.has_lapsed_by(end):  # It has turned false with its worker's deadline, and heard of the call later.
+            continue
         suspects = [call for call in stale if _may_act(call, end)]
         if suspects and not any(_may_act(call, end) for call in fresh):
             yield EVICTED, f"{handle} ended with {handle.reason} for {_words(suspects[-1])}, which came too late"
@@ -192,7 +194,7 @@ def _last_values(story: Story, rots: Sequence[Event]) -> Iterator[Finding]:
         leaving, before = by_version.get(version), by_version.get(version - 1)
         if leaving is None or before is None or leaving["value"]["op"] not in HANDS_ON:
             continue
-        if leaving["value"]["incarnation"] != handle.opened["value"]["incarnation"]:
+        if leaving["value"]["incarnation"] != handle.opened["value"]["incarnation"] or handle.has_lapsed_by(leaving):
             continue
         has_successor = any(handle.opened["index"] < one.opened["index"] < leaving["index"] for one in story.handles)
         found = before["value"].get("value", last_value)

@@ -12,6 +12,8 @@ replaced. The files build on each other in this order:
 - `arrivals` are clients that race with `attach`, and `attach_calls` records their calls.
 - `programs` runs the manual's `recipe` at every node.
 - `host_program` is a server on `SessionHost`, `host_clients` are its callers, and `host_steps` records its operations.
+- `worker_program` is such a server in a worker process, behind a `worker_socket`. `worker_clients` starts the workers,
+  and `worker_watch` checks that trouble stays with its worker.
 - `operators` change the shared table, and `promises` are data paths in other processes. `certificates` checks what the
   cluster map revokes.
 - With gateways, `kernel` and `hooks` are the data path, `plan_gateways` draws the kind of run, and `clients`, `crowd`

@@ -90,7 +90,7 @@ time_limit_option = click.option(
     type=click.Choice([*EXTRAS, NO_EXTRAS]),
     multiple=True,
     help="Add this extra instead of those that the seed chooses: short stalls of event loops, a cluster that begins "
-    "at the previous protocol level, or servers on SessionHost. May be repeated.",
+    "at the previous protocol level, servers on SessionHost, or worker processes. May be repeated.",
 )
 @click.option("--beyond-drift", is_flag=True, help="Let clocks drift beyond the configured bound, to see what breaks.")
 @click.option("--shrink", "shrinks", is_flag=True, help="After a failure, look for a smaller plan that fails, too.")

@@ -21,6 +21,7 @@ from jepsen_like.sim.faults_machine import KEEPS, MachineFaults
 from jepsen_like.sim.faults_network import NetworkFaults
 from jepsen_like.sim.faults_restore import RestoreFaults
 from jepsen_like.sim.faults_stalls import StallFaults
+from jepsen_like.sim.faults_workers import WorkerFaults
 from jepsen_like.sim.process import Process, SimMachine
 from jepsen_like.sim.rivals import Rivals
 from jepsen_like.sim.virtual_time import MS
@@ -48,7 +49,7 @@ class _Eight(NamedTuple):
     second: SimMachine | None = None  # the next leader, which has an entry of its term that nobody else has
 
 
-class Faults(NetworkFaults, MachineFaults, RestoreFaults, AilmentFaults, CertificateFaults, StallFaults):
+class Faults(NetworkFaults, MachineFaults, RestoreFaults, AilmentFaults, CertificateFaults, StallFaults, WorkerFaults):
     """Everything that goes wrong in one world."""
 
     def __init__(self, rivals: Rivals) -> None:

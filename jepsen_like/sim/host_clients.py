@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import traceback
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
 from typing import Any, NamedTuple
 
-from jepsen_like.sim.host_program import HostProgram
+from jepsen_like.sim.host_program import HostProgram, Server
 from jepsen_like.sim.host_steps import Transitions, record_operations
 from jepsen_like.sim.load import Known, SimLoad
 from jepsen_like.sim.process import Process
@@ -56,6 +56,7 @@ RETRY_MS = 500  # how often a client that nobody serves asks again, after the fa
 MUST_LOG_IN = (Reason.SESSION_NOT_FOUND, Reason.SESSION_TERMINATED, Reason.TOKENS_EXHAUSTED)
 
 Then = Callable[[str, str | None], None]  # is told the outcome and the reason
+Call = Callable[[Server], Awaitable[object]]
 
 
 class Verified(NamedTuple):
@@ -94,7 +95,7 @@ class HostLoad(SimLoad):
         super().__init__(world)
         self.known = [_Lasting(known.slot) for known in self.known]
         self.clients = [Client(known.key) for known in self.known]
-        self.programs: dict[Process, HostProgram] = {}
+        self._servers: list[Server] = []
         self._rng = Random(f"host clients:{self.plan.seed}")
         Transitions(world)
 
@@ -102,12 +103,26 @@ class HostLoad(SimLoad):
         super().started(process)
         self.world.record("observer", "info", "drain", node=process.node_id)  # It may hand sessions over by itself.
         record_operations(self, process)
-        self.programs[process] = HostProgram(self.world, process, self._look)
+        self._start_servers(process)
+
+    def _start_servers(self, process: Process) -> None:
+        self._servers.append(HostProgram(self.world, process, self._look))
+
+    def servers_at(self, process: Process) -> Sequence[Server]:
+        """The servers of that process that can take a request."""
+        return [server for server in self._servers if server.process is process]
+
+    def _server_at(self, process: Process, rng: Random) -> Server | None:
+        return self.servers_at(process)[0]
+
+    def _lingers_ms(self) -> int:
+        """For how long a node may go on with a call whose server has given it up."""
+        return 0
 
     def _look(self) -> None:
-        for program in self.programs.values():
-            program.look()
-        self.programs = {process: one for process, one in self.programs.items() if not process.life.is_dead}
+        for server in self._servers:
+            server.look()
+        self._servers = [server for server in self._servers if not server.life.is_dead]
 
     def bound(self, process: Process, session: Session) -> None:
         """A server serves nothing without a handle."""
@@ -163,36 +178,46 @@ class HostLoad(SimLoad):
                 second = first if way == "doubled" else self._request(client, rng)
                 self._send_soon(client, lambda at: self._come_back(at, client, second, rng), rng)
 
+    def arrive(self, server: Server, client: Client, way: str, rng: Random) -> None:
+        """Let the client log in or reconnect at that very server."""
+        if way == "login":
+            self._take(server, client, lambda at: self._login(at, client, rng), rng)
+        else:
+            self._take(server, client, lambda at: self._come_back(at, client, self._request(client, rng), rng), rng)
+
     def _request(self, client: Client, rng: Random) -> Request:
         if rng.random() < 0.5:
             return Request(self.new_binding(rng), None, f"{rng.getrandbits(64):016x}")
         client.counter += 1
         return Request(self.new_binding(rng), client.counter, None)
 
-    def _send_soon(self, client: Client, call: Callable[[Process], Awaitable[object]], rng: Random) -> None:
+    def _send_soon(self, client: Client, call: Call, rng: Random) -> None:
         if (process := self.any_node(rng)) is not None:
             self.world.later(rng.choice(APART_MS) * MS, self._send, process, client, call, rng, _nothing)
 
-    def _send(
-        self, process: Process, client: Client, call: Callable[[Process], Awaitable[object]], rng: Random, then: Then
-    ) -> None:
-        """A request reaches that process, if it runs. Its connection may close before the answer."""
-        if process not in self.world.serving():
+    def _send(self, process: Process, client: Client, call: Call, rng: Random, then: Then) -> None:
+        """A request reaches a server of that process, if it runs."""
+        server = self._server_at(process, rng) if process in self.world.serving() else None
+        if server is None:
             then("fail", None)
-            return
+        else:
+            self._take(server, client, call, rng, then)
+
+    def _take(self, server: Server, client: Client, call: Call, rng: Random, then: Then = _nothing) -> None:
+        """The server takes a request, whose connection may close before the answer."""
         leaves = rng.random() < self.plan.clients_leave and not self.world.is_ending
 
         async def serve() -> None:
             client.calls += 1
             try:
                 async with asyncio.timeout(rng.expovariate(1 / 0.03) if leaves else None):
-                    await call(process)
+                    await call(server)
             finally:
                 client.calls -= 1
 
-        self._run(process, serve, then)
+        self._run(server, serve, then)
 
-    def _run(self, process: Process, work: Callable[[], Awaitable[None]], then: Then) -> None:
+    def _run(self, process: Process | Server, work: Callable[[], Awaitable[None]], then: Then) -> None:
         async def run() -> None:
             try:
                 await work()
@@ -207,28 +232,29 @@ class HostLoad(SimLoad):
         process.loop.run(process.loop.create_task, run())
 
     # --- the calls of a server -------------------------------------------------------------------------------
-    async def _login(self, process: Process, client: Client, rng: Random) -> None:
+    async def _login(self, server: Server, client: Client, rng: Random) -> None:
         binding, value, terms = self.new_binding(rng), f"key-{rng.getrandbits(48):x}", self._terms(rng)
-        host, policy = self.programs[process].host, rng.choice((None, None, "deny", "terminate"))
+        host, policy = server.host, rng.choice((None, None, "deny", "terminate"))
         call = host.login(client.key, binding=binding, value=value.encode(), policy=policy, **terms)
-        await self._bind("login", process, client, call, {"binding": binding.transport_id, "value": value})
+        await self._bind("login", server, client, call, {"binding": binding.transport_id, "value": value})
         client.counter = 0
 
-    async def _come_back(self, process: Process, client: Client, request: Request, rng: Random) -> None:
+    async def _come_back(self, server: Server, client: Client, request: Request, rng: Random) -> None:
         """Verify the client and reconnect it. One whose session has ended logs in."""
+        process = server.process
         try:
-            session = await self.programs[process].host.get(client.key)
+            session = await server.host.get(client.key)
             await asyncio.sleep(rng.choice(VERIFY_S))
-            await self._reconnect(process, client, request, Verified(session, process.core.raft.cluster_id), rng)
+            await self._reconnect(server, client, request, Verified(session, process.core.raft.cluster_id), rng)
         except RaftstoreError as problem:
             if _reason(problem) not in MUST_LOG_IN:
                 raise
-            await self._login(process, client, rng)
+            await self._login(server, client, rng)
 
     async def _reconnect(
-        self, process: Process, client: Client, request: Request, verified: Verified, rng: Random
+        self, server: Server, client: Client, request: Request, verified: Verified, rng: Random
     ) -> None:
-        call = self.programs[process].host.reconnect(
+        call = server.host.reconnect(
             verified.session,
             binding=request.binding,
             counter=request.counter,
@@ -241,7 +267,7 @@ class HostLoad(SimLoad):
             "binding": request.binding.transport_id,
             "verified": {"cluster": verified.cluster, "state_version": verified.session.state_version},
         }
-        await self._bind("reconnect", process, client, call, asked)
+        await self._bind("reconnect", server, client, call, asked)
         client.served = [*client.served, (request, verified)][-REMEMBERED:]
 
     def _terms(self, rng: Random) -> dict[str, Any]:
@@ -250,10 +276,10 @@ class HostLoad(SimLoad):
         return {"ttl_ms": rng.choice(TTLS_MS), "timeout_ms": rng.choice(TIMEOUTS_MS)}
 
     async def _bind(
-        self, kind: str, process: Process, client: Client, call: Awaitable[SessionHandle], asked: dict[str, Any]
+        self, kind: str, server: Server, client: Client, call: Awaitable[SessionHandle], asked: dict[str, Any]
     ) -> None:
-        handle = await self._recorded(kind, process, client, call, asked)
-        self.programs[process].serve(handle)
+        handle = await self._recorded(kind, server.process, client, call, asked)
+        server.serve(handle)
 
     async def _recorded(
         self, kind: str, process: Process, client: Client, call: Awaitable[Any], asked: dict[str, Any]
@@ -271,17 +297,20 @@ class HostLoad(SimLoad):
                 told["got_value"] = None if result.value is None else result.value.decode()
             return result
         finally:
-            told["until"] = self.world.scheduler.now
+            told["until"] = self.world.scheduler.now + (self._lingers_ms() * MS if told["outcome"] == "info" else 0)
             self.world.reached[f"{kind} {told.get('reason', told['outcome'])}"] += 1
 
     def _use_handle(self, way: str, client: Client, rng: Random, then: Then) -> None:
         """The server that has the client saves a value, closes the connection, or logs the client out."""
-        for process in self.world.serving():
-            if (handle := self.programs[process].live_handle(client.key)) is not None:
+        for server in self._running_servers():
+            if (handle := server.live_handle(client.key)) is not None:
                 value = f"saved-{rng.getrandbits(48):x}".encode()
-                self._run(process, partial(handle.save, value) if way == "save" else getattr(handle, way), then)
+                self._run(server, partial(handle.save, value) if way == "save" else getattr(handle, way), then)
                 return
         then("fail", None)
+
+    def _running_servers(self) -> list[Server]:
+        return [server for process in self.world.serving() for server in self.servers_at(process)]
 
     def _operate(self, way: str, process: Process, client: Client, to: str, then: Then) -> None:
         """An operator ends the session at that node, or asks its owner to move it."""
@@ -321,7 +350,7 @@ class HostLoad(SimLoad):
         return False
 
     def _is_served(self, client: Client) -> bool:
-        return any(self.programs[process].live_handle(client.key) for process in self.world.serving())
+        return any(server.live_handle(client.key) for server in self._running_servers())
 
     def unserved(self, table: Table) -> list[str]:
         waiting = [f"a call for {client.key} has not returned" for client in self.clients if client.calls]

@@ -1,4 +1,4 @@
-"""A server on `SessionHost` in one process. It records what becomes of its handles for `checkers/handles.py`.
+"""A server with handles in one process. It records what becomes of its handles for `checkers/handles.py`.
 
 It asks its handles after every event of its process. Whenever any server gets a handle, all servers ask theirs at that
 same instant, so that the history shows two live handles however briefly they overlap.
@@ -7,14 +7,16 @@ same instant, so that the history shows two live handles however briefly they ov
 from __future__ import annotations
 
 import asyncio
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
 from typing import Any
 
 from jepsen_like.sim.process import RELEASE_FAILS, Process
+from jepsen_like.sim.virtual_time import SimLoop
 from jepsen_like.sim.world import World
-from raftstore import SessionHandle, SessionHost
+from raftstore import SessionHandle, SessionHost, WorkerHost
 
 ENDED_KEPT = 12  # how many ended handles a server goes on asking, because they must stay false
 LOOK_MS = 1_000  # how often it looks for false handles that have not ended
@@ -33,35 +35,55 @@ class Watched:
     false_ms: int = 0  # for how long the server has run while the handle was false and had not ended
 
 
-class HostProgram:
-    """The server. `look_everywhere` lets the servers of all processes ask their handles."""
+class Server(ABC):
+    """It runs on `loop`, and its node is in `process`. `look_everywhere` lets all servers ask their handles."""
 
-    def __init__(self, world: World, process: Process, look_everywhere: Callable[[], None]) -> None:
-        terms = world.plan.host
-        assert terms is not None
+    def __init__(
+        self, world: World, process: Process, name: str, loop: SimLoop, look_everywhere: Callable[[], None]
+    ) -> None:
         self.process = process
+        self.name = name
+        self.loop = loop
+        self.life = loop.life
+        self.bad_releases = 0  # So many of its next releases go wrong. They hang and fail in turn, and the last fails.
         self._world = world
         self._look_everywhere = look_everywhere
-        self._rng = Random(f"host:{world.plan.seed}:{process.name}")
+        self._rng = Random(f"host:{world.plan.seed}:{name}")
         self._all: dict[SessionHandle, Watched] = {}
         self._asked: list[Watched] = []
-        self.host = SessionHost(
-            process.node,
-            ttl_ms=terms.ttl_ms,
-            keep_alive=terms.keep_alive,
-            on_arrival=self._arrived if terms.has_on_arrival else None,
-            on_release=self._release if world.plan.releases else None,
-        )
-        process.on_event = self.look
-        process.loop.call_later(LOOK_MS / 1_000, self._count_false_time)
+        loop.call_later(LOOK_MS / 1_000, self._count_false_time)
+
+    @property
+    @abstractmethod
+    def host(self) -> SessionHost | WorkerHost:
+        """What it makes its calls with."""
+
+    def _options(self) -> dict[str, Any]:
+        plan = self._world.plan
+        assert plan.host is not None
+        return {
+            "ttl_ms": plan.host.ttl_ms,
+            "keep_alive": plan.host.keep_alive,
+            "on_arrival": self._arrived if plan.host.has_on_arrival else None,
+            "on_release": self._release if plan.releases else None,
+        }
+
+    def live_handles(self) -> list[SessionHandle]:
+        return [one.handle for one in self._asked if one.is_live]
 
     def live_handle(self, session_id: str) -> SessionHandle | None:
-        return next((one.handle for one in self._asked if one.is_live and one.handle.session_id == session_id), None)
+        return next((handle for handle in self.live_handles() if handle.session_id == session_id), None)
 
     def serve(self, handle: SessionHandle) -> None:
         """Begin to serve a handle that a call has returned, or that has arrived."""
-        if self._watch(handle).is_live and self._world.plan.releases:
-            self.process.gateway.begin(handle.session_id, handle.epoch)
+        self._watch(handle)
+
+    def _released(self, handle: SessionHandle) -> None:  # noqa: B027 - only some servers have a data path
+        """Take the session out of a data path outside this process."""
+
+    def _opened(self, watched: Watched) -> dict[str, Any]:
+        """Return what else the history says about a new handle."""
+        return {}
 
     def _arrived(self, handle: SessionHandle) -> None:
         self._world.reached["host arrival"] += 1
@@ -71,7 +93,7 @@ class HostProgram:
         """`on_release` may bring a handle before the call that has opened it returns, or in place of that."""
         if handle not in self._all:
             self._look_everywhere()
-            watched = self._all[handle] = Watched(handle, f"{self.process.name}#{len(self._all)}", bool(handle))
+            watched = self._all[handle] = Watched(handle, f"{self.name}#{len(self._all)}", bool(handle))
             self._asked.append(watched)
             self._record(
                 "handle_opened",
@@ -81,18 +103,18 @@ class HostProgram:
                 cluster=self.process.core.raft.cluster_id,
                 state_version=handle.session.state_version,
                 binding=handle.binding.transport_id,
+                **self._opened(watched),
             )
-            self.process.loop.create_task(self._await_end(watched))
+            self.loop.create_task(self._await_end(watched))
         return self._all[handle]
 
     def look(self) -> None:
         """Ask the handles, and record each answer that has changed. Those of a dead process count as false."""
-        process = self.process
         for watched in self._asked:
-            is_live = not process.life.is_dead and bool(watched.handle)
+            is_live = not self.life.is_dead and bool(watched.handle)
             if is_live != watched.is_live:
                 watched.is_live = is_live
-                self._record("handle_turned", watched, live=is_live, is_drained=process.is_drained)
+                self._record("handle_turned", watched, live=is_live, is_drained=self.process.is_drained)
 
     async def _await_end(self, watched: Watched) -> None:
         reason = await watched.handle.wait_ended()
@@ -108,7 +130,7 @@ class HostProgram:
             if not watched.is_live and not watched.has_ended:
                 watched.false_ms += LOOK_MS
                 self._record("handle_lingers", watched, false_ms=watched.false_ms)
-        self.process.loop.call_later(LOOK_MS / 1_000, self._count_false_time)
+        self.loop.call_later(LOOK_MS / 1_000, self._count_false_time)
 
     async def _release(self, handle: SessionHandle) -> bytes | None:
         """Take the session out of the data path. Now and then that fails, or takes too long."""
@@ -116,6 +138,9 @@ class HostProgram:
         self.look()
         told = self._record("handle_release", watched, outcome=None, until=None, value=None)
         chance = 1.0 if self._world.is_ending else rng.random()
+        if self.bad_releases and not self._world.is_ending:
+            self.bad_releases -= 1
+            chance = 0.0 if self.bad_releases % 2 else RELEASE_FAILS
         try:
             await asyncio.sleep(10 if chance < RELEASE_FAILS else rng.choice(RELEASE_S))
             if chance < 2 * RELEASE_FAILS:
@@ -123,7 +148,7 @@ class HostProgram:
         except (OSError, asyncio.CancelledError):
             told |= {"outcome": "fail", "until": self._world.scheduler.now}
             raise
-        self.process.gateway.end(handle.session_id, handle.epoch)
+        self._released(handle)
         last_value = f"last-{watched.name}" if rng.random() < LAST_VALUES else None
         told |= {"outcome": "ok", "until": self._world.scheduler.now, "value": last_value}
         return None if last_value is None else last_value.encode()
@@ -132,3 +157,23 @@ class HostProgram:
         value = {"handle": watched.name, **fields}
         self._world.record("observer", "info", f, key=watched.handle.session_id, value=value, node=self.process.node_id)
         return value
+
+
+class HostProgram(Server):
+    """A server on `SessionHost`, in the process of its node."""
+
+    def __init__(self, world: World, process: Process, look_everywhere: Callable[[], None]) -> None:
+        super().__init__(world, process, process.name, process.loop, look_everywhere)
+        self._host = SessionHost(process.node, **self._options())
+        process.on_event = self.look
+
+    @property
+    def host(self) -> SessionHost:
+        return self._host
+
+    def serve(self, handle: SessionHandle) -> None:
+        if self._watch(handle).is_live and self._world.plan.releases:
+            self.process.gateway.begin(handle.session_id, handle.epoch)
+
+    def _released(self, handle: SessionHandle) -> None:
+        self.process.gateway.end(handle.session_id, handle.epoch)

@@ -107,11 +107,12 @@ class Moment(NamedTuple):
 
 
 class HostTerms(NamedTuple):
-    """How the servers of a run set up their `SessionHost`."""
+    """How the servers of a run set up their `SessionHost` or `WorkerHost`."""
 
     ttl_ms: int | None = None
     keep_alive: bool = False
     has_on_arrival: bool = False
+    workers: int = 0  # how many worker processes each node has, in place of a server in its own process
 
 
 @dataclass(frozen=True)

@@ -16,6 +16,8 @@ from raftstore.ops import HANDLES_LEVEL
 
 SHORT_STALL = "short_stall"
 SHORT_STALLS = 8
+WORKER_FAULT = "worker"
+WORKER_FAULT_EVERY_MS = 2_500
 FIRST_FAULT_MS = 2_000
 
 
@@ -53,6 +55,14 @@ def _with_host(plan: Plan, rng: Random) -> Plan:
     return replace(plan, host=terms, releases=rng.random() < 0.8, follows_recipe=False, has_values=True, bounds=bounds)
 
 
+def _with_workers(plan: Plan, rng: Random) -> Plan:
+    """The servers are worker processes, several for each node, and have faults of their own."""
+    plan = _with_host(plan, rng)
+    assert plan.host is not None
+    plan = replace(plan, host=plan.host._replace(workers=rng.choice((2, 2, 3))))
+    return _with_faults(plan, WORKER_FAULT, plan.time_limit_ms // WORKER_FAULT_EVERY_MS, plan.time_limit_ms - 500, rng)
+
+
 def _can_host(plan: Plan) -> bool:
     return plan.workload == "mix" and plan.old_release >= HANDLES_LEVEL
 
@@ -65,6 +75,7 @@ EXTRAS = {
     "short-stalls": Extra(0.15, lambda plan: not plan.has_gateways, _with_short_stalls),
     "old-level": Extra(0.1, _can_be_upgraded, _with_old_level),
     "host": Extra(0.3, _can_host, _with_host),
+    "workers": Extra(0.12, _can_host, _with_workers),
 }
 
 

@@ -214,6 +214,7 @@ class Process:
         self.op_taken: dict[asyncio.Task[Any] | None, Callable[[OpId, int, str], None]] = {}
         self.is_stopping = False
         self.on_event: Callable[[], None] = lambda: None  # called after each event, once the node runs
+        self.on_end: Callable[[], None] = lambda: None
         self._outlived: dict[tuple[str, int], int] = {}  # what it carries without a right, and since when
         self._role = (-1, -1)
         self._vote: tuple[int, str | None] = (-1, None)
@@ -334,6 +335,7 @@ class Process:
             self.tracker.die()
         self.forget_address()
         self.loop.die()
+        self.on_end()
 
     def forget_address(self) -> None:
         """This process accepts no connections any more."""

@@ -53,6 +53,7 @@ from jepsen_like.sim.rivals import Rivals
 from jepsen_like.sim.service import Service
 from jepsen_like.sim.virtual_time import MS, Spinning
 from jepsen_like.sim.visitors import Visitors
+from jepsen_like.sim.worker_clients import WorkerLoad
 from jepsen_like.sim.world import RESTART_MAX_MS, World
 from raftstore.config.tables import BALANCED, FLOATING
 from raftstore.errors import CorruptionError
@@ -81,7 +82,7 @@ def _watched_clients(world: World) -> SimLoad:
 def _callers(world: World) -> SimLoad:
     """Make the callers of a run without gateways."""
     if world.plan.host is not None:
-        return HostLoad(world)
+        return WorkerLoad(world) if world.plan.host.workers else HostLoad(world)
     return RecipeLoad(world) if world.plan.follows_recipe else SimLoad(world)
 
 

@@ -24,6 +24,7 @@ from jepsen_like.sim.schedules_members import MEMBER_SCHEDULES
 from jepsen_like.sim.schedules_programs import PROGRAM_SCHEDULES
 from jepsen_like.sim.schedules_restore import RESTORE_SCHEDULES
 from jepsen_like.sim.schedules_short_lease import SHORT, SHORT_LEASE_SCHEDULES
+from jepsen_like.sim.schedules_workers import WORKER_SCHEDULES
 from jepsen_like.sim.script import Operators, Schedule, ScriptedRun, Usual, quiet_plan
 from jepsen_like.sim.virtual_time import MS
 from raftstore.errors import RaftstoreError
@@ -357,6 +358,7 @@ SCHEDULES: dict[str, Schedule] = {
     **PROGRAM_SCHEDULES,
     **RESTORE_SCHEDULES,
     **SHORT_LEASE_SCHEDULES,
+    **WORKER_SCHEDULES,
     "clients-of-a-former-table-stay": Schedule(GATEWAYS, client_that_changes_while_its_gateway_restarts),
     "damaged-snapshot-is-empty": Schedule(replace(quiet_plan(), snapshot_every_entries=15), damaged_snapshot),
     "early-end-forgotten": Schedule(SHORT_GATEWAYS, client_that_stays_beyond_an_early_end),

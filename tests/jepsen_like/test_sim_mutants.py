@@ -22,6 +22,7 @@ from jepsen_like.sim import (
     defects_service,
     defects_short_lease,
     defects_storage,
+    defects_workers,
     mutants,
 )
 from jepsen_like.sim.plan import Moment, draw
@@ -46,6 +47,7 @@ TABLES = (
     defects_service.SERVICE_MUTANTS,
     defects_short_lease.SHORT_LEASE_MUTANTS,
     defects_storage.STORAGE_MUTANTS,
+    defects_workers.WORKER_MUTANTS,
 )
 
 

@@ -1,0 +1,143 @@
+"""Schedules for the rules that workers and their nodes must keep."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from jepsen_like.sim.plan import HostTerms
+from jepsen_like.sim.script import Schedule, ScriptedRun, Usual, quiet_plan
+from jepsen_like.sim.virtual_time import MS
+from jepsen_like.sim.worker_clients import WorkerLoad
+from jepsen_like.sim.worker_program import WorkerProgram
+
+LEASE_MS = 1_500
+LONG_NS = 3 * LEASE_MS * MS
+DRIFT_PPM = 50_000
+
+
+class Stage:
+    """`worker` serves the first client. `sibling` is a worker of the same node, and `distant` one of another node."""
+
+    def __init__(self, run: ScriptedRun) -> None:
+        assert isinstance(run.load, WorkerLoad)
+        self._run, self.load = run, run.load
+        run.until_ready()
+        run.wait(300)
+        self.node = run.others(run.leader)[0]
+        self.worker, self.sibling = self.load.servers_at(self.node)
+        self.distant = self.load.servers_at(run.leader)[0]
+        self.serve(self.worker, "login")
+
+    def serve(self, worker: WorkerProgram, way: str, slot: int = 0) -> None:
+        """Let a client log in or come back at that worker, until it is served there."""
+        client = self.load.clients[slot]
+
+        def is_served() -> bool:
+            if not client.calls and worker.live_handle(client.key) is None:
+                self.ask(worker, way, slot)
+            return worker.live_handle(client.key) is not None
+
+        self._run.until(f"{worker.name} serves {client.key}", is_served)
+
+    def ask(self, worker: WorkerProgram, way: str, slot: int = 0) -> None:
+        """Let a client try once."""
+        self.load.arrive(worker, self.load.clients[slot], way, Usual())
+        self._run.wait(10)
+
+    def until_renewed(self) -> None:
+        """Wait until the worker has just taken a new deadline."""
+        previous = self.worker.deadline_at
+        self._run.until("the worker has a new deadline", lambda: self.worker.deadline_at > previous)
+
+
+def late_answer_and_a_pause(run: ScriptedRun) -> None:
+    """A worker reads a deadline late, and is paused at once. Its client comes back at another worker."""
+    stage = Stage(run)
+    stage.until_renewed()
+    stage.worker.read_slowly(400 * MS, LONG_NS)
+    stage.until_renewed()
+    stage.worker.pause(LONG_NS)
+    stage.serve(stage.sibling, "reconnect")
+
+
+def slow_clock_beside_a_fast_node(run: ScriptedRun) -> None:
+    """The clocks of a paused worker and of its node are as wrong as they may be, in opposite directions."""
+    stage = Stage(run)
+    run.world.set_drift(stage.node.machine, DRIFT_PPM)
+    stage.worker.clock.drift(-DRIFT_PPM)
+    stage.until_renewed()
+    stage.worker.pause(LONG_NS)
+    stage.serve(stage.sibling, "reconnect")
+
+
+def paused_node(run: ScriptedRun) -> None:
+    """The node is paused while its worker runs on, and another node takes the session over."""
+    stage = Stage(run)
+    stage.node.life.paused_until = run.world.scheduler.now + LONG_NS
+    run.world.note_reach()
+    run.world.later(LONG_NS, run.world.note_reach)
+    stage.serve(stage.distant, "reconnect")
+
+
+def shutdown_beside_a_paused_worker(run: ScriptedRun) -> None:
+    """A node shuts down gracefully, and its worker does not hear of that."""
+    stage = Stage(run)
+    stage.worker.pause(LONG_NS)
+    run.world.stop_gracefully(stage.node.machine, drain=False)
+    run.wait(200)
+    stage.serve(stage.distant, "reconnect")
+
+
+def end_at_another_node(run: ScriptedRun) -> None:
+    """An operator ends the session at another node, where its client then logs in again."""
+    stage = Stage(run)
+    run.do(run.leader, "terminate")
+    stage.serve(stage.distant, "login")
+
+
+def unnoticed_end_of_a_connection(run: ScriptedRun) -> None:
+    """Only the node sees the connection end. The client comes back at another worker of that node."""
+    stage = Stage(run)
+    stage.worker.lose_connection(LONG_NS)
+    stage.serve(stage.sibling, "reconnect")
+
+
+def slow_release(run: ScriptedRun) -> None:
+    """The client comes back at another worker of the node, and the first `on_release` hangs."""
+    stage = Stage(run)
+    stage.worker.bad_releases = 2
+    stage.serve(stage.sibling, "reconnect")
+
+
+def failed_release(run: ScriptedRun) -> None:
+    """A worker serves two clients, and fails to release one of them."""
+    stage = Stage(run)
+    stage.serve(stage.worker, "login", slot=1)
+    stage.worker.bad_releases = 1
+    stage.serve(stage.distant, "reconnect")
+
+
+def killed_worker(run: ScriptedRun) -> None:
+    """One of two workers that serve a client each is killed."""
+    stage = Stage(run)
+    stage.serve(stage.sibling, "login", slot=1)
+    stage.load.watch.stands_still(stage.worker)
+    stage.worker.kill()
+    run.wait(stage.load.watch.patience_ns / MS + 1)
+
+
+WORKERS = replace(quiet_plan(lease_ttl_ms=LEASE_MS), host=HostTerms(workers=2), keys=2, packets_per_s=0.1)
+DRIFTING = replace(WORKERS, timing=WORKERS.timing | {"max_clock_drift_ppm": DRIFT_PPM})
+WORKER_SCHEDULES: dict[str, Schedule] = {
+    "deadline-counts-from-the-answer": Schedule(WORKERS, late_answer_and_a_pause),
+    "deadline-beyond-the-lease": Schedule(WORKERS, paused_node),
+    "deadline-trusts-the-nodes-clock": Schedule(DRIFTING, slow_clock_beside_a_fast_node),
+    "goodbye-before-the-deadline": Schedule(WORKERS, shutdown_beside_a_paused_worker),
+    "deadline-overtakes-events": Schedule(WORKERS, end_at_another_node),
+    "deadline-without-the-events": Schedule(WORKERS, end_at_another_node),
+    "closed-connection-is-a-release": Schedule(WORKERS, unnoticed_end_of_a_connection),
+    "release-not-confirmed": Schedule(WORKERS, slow_release),
+    "failed-release-costs-all-sessions": Schedule(WORKERS, failed_release),
+    "lost-worker-costs-the-others": Schedule(WORKERS, killed_worker),
+    "dead-worker-keeps-its-sessions": Schedule(WORKERS, killed_worker),
+}

@@ -1,0 +1,63 @@
+"""The callers of a run in which each node has several workers, and the supervisor that replaces workers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from random import Random
+
+from jepsen_like.sim.host_clients import HostLoad
+from jepsen_like.sim.host_program import Server
+from jepsen_like.sim.process import Process
+from jepsen_like.sim.worker_program import WorkerProgram
+from jepsen_like.sim.worker_watch import WorkerWatch
+from jepsen_like.sim.world import World
+
+SILENT_DEATHS = 0.3  # the share of workers that are not told when their node dies, as over TCP after a power loss
+
+
+class WorkerLoad(HostLoad):
+    """The clients of `HostLoad`. Each request reaches any worker of its node."""
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._workers: dict[str, list[WorkerProgram]] = {}  # by node, including the dead ones
+        self.watch = WorkerWatch(world, self.workers_of)
+
+    def workers_of(self, process: Process) -> Sequence[WorkerProgram]:
+        return self._workers.get(process.node_id, ())
+
+    def servers_at(self, process: Process) -> Sequence[WorkerProgram]:
+        return [one for one in self.workers_of(process) if one.process is process and one.is_running]
+
+    def _server_at(self, process: Process, rng: Random) -> Server | None:
+        able = [one for one in self.servers_at(process) if one.is_connected]
+        return rng.choice(able) if able else None
+
+    def _start_servers(self, process: Process) -> None:
+        self.watch.started(process)
+        process.on_end = lambda: self._node_ended(process)
+        if not self.workers_of(process):
+            assert self.plan.host is not None
+            for _ in range(self.plan.host.workers):
+                self.start_worker(process)
+
+    def start_worker(self, process: Process) -> None:
+        """Start one more worker on that process's machine."""
+        workers = self._workers.setdefault(process.node_id, [])
+        name = f"{process.node_id}/worker-{len(workers) + 1}"
+        workers.append(WorkerProgram(self.world, process, name, self._look, self.watch.lapsed))
+        self._servers.append(workers[-1])
+
+    def _node_ended(self, process: Process) -> None:
+        for worker in self.workers_of(process):
+            if self.world.is_over:
+                worker.loop.die()
+            elif worker.process is process and worker.socket is not None:
+                if self._rng.random() < SILENT_DEATHS:
+                    worker.socket.peer.cut()
+                else:
+                    worker.socket.peer.abort()
+
+    def _lingers_ms(self) -> int:
+        timing = self.world.slowest_timing
+        return 2 * (timing["lease_ttl_ms"] + timing["op_timeout_ms"])

@@ -1,0 +1,170 @@
+"""A server in a worker process, with the production code of both ends of the worker protocol.
+
+A worker has its own life, event loop and clock. It outlives the processes of its node, and connects to each new one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from random import Random
+from typing import Any, cast
+
+from jepsen_like.sim.host_program import Server, Watched
+from jepsen_like.sim.process import Process
+from jepsen_like.sim.virtual_time import MS, Life, SimClock, SimLoop
+from jepsen_like.sim.worker_socket import SocketEnd, join
+from jepsen_like.sim.world import World
+from raftstore import Reason, SessionHandle, Unavailable, WorkerHost
+from raftstore.client.worker.worker import Options, Worker
+from raftstore.store.node.workers.link import WorkerLink
+from raftstore.store.node.workers.wire import Message
+
+# A worker asks a node without a lease 50 times a second, which would be most of a run's events. So after so many
+# refusals in a row, the next ones are slow to arrive.
+PROMPT_REFUSALS = 5
+REFUSAL_DELAY_NS = 180 * MS
+
+
+class _Host(WorkerHost):
+    def __init__(self, worker: Worker) -> None:
+        self._worker = worker
+
+
+class _Link(WorkerLink):
+    def __init__(self, process: Process, name: str) -> None:
+        super().__init__(process.node.asked_by(name))
+        self._process = process
+        self._refusals = 0
+
+    def _deadline(self, _request: Message) -> Message:
+        answer = super()._deadline(_request)
+        self._refusals = 0 if answer["valid_ms"] else self._refusals + 1
+        if self._refusals > PROMPT_REFUSALS:
+            cast("SocketEnd", self.transport).peer.hold(REFUSAL_DELAY_NS)
+        return answer
+
+    def broken(self, problem: str) -> None:
+        if not self._process.life.is_dead:
+            self._process.world.violation("exception", f"{self._process.name} hangs up on a worker: {problem}")
+
+
+class WorkerProgram(Server):
+    """One life of one worker. `process` is the node's process that it has last connected to.
+
+    `on_lapse` is called whenever its deadline has passed or is void.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        process: Process,
+        name: str,
+        look_everywhere: Callable[[], None],
+        on_lapse: Callable[[WorkerProgram], None],
+    ) -> None:
+        rng, bound = Random(f"worker:{world.plan.seed}:{name}"), world.plan.drift_ppm
+        self.clock = SimClock(world.scheduler, rng.randrange(10**12), rng.choice((-bound, 0, bound)))
+        loop = SimLoop(world.scheduler, Life(), lambda text: world.violation("exception", f"{name}: {text}"))
+        loop.rate, loop.clock, loop.life.watch = self.clock.rate, self.clock.now_ns, self.look
+        super().__init__(world, process, name, loop, look_everywhere)
+        self.socket: SocketEnd | None = None
+        self.troubled_until = 0  # when the last fault of this worker ends
+        self.paused_at = 0
+        self.is_stopping = False
+        self._on_lapse = on_lapse
+        self._until_ns = 0  # its running deadline as last seen
+        self._covered: list[Watched] = []  # the handles that it has got since its last lapse
+        self._opened_at: dict[str, int] = {}  # by session, when it last got a handle
+        self._worker = Worker(name, self._connect, self.clock, SessionHandle, Options(**self._options()))
+        loop.run(self._worker.begin)
+
+    @property
+    def host(self) -> WorkerHost:
+        """Without a connection the history could not name the cluster that a call goes to."""
+        if not self.is_connected:
+            raise Unavailable(Reason.NODE_STOPPING, f"{self.name} is not connected")
+        return _Host(self._worker)
+
+    @property
+    def is_connected(self) -> bool:
+        return self.socket is not None and self.socket.is_open
+
+    @property
+    def is_running(self) -> bool:
+        return not self.life.is_dead and self.life.paused_until <= self._world.scheduler.now
+
+    @property
+    def deadline_at(self) -> int:
+        """When its deadline ends, in the time of the world."""
+        return self.clock.world_ns(self._until_ns)
+
+    def has_had(self, session_id: str, since: int) -> bool:
+        """Whether it has got a handle of that session since then."""
+        return self._opened_at.get(session_id, 0) >= since
+
+    async def _connect(self, protocol: asyncio.Protocol) -> None:
+        process, scheduler = self.process.machine.process, self._world.scheduler
+        if process is None or process not in self._world.serving():
+            raise ConnectionRefusedError("the node does not run")
+        links: list[_Link] = []
+        process.loop.run(lambda: links.append(_Link(process, self.name)))
+        self.process, self.socket = process, SocketEnd(scheduler, self.loop, protocol)
+        join(self.socket, SocketEnd(scheduler, process.loop, links[0]))
+
+    # --- what it records -------------------------------------------------------------------------------------
+    def _opened(self, watched: Watched) -> dict[str, Any]:
+        self._covered.append(watched)
+        self._opened_at[watched.handle.session_id] = self._world.scheduler.now
+        return {"worker": self.name, "life": watched.handle.session.created_at_ms}
+
+    def look(self) -> None:
+        super().look()
+        link, now_ns = self._worker._link, self.clock.now_ns()
+        until_ns = 0 if link is None or self.life.is_dead else link._until_ns
+        if self._until_ns and min(until_ns, self._until_ns) <= now_ns:
+            covered, self._covered = self._covered, []
+            for watched in covered:
+                self._record("handle_lapsed", watched)
+            self._on_lapse(self)
+        self._until_ns = until_ns if until_ns > now_ns else 0
+
+    # --- what befalls it -------------------------------------------------------------------------------------
+    def pause(self, lasts_ns: int) -> None:
+        self.paused_at, self.life.paused_until = self._world.scheduler.now, self._trouble(lasts_ns)
+        self._world.scheduler.at(self.deadline_at, self.look)
+
+    def read_slowly(self, lag_ns: int, lasts_ns: int) -> None:
+        if self.socket is not None:
+            self._trouble(lag_ns + lasts_ns)
+            self.socket.lag_ns = lag_ns
+            self._world.later(lasts_ns, setattr, self.socket, "lag_ns", 0)
+
+    def lose_connection(self, unnoticed_ns: int) -> None:
+        """The node sees the connection end at once, and the worker only later."""
+        if self.socket is not None:
+            self._trouble(unnoticed_ns)
+            self.socket.peer.cut()
+            self._world.later(unnoticed_ns, self.socket.cut)
+
+    def stop(self) -> None:
+        """Shut down gracefully, as for a reload."""
+
+        async def stop() -> None:
+            await self._worker.stop()
+            self._world.later(0, self.kill)
+
+        self.is_stopping = True
+        self.loop.start(stop())
+
+    def kill(self) -> None:
+        if self.socket is not None:
+            self.socket.abort()
+        self._trouble(0)
+        self.loop.die()
+        self.look()
+
+    def _trouble(self, lasts_ns: int) -> int:
+        until = self._world.scheduler.now + lasts_ns
+        self.troubled_until = max(self.troubled_until, until)
+        return until

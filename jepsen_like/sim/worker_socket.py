@@ -1,0 +1,69 @@
+"""The socket between a worker and its node: an ordered stream of bytes that may be read late, or break."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+
+from jepsen_like.sim.virtual_time import Scheduler, SimLoop
+
+LATENCY_NS = 50_000
+
+
+class SocketEnd(asyncio.Transport):
+    """The transport of one process. What it writes reaches `peer`, on the event loop of the other process."""
+
+    peer: SocketEnd
+
+    def __init__(self, scheduler: Scheduler, loop: SimLoop, protocol: asyncio.Protocol) -> None:
+        super().__init__()
+        self._scheduler = scheduler
+        self._loop = loop
+        self._protocol = protocol
+        self._unread: deque[bytes | None] = deque()  # None is the end of the stream.
+        self._last_read_at = 0
+        self.is_open = True
+        self.lag_ns = 0  # how late this end reads. It then gets one line at a time.
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        if self.is_open:
+            for piece in bytes(data).splitlines(keepends=True) if self.peer.lag_ns else (bytes(data),):
+                self.peer._queue(piece)
+
+    def get_write_buffer_size(self) -> int:
+        return sum(len(piece) for piece in self.peer._unread if piece)
+
+    def abort(self) -> None:
+        if self.is_open:
+            self.cut()
+            self.peer._queue(None)
+
+    def cut(self) -> None:
+        """End the connection here, and tell the peer nothing."""
+        if self.is_open:
+            self.is_open = False
+            self._loop.call_soon(self._protocol.connection_lost, None)
+
+    def hold(self, lasts_ns: int) -> None:
+        """Read nothing that is written from now on for so long."""
+        self._last_read_at = max(self._last_read_at, self._scheduler.now + lasts_ns)
+
+    def _queue(self, piece: bytes | None) -> None:
+        if self.is_open:
+            self._unread.append(piece)
+            self._last_read_at = max(self._last_read_at, self._scheduler.now + self.lag_ns) + LATENCY_NS
+            self._scheduler.at(self._last_read_at, self._loop.run, self._read, life=self._loop.life, on_loop=True)
+
+    def _read(self) -> None:
+        piece = self._unread.popleft()
+        if piece is None:
+            self.cut()
+        elif self.is_open:
+            self._protocol.data_received(piece)
+
+
+def join(one: SocketEnd, other: SocketEnd) -> None:
+    """Connect two ends, and give each to its protocol."""
+    one.peer, other.peer = other, one
+    for end in (one, other):
+        end._loop.run(end._protocol.connection_made, end)
