@@ -5,7 +5,8 @@ from __future__ import annotations
 from random import Random
 
 from jepsen_like.sim.faults_network import FaultBase
-from jepsen_like.sim.process import SimMachine
+from jepsen_like.sim.host_clients import Client
+from jepsen_like.sim.process import Process, SimMachine
 from jepsen_like.sim.virtual_time import MS
 from jepsen_like.sim.worker_clients import WorkerLoad
 from jepsen_like.sim.worker_program import WorkerProgram
@@ -33,9 +34,15 @@ class WorkerFaults(FaultBase):
             if client.key in served and rng.random() < CONTESTED:
                 process = rng.choice((worker.process, load.any_node(rng) or worker.process))
                 after_ns = int(rng.random() * rng.choice(SHORT_MS) * MS)
-                self.world.later(after_ns, load.begin, rng.choice(CONTESTS), process, client, Random(rng.random()))
+                self.world.later(
+                    after_ns, self._ask_for, load, rng.choice(CONTESTS), process, client, Random(rng.random())
+                )
         self.world.reached[f"worker {way}"] += 1
         return f"{worker.name}: {way}"
+
+    def _ask_for(self, load: WorkerLoad, way: str, process: Process, client: Client, rng: Random) -> None:
+        if process in self.world.serving():
+            load.begin(way, process, client, rng)
 
     def _befall(self, load: WorkerLoad, worker: WorkerProgram, way: str, rng: Random) -> None:
         short_ns = int(rng.uniform(0.5, 1) * rng.choice(SHORT_MS) * MS)

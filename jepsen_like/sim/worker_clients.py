@@ -49,10 +49,12 @@ class WorkerLoad(HostLoad):
         self._servers.append(workers[-1])
 
     def _node_ended(self, process: Process) -> None:
+        if self.world.is_over:
+            for server in self._servers:
+                server.loop.die()
+            return
         for worker in self.workers_of(process):
-            if self.world.is_over:
-                worker.loop.die()
-            elif worker.process is process and worker.socket is not None:
+            if worker.process is process and worker.socket is not None:
                 if self._rng.random() < SILENT_DEATHS:
                     worker.socket.peer.cut()
                 else:

@@ -9,6 +9,7 @@ pytestmark = pytest.mark.slow
 OPTIONS = {
     "mix": Options(),
     "host": Options(extras=("host",)),
+    "workers": Options(extras=("workers",)),
     "old-level": Options(extras=("old-level",)),
     "gateway": Options(workload="gateway"),
     "gateway-timing": Options(workload="gateway", has_gateway_timing=True),
@@ -22,6 +23,7 @@ SEEDS = {
         161472133, 164102403, 246704959, 510700159, 510700364, 540000492, 46760792,
     ),
     "host": (192485482, 260716397, 260716456, 540000007, 540000058, 540000302, 540000347, 612290220, 612290401),
+    "workers": (570024,),
     "old-level": (920028,),
     "gateway": (
         1375, 1471, 1500, 1548, 1677, 8100369, 8100832, 8100940, 8300021, 8300331, 8500751, 8500782,

@@ -68,6 +68,7 @@ class HeldHandles:
         self._by_number: dict[tuple[NodeLink, int], Held] = {}
         self._undelivered: dict[Held, None] = {}
         self._releasing: dict[str, list[Held]] = {}  # by session, the new handles that wait for its `on_release`
+        self._failed: dict[str, Held] = {}  # by session, the handle whose `on_release` may be asked for again
         self._backlog = Backlog(self._call_on_release)
         self._tasks: set[asyncio.Task[None]] = set()
         self.is_stopping = False
@@ -101,6 +102,8 @@ class HeldHandles:
         if (waiting := self._releasing.get(held.handle.session_id)) is not None:
             waiting.append(held)
             return
+        if failed := self._failed.get(held.handle.session_id):  # Another attempt could tear down the new binding.
+            self._forget(failed)
         deliver, held.deliver = held.deliver, None
         del self._undelivered[held]
         deliver(held.handle)
@@ -198,7 +201,9 @@ class HeldHandles:
         except Exception as problem:
             log.exception("on_release has failed or timed out for session %s. The worker goes on.", held)
             held.link.send({"op": "released", "handle": held.number, "problem": ascii(problem)[:_PROBLEM_CHARS_MAX]})
-            if not held.link.is_connected:  # Nobody will ask again.
+            if held.link.is_connected and held.handle in self._by_handle:
+                self._failed[held.handle.session_id] = held
+            else:  # Nobody will ask again.
                 self._forget(held)
         else:
             self._confirm(held, _last_value(held, result))
@@ -212,6 +217,8 @@ class HeldHandles:
         self._forget(held)
 
     def _forget(self, held: Held) -> None:
+        if self._failed.get(held.handle.session_id) is held:
+            del self._failed[held.handle.session_id]
         self._by_handle.pop(held.handle, None)
         self._by_number.pop((held.link, held.number), None)
 

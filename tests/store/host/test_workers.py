@@ -162,6 +162,15 @@ def test_a_release_is_forgotten_only_when_the_worker_has_answered(monkeypatch):
     asyncio.run(main())
 
 
+def test_a_worker_is_told_to_forget_a_failed_release_that_the_node_no_longer_waits_for():
+    async def main():
+        async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:
+            worker.tell("released", handle=7, problem="busy")
+            assert await asyncio.wait_for(worker.read(), PATIENCE_MS / 1_000) == {"event": "forget", "handle": 7}
+
+    asyncio.run(main())
+
+
 def test_no_other_caller_binds_a_session_that_a_worker_serves():
     async def main():
         async with servers(1, is_worker=True) as (server,):

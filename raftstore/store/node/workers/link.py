@@ -153,8 +153,9 @@ class WorkerLink(Lines):
     def _note_released(self, number: int, value: bytes | None, problem: object) -> None:
         handle = self._worker.find(number)
         if handle is None:
-            return
-        if problem is None:
+            if problem is not None:  # The worker was given up meanwhile, and would keep this handle for ever.
+                self.send({"event": "forget", "handle": number})
+        elif problem is None:
             self._worker.confirm_release(handle, value)
         else:
             self._worker.fail_release(handle, str(problem)[:PROBLEM_CHARS_MAX])
