@@ -70,7 +70,7 @@ class WorkerProgram(Server):
         super().__init__(world, process, name, loop, look_everywhere)
         self.socket: SocketEnd | None = None
         self.troubled_until = 0  # when the last fault of this worker ends
-        self.paused_at = 0
+        self.stopped_at = 0  # when it was last paused or killed
         self.is_stopping = False
         self._on_lapse = on_lapse
         self._until_ns = 0  # its running deadline as last seen
@@ -131,7 +131,8 @@ class WorkerProgram(Server):
 
     # --- what befalls it -------------------------------------------------------------------------------------
     def pause(self, lasts_ns: int) -> None:
-        self.paused_at, self.life.paused_until = self._world.scheduler.now, self._trouble(lasts_ns)
+        self.stopped_at = self._world.scheduler.now
+        self.life.paused_until = self._trouble(lasts_ns)
         self._world.scheduler.at(self.deadline_at, self.look)
 
     def read_slowly(self, lag_ns: int, lasts_ns: int) -> None:
@@ -160,7 +161,7 @@ class WorkerProgram(Server):
     def kill(self) -> None:
         if self.socket is not None:
             self.socket.abort()
-        self._trouble(0)
+        self.stopped_at = self._trouble(0)
         self.loop.die()
         self.look()
 

@@ -82,7 +82,7 @@ class WorkerWatch:
     def _check_taken(self, worker: WorkerProgram, handle: BaseHandle, since: int) -> None:
         """`handle` is the node's copy. One that has ended for another reason is the business of whoever ended it."""
         process, session_id = worker.process, handle.session_id
-        has_stood_still = worker.life.is_dead or worker.paused_at <= since < worker.life.paused_until - self.patience_ns
+        has_stood_still = worker.stopped_at <= since and not worker.is_running
         if not has_stood_still or not self._health[process].is_good_since(since):
             return
         record = process.core.replica.machine.sessions.get(session_id)
@@ -93,4 +93,3 @@ class WorkerWatch:
         if handle.reason is None or not any(may_have_got_it):
             detail = f"{session_id} is neither detached nor handed on, although {worker.name} stopped at {since}"
             self._world.violation("workers", detail)
-        self._world.reached["worker's session handed on"] += 1
