@@ -398,6 +398,7 @@ class Ending:
         patience_ns = (self.world.plan.timing["op_timeout_ms"] + 1_000 + int(RELEASE_MAX_S * 1_000)) * MS
         if not self.world.scheduler.run_until(self.world.scheduler.now + patience_ns, lambda: not self.load.waiting()):
             self.world.violation("liveness", f"callers were never told anything: {self.load.waiting()[:5]}")
+        self.load.come_to_rest()
         # Sessions go on to end, and each end is an event. So first all present events must be on disk soon, and later
         # there must be a moment at which nothing is missing.
         present = max((process.core.replica.machine.event_seq for process in self._working()), default=0)

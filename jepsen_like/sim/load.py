@@ -180,6 +180,9 @@ class SimLoad:
         """What is wrong with the clients of gateways, if this is the shared table. Here there are none."""
         return []
 
+    def come_to_rest(self) -> None:
+        """Stop whatever would change sessions without end. Here nothing does."""
+
     def waiting(self) -> list[str]:
         """What callers of running processes still wait for."""
         return [what for process, what in self._waiting.values() if not process.life.is_dead]

@@ -60,6 +60,12 @@ class WorkerLoad(HostLoad):
                 else:
                     worker.socket.peer.abort()
 
+    def come_to_rest(self) -> None:
+        """Workers may have taken up hundreds of sessions, whose renewals would leave no quiet moment."""
+        for process in self.world.serving():
+            for worker in self.servers_at(process):
+                worker.kill()
+
     def _lingers_ms(self) -> int:
         timing = self.world.slowest_timing
         return 2 * (timing["lease_ttl_ms"] + timing["op_timeout_ms"])

@@ -155,8 +155,9 @@ class WorkerProgram(Server):
             await self._worker.stop()
             self._world.later(0, self.kill)
 
-        self.is_stopping = True
-        self.loop.start(stop())
+        if not self.life.is_dead:
+            self.is_stopping = True
+            self.loop.start(stop())
 
     def kill(self) -> None:
         if self.socket is not None:
