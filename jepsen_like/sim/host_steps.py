@@ -17,7 +17,7 @@ from jepsen_like.sim.process import Process
 from jepsen_like.sim.world import World
 from raftstore import Node
 from raftstore.store.core.proposals import Answer, Request
-from raftstore.store.ownership import to_session
+from raftstore.store.ownership import SessionRecord, to_session
 from raftstore.store.ownership.events import Event, event_as_dict
 from raftstore.types import Session
 
@@ -32,6 +32,17 @@ def record_operations(load: SimLoad, process: Process) -> None:
     runtime = node._runtime
     runtime.execute = partial(_recorded, load, process, runtime.execute)
     runtime.bindings.writes._propose = partial(_recorded, load, process, runtime.bindings.writes._propose)
+    runtime.bindings.writes.detach_later = partial(_detached_later, load, process, runtime.bindings.writes.detach_later)
+
+
+def _detached_later(
+    load: SimLoad, process: Process, detach: Callable[[SessionRecord, str], None], record: SessionRecord, reason: str
+) -> None:
+    """A node repeats a handle's refused detach in the background. That is one more call, of which nobody hears."""
+    asked = {"session_id": record.session_id, "expected_version": record.state_version, "reason": reason}
+    _, done = load.note_call(process, load.known_as(record.session_id), "detach", asked, process.rng)
+    done("info", "CALLER_LEFT", None)
+    detach(record, reason)
 
 
 async def _recorded(
