@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from functools import cached_property
 from typing import Any
 
 from jepsen_like.checkers.handles import Handle, handles_of
@@ -57,13 +58,16 @@ class Story:
         verified = call["value"]["verified"]
         return self.life_at(verified["state_version"]) if verified["cluster"] == call["value"]["cluster"] else None
 
-    def reconnects(self) -> Iterator[tuple[Event, int, list[Event]]]:
-        """Yield each transition of a reconnect with its life, and the calls with its binding. They share a proof."""
+    @cached_property
+    def reconnects(self) -> list[tuple[Event, int, list[Event]]]:
+        """Each transition of a reconnect with its life, and the calls with its binding. They share a proof."""
+        found = []
         for transition in self.transitions:
             told = transition["value"]
             calls = [call for call in self.calls if call["value"].get("binding") == told["detail"]]
             if told["op"] == "reconnect" and calls:
-                yield transition, self.life_at(told["state_version"]), calls
+                found.append((transition, self.life_at(told["state_version"]), calls))
+        return found
 
 
 def check(history: Sequence[Event], test: Mapping[str, Any], finals: Finals | None = None) -> Verdict:
@@ -100,7 +104,7 @@ def _spends(earlier: Event, later: Event) -> bool:
 def _proofs(story: Story) -> Iterator[Finding]:
     """A reconnect binds only the verified life, with an unspent proof, and succeeds only by a transition of its own."""
     counted: list[tuple[int, Event]] = []
-    for transition, life, calls in story.reconnects():
+    for transition, life, calls in story.reconnects:
         what = f"{_words(calls[-1])} made version {transition['value']['state_version']}"
         for earlier_life, earlier in counted:
             if earlier_life == life and _spends(earlier, calls[0]):
@@ -156,7 +160,7 @@ def _is_stale(story: Story, call: Event) -> bool:
         return True
     return any(
         transition["index"] < call["index"] and its_life == life and _spends(calls[0], call)
-        for transition, its_life, calls in story.reconnects()
+        for transition, its_life, calls in story.reconnects
     )
 
 
