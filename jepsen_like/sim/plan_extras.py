@@ -18,6 +18,8 @@ SHORT_STALL = "short_stall"
 SHORT_STALLS = 8
 WORKER_FAULT = "worker"
 WORKER_FAULT_EVERY_MS = 2_500
+WORKERS_DRAINED = 0.4  # the share of seeds with workers that also get WORKER_DRAINS drains
+WORKER_DRAINS = 3
 FIRST_FAULT_MS = 2_000
 
 
@@ -60,6 +62,9 @@ def _with_workers(plan: Plan, rng: Random) -> Plan:
     plan = _with_host(plan, rng)
     assert plan.host is not None
     plan = replace(plan, host=plan.host._replace(workers=rng.choice((2, 2, 3))))
+    drain_rng = Random(f"extra:drains:{plan.seed}")
+    if plan.size > 1 and drain_rng.random() < WORKERS_DRAINED:
+        plan = _with_faults(plan, "drain", WORKER_DRAINS, plan.time_limit_ms - 500, drain_rng)
     return _with_faults(plan, WORKER_FAULT, plan.time_limit_ms // WORKER_FAULT_EVERY_MS, plan.time_limit_ms - 500, rng)
 
 

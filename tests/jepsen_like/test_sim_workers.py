@@ -3,8 +3,10 @@
 import pytest
 
 from jepsen_like.sim.defects_workers import WORKER_MUTANTS
-from jepsen_like.sim.run import Options, plan_of, run_seed
+from jepsen_like.sim.run import Options, plan_of, run_plan, run_seed
 from jepsen_like.sim.schedules import run_schedule
+from jepsen_like.sim.schedules_workers import LONG_NS, WORKERS, Stage
+from jepsen_like.sim.script import Schedule
 
 TWO_LIVE = "are both live"
 WORDS = {
@@ -35,6 +37,24 @@ def test_a_seed_with_workers_repeats_itself():
     assert first.valid is True, first.line()
     assert first.digest == second.digest
     assert any(what.startswith("worker ") for what in first.stats["reached"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mutant", [None, pytest.param("release-not-confirmed", marks=pytest.mark.plain)])
+def test_a_drain_waits_for_a_paused_worker(mutant):
+    def drain(run):
+        stage = Stage(run)
+        stage.serve(stage.sibling, "login", slot=1)
+        stage.worker.pause(LONG_NS)
+        run.world.steer(stage.node, stage.node.node.drain)
+        sessions = stage.node.core.replica.machine.sessions
+        keys = [client.key for client in stage.load.clients]
+        run.until("both have left", lambda: all(sessions.get(key).owner != stage.node.node_id for key in keys))
+        stage.serve(stage.distant, "reconnect")
+        run.world.steer(stage.node, stage.node.node.undrain)
+
+    result = run_plan(WORKERS, Options(mutant=mutant), Schedule(WORKERS, drain).script)
+    assert result.valid is (mutant is None), result.line()
 
 
 def test_a_fair_share_of_seeds_has_workers():
