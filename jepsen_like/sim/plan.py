@@ -67,7 +67,6 @@ PACES: dict[str, tuple[int, int]] = {  # how many of 100 seeds have it, and how 
 }
 ENTRY_BYTES_MIN = 4_096  # the smallest `limits.entry_bytes_max` that files allow
 ENTRY_BYTES_MAX = 16_384  # the largest one that files allow with the small segments of the simulator
-HOST_SEARCH_STEPS_MAX = 20_000_000  # With hosts one session may have hundreds of lives, which the search must order.
 SMALL_BOUNDS = 0.25  # the share of seeds that have some small bounds
 STYLES: dict[str, tuple[int, int, tuple[str, ...]]] = {  # how many of 100 seeds, milliseconds between faults, faults
     "swarm": (25, 0, ()),
@@ -250,7 +249,6 @@ class Plan:
             "give_up_delay_ms": 5,
             "has_on_release": self.releases,
             **({"checkers": [name for name in CHECKERS if name != unconfirmed.NAME]} if acts_untold else {}),
-            **({"linearizable_steps_max": HOST_SEARCH_STEPS_MAX} if self.host is not None else {}),
             **self.timing,
             **self.sessions,
         }
