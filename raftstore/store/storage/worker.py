@@ -75,6 +75,7 @@ class Worker(ABC):
         self._aside_jobs = 0
         self.backlog_bytes_max = BACKLOG_BYTES_MAX
         self.backlog_bytes = 0
+        self._overshoot_bytes = 0  # by how much the job that filled the backlog has exceeded `backlog_bytes_max`
         self.submitted = 0
         self.durable = 0
         self.failure: Exception | None = None
@@ -88,14 +89,16 @@ class Worker(ABC):
     def submit(self, job: Job, size_bytes: int = JOB_BYTES) -> int:
         """Queue a job and return its number. `on_durable` tells when it is durable.
 
-        Raises StorageError after a failure, and when more than twice `backlog_bytes_max` would wait, unless this job is
-        the only one. The node refuses new operations when `is_full` says so. The second half is room for what it cannot
-        refuse any more. If even that is full, something ignores `is_full`, and the error stops the node before its
-        memory runs out.
+        The node refuses new operations when `is_full` says so. The job that fills the backlog is always taken, because
+        its entries were accepted while there was room. After it, there is room for another `backlog_bytes_max` of what
+        the node cannot refuse any more. Beyond that, something ignores `is_full`, and a StorageError stops the node
+        before its memory runs out. That error is also raised after a failure.
         """
         if self.failure is not None:
             raise StorageError(f"storage has failed: {self.failure}") from self.failure
-        if self.backlog_bytes and self.backlog_bytes + size_bytes > 2 * self.backlog_bytes_max:
+        if not self.is_full or not self.backlog_bytes:
+            self._overshoot_bytes = max(0, self.backlog_bytes + size_bytes - self.backlog_bytes_max)
+        elif self.backlog_bytes + size_bytes > 2 * self.backlog_bytes_max + self._overshoot_bytes:
             waiting = f"{self._store.directory}: {self.backlog_bytes} bytes wait for the disk"
             raise StorageError(f"{waiting}, which is as much as a node may keep (twice backlog_bytes_max)")
         self.submitted += 1

@@ -147,6 +147,19 @@ def test_the_backlog_is_counted_and_bounded() -> None:
     scene.finish()
 
 
+def test_a_large_job_that_fills_the_backlog_is_taken_and_leaves_room() -> None:
+    """All entries of one turn of the event loop become one job, and each was accepted while there was room."""
+    scene = Scene(backlog_bytes_max=1000)
+    worker = scene.worker
+    gate = gated(worker)
+    worker.append(entries(1, 5, size_bytes=500))
+    worker.append(entries(6, 6, size_bytes=500))
+    with pytest.raises(StorageError, match="backlog_bytes_max"):
+        worker.append(entries(7, 7, size_bytes=500))
+    gate.set()
+    scene.finish()
+
+
 def test_a_failed_disk_is_reported_once_and_nothing_after_it_is_durable(scene: Scene) -> None:
     """After a failed sync the worker reports no job as durable and refuses new ones."""
     worker = scene.worker
