@@ -15,6 +15,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from raftstore import ops
@@ -176,7 +177,12 @@ class Unreleased:
     async def _run_callback(self, entry: _Entry) -> None:
         if entry.call is None:
             entry.call = asyncio.get_running_loop().create_task(self._call(entry))
-        await asyncio.shield(entry.call)
+        call = entry.call
+        try:
+            await asyncio.shield(call)
+        except asyncio.CancelledError:
+            call.add_done_callback(partial(_log_failure, entry.handle.session_id))
+            raise
 
     async def _call(self, entry: _Entry) -> None:
         assert self.on_release is not None
@@ -196,3 +202,9 @@ class Unreleased:
         if self._entries.get(entry.handle.session_id) is entry:
             del self._entries[entry.handle.session_id]
             entry.handle._holder.forget(entry.handle)
+
+
+def _log_failure(session_id: str, call: asyncio.Task[None]) -> None:
+    """Report the failure of a release whose caller has stopped waiting. The next attempt calls it again."""
+    if not call.cancelled() and (problem := call.exception()) is not None:
+        log.warning("on_release has failed or timed out for session %s: %r", session_id, problem)
