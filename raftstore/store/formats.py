@@ -6,8 +6,8 @@ damage. The advice for damage is to move the data away, and here that would lose
 The *data format* is the version of a whole data directory. It stands in the file `identity` and in the content of each
 snapshot. Data format 4 differs from 3 in that sessions can have values, and nodes leases that can end early. In data
 format 5 sessions can also have spent tokens, and nodes a recorded loss. It stores the sessions packed, as memory does.
-From protocol level 4 on every snapshot has format 5. Below that it has the lowest number that can hold its state.
-docs/architecture.md lists the other versions.
+From protocol level 4 on a node's own snapshots have format 5. Below that level, and in a backup, a snapshot has the
+lowest number that can hold its state. docs/architecture.md lists the other versions.
 """
 
 from __future__ import annotations

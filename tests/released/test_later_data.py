@@ -52,7 +52,7 @@ def test_data_with_a_value_is_refused_and_stays(tree_of):
         before = contents(cluster)
 
         check_start_refused(cluster, released, "audit file has format version 4")
-        check_restore_refused(cluster, released, "the snapshot has data format 5")
+        check_restore_refused(cluster, released, "the snapshot has data format 4")
         assert contents(cluster) == before
 
         # Without the audit files the node gets as far as its log. As the only voter it begins a term before it stops.

@@ -71,7 +71,8 @@ class FrozenState:
     """
 
     def __init__(self, machine: StateMachine) -> None:
-        self.data_format = _format_of(machine)
+        self._lowest_format = _lowest_format(machine)
+        self.data_format = LEVEL_4_DATA_FORMAT if machine.level >= PACKED_LEVEL else self._lowest_format
         self.index = machine.index
         self.clock_ms = machine.clock_ms
         self.last_wall_ms = machine.last_wall_ms
@@ -92,9 +93,16 @@ class FrozenState:
 
     def chunks(self) -> Iterator[bytes]:
         """Yield the state in pieces, with the sessions in the order of their creation. `restore` takes these pieces."""
+        return self._chunks(self.data_format)
+
+    def backup_chunks(self) -> Iterator[bytes]:
+        """Do the same in the lowest format that holds the state, because earlier releases check their backups."""
+        return self._chunks(self._lowest_format)
+
+    def _chunks(self, version: int) -> Iterator[bytes]:
         pack = msgpack.Packer().pack
-        yield pack((HEADER, FORMAT_NAME, self.data_format, *_header(self)))
-        yield from self._packed_slices() if self.data_format >= LEVEL_4_DATA_FORMAT else self._row_slices()
+        yield pack((HEADER, FORMAT_NAME, version, *_header(self)))
+        yield from self._packed_slices() if version >= LEVEL_4_DATA_FORMAT else self._row_slices()
         results = 0
         for node_id, memory in self.remembered.items():
             results += len(memory.results)
@@ -127,13 +135,10 @@ class FrozenState:
         return CODES[reason], None if record is None else stored_fields(record)
 
 
-def _format_of(machine: StateMachine) -> int:
-    """Return the data format for a snapshot.
-
-    Below PACKED_LEVEL it is the lowest that can hold the state, because earlier releases must be able to read it.
-    """
+def _lowest_format(machine: StateMachine) -> int:
+    """Return the lowest data format that can hold the state."""
     nodes = machine.nodes.values()
-    if machine.level >= PACKED_LEVEL or machine.sessions.had_tokens or any(node.lost_index for node in nodes):
+    if machine.sessions.had_tokens or any(node.lost_index for node in nodes):
         return LEVEL_4_DATA_FORMAT
     return LEVEL_3_DATA_FORMAT if machine.sessions.had_values or any(map(_later_fields, nodes)) else DATA_FORMAT
 
@@ -251,10 +256,10 @@ class _Reader:
             self._may_be_packed = True
             self._field_counts.add(TOKENS_AT + 1)
             self._node_field_counts.add(NODE_FIELDS + 3)
-            self._machine.sessions.had_tokens = True
         if version >= LEVEL_3_DATA_FORMAT:
             self._field_counts.add(VALUE_AT + 1)
             self._node_field_counts.add(NODE_FIELDS + 2)
+        if version == LEVEL_3_DATA_FORMAT:  # Format 5 says nothing about that, so there the rows decide.
             self._machine.sessions.had_values = True
         _check(type(counters) is list and len(counters) == 7, "number of counters")
         _check(all(is_number(n, 0, NUMBER_MAX) for n in counters), "counter")
@@ -316,8 +321,12 @@ class _Reader:
     def _columns(self, rows: Sequence[Any], begin: int) -> dict[str, Sequence[Any]]:
         """Check the lengths, values and tokens of rows that start at field `begin`. Return the other fields by name."""
         are_arrays = set(map(type, rows)) <= {list, tuple}
-        if not are_arrays or not self._field_counts.issuperset(begin + length for length in set(map(len, rows))):
+        counts = {begin + length for length in set(map(len, rows))} if are_arrays else set()
+        if not are_arrays or not counts <= self._field_counts:
             raise ValueError("the snapshot holds a session with the wrong number of fields")
+        sessions = self._machine.sessions
+        sessions.had_values = sessions.had_values or VALUE_AT + 1 in counts
+        sessions.had_tokens = sessions.had_tokens or TOKENS_AT + 1 in counts
         value_at = VALUE_AT - begin
         if not all(_are_valid_extras(row[value_at:]) for row in rows if len(row) > value_at):
             raise ValueError("the snapshot holds a session whose value or tokens have the wrong type or length")

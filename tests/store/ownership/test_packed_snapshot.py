@@ -49,6 +49,14 @@ def test_only_level_4_writes_packed_sessions(driver, level, version, kind):
     assert (data_format(chunks[0]), msgpack.unpackb(chunks[1])[0]) == (version, kind)
 
 
+def test_a_backup_has_the_lowest_format_also_after_a_restart(filled):
+    restarted = restore(chunks_of(filled.machine))
+    for machine in (filled.machine, restarted):
+        backup = list(FrozenState(machine).backup_chunks())
+        assert (data_format(backup[0]), msgpack.unpackb(backup[1])[0]) == (3, ROWS)
+        assert state_sum(restore(backup)) == state_sum(machine)
+
+
 @pytest.mark.parametrize("kept", [0, 100, 10_000], ids=["packed", "mixed", "unpacked"])
 def test_a_restored_machine_keeps_the_checksum_of_the_original(filled, monkeypatch, kept):
     monkeypatch.setattr(sessions, "UNPACKED_KEPT", kept)
