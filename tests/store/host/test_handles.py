@@ -196,7 +196,8 @@ def test_a_last_value_is_kept_if_its_write_runs_out_of_time(where):
         options = {"on_release": lambda handle: b"quota used", "reaches_clients": where == "arrival"}
         async with servers(**options) as (first, second, _):
             await first.login(value=b"quota")
-            before_first_save(first, lambda: asyncio.sleep(first.node.config.timing.op_timeout_ms / 1_000))
+            too_long_s = first.node.config.timing.op_timeout_ms / 1_000 + 0.1  # A timer may fire a little early.
+            before_first_save(first, lambda: asyncio.sleep(too_long_s))
             if where == "here":
                 handle = await first.reconnect(counter=1)
             elif where == "elsewhere":
