@@ -178,11 +178,13 @@ def _has_rotted(handle: Handle, until: Event, rots: Sequence[Event]) -> bool:
     return any(rot["value"]["detail"] == place and opened["index"] < rot["index"] < until["index"] for rot in rots)
 
 
-def _is_between_bindings(by_version: Mapping[int, Event], version: int) -> bool:
-    """A binding that was committed late and then detached has had no handle, so the last value is still due."""
+def _is_between_bindings(by_version: Mapping[int, Event], version: int, last_value: str) -> bool:
+    """A late binding has had no handle, so a last value that was not saved before it is still due afterwards."""
     following = by_version.get(version + 1)
     was_late = following is not None and following["value"].get("reason") == "LATE_COMMIT"
-    return was_late or by_version[version]["value"]["event"] in BETWEEN_BINDINGS
+    previous = by_version.get(version - 1)
+    was_saved = previous is not None and previous["value"].get("value", last_value) == last_value
+    return (was_late and not was_saved) or by_version[version]["value"]["event"] in BETWEEN_BINDINGS
 
 
 def _last_values(story: Story, rots: Sequence[Event]) -> Iterator[Finding]:
@@ -193,7 +195,7 @@ def _last_values(story: Story, rots: Sequence[Event]) -> Iterator[Finding]:
         if last_value is None or handle.reason not in BY_CHOICE:
             continue
         version = handle.opened["value"]["state_version"] + 1
-        while version in by_version and _is_between_bindings(by_version, version):
+        while version in by_version and _is_between_bindings(by_version, version, last_value):
             version += 1
         leaving, before = by_version.get(version), by_version.get(version - 1)
         if leaving is None or before is None or leaving["value"]["op"] not in HANDS_ON:
