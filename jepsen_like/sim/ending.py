@@ -193,7 +193,7 @@ class Ending:
             world.violation("liveness", detail)
         answers: dict[str, None] = {}  # the nodes that have answered
         asked: dict[str, None] = {}
-        bound_ns = (world.plan.timing["op_timeout_ms"] * 3 + 5_000) * MS
+        bound_ns = (world.plan.timing["op_timeout_ms"] * 3 + 5_000) * MS + world.network.backlog_ns()
 
         def done() -> bool:
             for process in self._owning():

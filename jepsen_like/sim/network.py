@@ -88,6 +88,11 @@ class SimNetwork:
         self.bytes_per_s = 0
         self._repeat()
 
+    def backlog_ns(self) -> int:
+        """Return how long the messages in flight still take. A delay outlasts its fault, because TCP keeps order."""
+        ends = [end for known in self.connections if known.is_alive() for end in (known.dialer, known.acceptor)]
+        return max([0, *(end.arrival - self.scheduler.now for end in ends if end is not None)])
+
     def _repeat(self) -> None:
         self.connections = [known for known in self.connections if known.is_alive()]
         for connection in self.connections:
