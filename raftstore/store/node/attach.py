@@ -95,7 +95,7 @@ class Attachment(Claim[Session]):
             try:
                 record = await self._look(self._left_ms())
             except Unavailable:
-                if self._obstacle is None or not self._is_late():
+                if self._obstacle is None or not self._is_out_of_time():
                     raise
                 raise self._obstacle from None  # There was no time left for another look.
 

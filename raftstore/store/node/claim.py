@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 AGAIN_S = 0.05  # how long a call waits before it looks again, for example whether the owner's lease has ended
+TIMER_SLACK_MS = 3  # how long before the deadline a read can time out, because timeouts and timers are rounded
 
 
 class Claim(ABC, Generic[T]):
@@ -67,7 +68,8 @@ class Claim(ABC, Generic[T]):
                     self._runtime.count_refusal(refusal.reason)
                 self._runtime.add_owner_address(refusal)
                 raise
-            reason = Reason.DEADLINE_PASSED if refusal is self._obstacle and self._is_late() else refusal.reason
+            is_timeout = refusal is self._obstacle and self._is_out_of_time()
+            reason = Reason.DEADLINE_PASSED if is_timeout else refusal.reason
         record = self._record()
         session = None if record is None else to_session(record)
         raise OutcomeUnknown(self._runtime.op_id(0), reason, self._session_id, session=session)
@@ -104,6 +106,10 @@ class Claim(ABC, Generic[T]):
 
     def _is_late(self) -> bool:
         return self._runtime.clock.now_ns() >= self._until_ns
+
+    def _is_out_of_time(self) -> bool:
+        """Return whether a read may just have failed on the call's own deadline, which says nothing of the quorum."""
+        return self._left_ms() <= TIMER_SLACK_MS
 
     # --- steps --------------------------------------------------------------------------------------------------------
     async def _take(self, session: Session, binding: Binding | None) -> Session:

@@ -66,6 +66,7 @@ class Binder(Claim[BaseHandle]):
 
     async def _claim(self) -> BaseHandle:
         while True:
+            previous = self._obstacle
             self._obstacle = None
             try:
                 await self._first_look()
@@ -73,7 +74,7 @@ class Binder(Claim[BaseHandle]):
             except Unavailable as refusal:
                 if not is_passing(self._runtime, refusal):
                     raise
-                self._obstacle = refusal
+                self._obstacle = previous if previous is not None and self._is_out_of_time() else refusal
             if self._handle is not None:
                 if self._is_abandoned:
                     self.abandon()

@@ -1,0 +1,46 @@
+"""A call whose time runs out during a read reports what it was waiting for, and not a missing quorum."""
+
+import asyncio
+
+import pytest
+
+from raftstore import Reason, Rejected, SessionHost, Unavailable, local_cluster
+from tests.support.virtual_cluster import BINDING
+
+pytestmark = pytest.mark.usefixtures("without_tls")
+SETTINGS = {"sessions": {"freeze_timeout_ms": 600_000}, "timing": {"lease_ttl_ms": 10_000}}
+
+
+def let_later_reads_time_out(node):
+    """Make each read after the first one fail just before its timeout, as it does when a timer fires early."""
+    get, clock = node.get, node._runtime.clock
+
+    async def time_out(session_id, *, timeout_ms):
+        until_ns = clock.now_ns() + (timeout_ms - 1) * 1_000_000
+        await asyncio.sleep(max(0, timeout_ms - 20) / 1_000)
+        while clock.now_ns() < until_ns:
+            pass
+        raise Unavailable(Reason.NO_QUORUM, "the read has timed out")
+
+    async def first(session_id, *, timeout_ms):
+        node.get = time_out
+        return await get(session_id, timeout_ms=timeout_ms)
+
+    node.get = first
+
+
+@pytest.mark.parametrize("call", ["attach", "login"])
+def test_the_refusal_names_the_obstacle(call):
+    async def main():
+        async with local_cluster(3, **SETTINGS) as nodes:
+            first, second, third = nodes.values()
+            second.on_assigned(lambda session: None)
+            bind = third.attach if call == "attach" else SessionHost(third).login
+            await first.create("s", binding=BINDING)
+            await first.migrate("s", expected_version=1, to="vpn-2")
+            let_later_reads_time_out(third)
+            with pytest.raises(Rejected) as refused:
+                await bind("s", binding=BINDING, timeout_ms=2_000)
+            assert refused.value.reason is Reason.OWNER_STILL_LIVE
+
+    asyncio.run(main())
