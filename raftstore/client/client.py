@@ -15,7 +15,7 @@ import re
 import ssl
 from base64 import b64decode, b64encode
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from types import MappingProxyType
 from typing import Any, Self, cast
 from urllib.parse import quote
@@ -39,8 +39,20 @@ from raftstore.compat import client as compat
 from raftstore.compat.loopback import accepts_plain
 from raftstore.errors import InvalidArgument
 from raftstore.members import ClusterMap, map_as_dict, map_from_dict
-from raftstore.ops import CREATES, REVIVES, Operation, Value, not_bytes
-from raftstore.session_ops import PROMISE_MS, SessionOps
+from raftstore.ops import (
+    CREATES,
+    REVIVES,
+    SESSION_ID,
+    Field,
+    Number,
+    Operation,
+    Text,
+    Transport,
+    Value,
+    not_bytes,
+    revive_with_value,
+)
+from raftstore.session_ops import PROMISE_MS, SESSION_OPS, SessionOps
 from raftstore.status import (
     DrainAnswer,
     Explanation,
@@ -64,6 +76,14 @@ AFTER_MOST_NAMES = "~"  # A page of the table that begins here is short.
 TABLE_PAGES_MAX = 1_000
 LINE_BYTES_MAX = 1 << 20  # the longest audit event
 ANSWER_MARGIN_S = 1.0  # at its deadline the node answers "unknown" with an op id, so wait a little longer for that
+
+QUERY_CHARS_MAX = 1_024  # of one parameter. No right one is as long, and the node would not read the request.
+
+# The fields by the name of the operation. `create` stands for all its forms.
+_FIELDS = {name: op.fields for name, op in SESSION_OPS.items()} | {"create": revive_with_value.fields}
+_BINDING_PARTS = [Text(f"binding.{name}") for name in Binding._fields]
+_CHOSEN_BY_NODE = ("session_id", "ttl_ms")  # if they are None
+_TIMEOUT_MS = Number("timeout_ms", 1)  # Only the node knows its limit.
 
 _Query = Mapping[str, str | int | None]  # None leaves the parameter out.
 
@@ -124,6 +144,9 @@ class Client(SessionOps):
 
     async def _do(self, op: Operation, fields: tuple[Any, ...], timeout_ms: int | None) -> Session:
         arguments = {field.name: value for field, value in zip(op.fields, fields, strict=True)}
+        for field in op.fields:
+            if arguments[field.name] is None and field.name not in _CHOSEN_BY_NODE:
+                field.validate(None)  # To `op`, None means that an argument is left out.
         name = "create" if op in (*CREATES, *REVIVES) else op.name
         return (await self.op(name, **arguments, timeout_ms=timeout_ms)).session
 
@@ -132,11 +155,15 @@ class Client(SessionOps):
 
         Returns the session, and the node where it had better be.
         """
-        body = {k: v._asdict() if isinstance(v, Binding) else v for k, v in arguments.items() if v is not None}
+        given = {key: value for key, value in arguments.items() if value is not None}
+        body = {key: value._asdict() if isinstance(value, Binding) else value for key, value in given.items()}
+        for field in _FIELDS.get(name, ()):
+            if field.name in body:
+                _check(field, body[field.name])
         if "value" in body:
             Value().validate(body["value"])
             body["value"] = b64encode(cast(bytes, body["value"])).decode()
-        path = "/v1/sessions" if session_id is None else _of(session_id, f"/{name}")  # only `create` may have no id
+        path = "/v1/sessions" if session_id is None and name == "create" else _of(session_id, f"/{name}")
         return self._placed(await self._json("POST", path, body))
 
     async def look(
@@ -307,6 +334,8 @@ class Client(SessionOps):
     async def change_table(self, expected_version: int, changes: Mapping[str, bytes | None]) -> int:
         """Change some entries of the table at once, and return its new version. `Node.change_table` says more."""
         for name, value in changes.items():
+            if not isinstance(name, str):
+                raise InvalidArgument("changes", f"a name has the type {type(name).__name__}, but must be str")
             if not isinstance(value, bytes | bytearray | memoryview | None):
                 raise InvalidArgument("changes", not_bytes(name, value))
         shown = {name: None if value is None else b64encode(value).decode() for name, value in changes.items()}
@@ -403,12 +432,15 @@ class Client(SessionOps):
         total_s = self._timeout_s
         timeout_ms = (body or query or {}).get("timeout_ms")
         if isinstance(timeout_ms, int):
+            _check(_TIMEOUT_MS, timeout_ms)
             total_s = max(total_s, timeout_ms / 1000 + ANSWER_MARGIN_S)
+        url = self._url(path, query)
+        payload = None if body is None else _payload(body)
         async with self._turn(total_s) as left_s:
             timeout = aiohttp.ClientTimeout(total=left_s, sock_connect=min(CONNECT_TIMEOUT_S, left_s))
             try:
                 async with self._session_for_http().request(
-                    method, self._url(path, query), json=body, timeout=timeout, allow_redirects=False
+                    method, url, data=payload, timeout=timeout, allow_redirects=False
                 ) as response:
                     raw = await response.content.read(ANSWER_BYTES_MAX)
                     while not response.content.at_eof() and len(raw) < ANSWER_BYTES_MAX:
@@ -468,7 +500,9 @@ class Client(SessionOps):
 
     def _url(self, path: str, query: _Query | None = None) -> URL:
         url = URL(self._base + path, encoded=True)  # yarl must not touch "/" and ".." in ids, which are quoted already
-        return url.update_query({key: value for key, value in (query or {}).items() if value is not None})
+        return url.update_query(
+            {key: _parameter(key, value) for key, value in (query or {}).items() if value is not None}
+        )
 
     def _problem(self, problem: Exception, *, changes: bool = False) -> Exception:
         """What to raise for a problem of the connection. It matters whether the request can have reached the node."""
@@ -532,8 +566,46 @@ class _NodeConnector(aiohttp.TCPConnector):
         raise Unreachable(self._endpoint, problem)
 
 
-def _of(session_id: str, rest: str = "") -> str:
-    quoted = quote(session_id, safe="", errors="surrogatepass")  # The node refuses an id that is not ASCII.
+def _check(field: Field, value: object) -> None:
+    """Raise InvalidArgument as the node would. It judges what JSON makes of the value, such as the text of an enum."""
+    if isinstance(field, Transport) and isinstance(value, dict):  # That is how the HTTP API takes a binding.
+        for part in _BINDING_PARTS:
+            _check(part, value.get(part.name.removeprefix("binding.")))
+    elif not field.allows(value):
+        with suppress(TypeError, ValueError):
+            value = json.loads(json.dumps(value))
+        field.validate(value)
+
+
+def _payload(body: dict[str, object]) -> aiohttp.JsonPayload:
+    """Return the body of a request. Raises InvalidArgument for a value that JSON cannot hold."""
+    try:
+        return aiohttp.JsonPayload(body)
+    except (TypeError, ValueError):
+        for key, value in body.items():
+            try:
+                json.dumps(value)
+            except (TypeError, ValueError):
+                raise _wrong_type(key, value) from None
+        raise
+
+
+def _parameter(key: str, value: object) -> str | int:
+    if isinstance(value, bool) or not isinstance(value, str | int):
+        raise _wrong_type(key, value)
+    if isinstance(value, str) and len(value) > QUERY_CHARS_MAX:
+        raise InvalidArgument(key, f"has {len(value)} characters, and the limit is {QUERY_CHARS_MAX}")
+    return value
+
+
+def _wrong_type(key: str, value: object) -> InvalidArgument:
+    advice = "; give whole milliseconds" if key.endswith("_ms") else ""
+    return InvalidArgument(key, f"cannot have the type {type(value).__name__}{advice}")
+
+
+def _of(session_id: str | None, rest: str = "") -> str:
+    _check(SESSION_ID, session_id)
+    quoted = quote(cast(str, session_id), safe="")
     quoted = quoted.replace(".", "%2E")  # A path must not have "." or ".." between its slashes.
     return f"/v1/sessions/{quoted}{rest}"
 

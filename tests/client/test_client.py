@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from datetime import timedelta
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -66,6 +68,54 @@ def test_ids_of_every_kind_arrive_whole(tmp_path: Path, session_id: str) -> None
             assert (await client.get(session_id)).session_id == session_id
             assert not await client.owns(session_id, epoch=1)
             assert await client.owned_epoch(session_id) is None
+
+    asyncio.run(main())
+
+
+WRONG_CALLS: dict[str, tuple[str, Callable[[Any], Awaitable[object]]]] = {
+    "a long id": ("session_id", lambda client: client.create("x" * 9_000)),
+    "an id as bytes": ("session_id", lambda client: client.create(b"alice")),
+    "an id as a number": ("session_id", lambda client: client.create(5)),
+    "no id": ("session_id", lambda client: client.renew(None, expected_version=1)),
+    "an empty id": ("session_id", lambda client: client.get("")),
+    "a read with bytes": ("session_id", lambda client: client.explain(b"alice")),
+    "a timedelta to live": ("ttl_ms", lambda client: client.create("alice", ttl_ms=timedelta(hours=1))),
+    "a timedelta to wait": ("timeout_ms", lambda client: client.get("alice", timeout_ms=timedelta(seconds=1))),
+    "a huge timeout": ("timeout_ms", lambda client: client.create("alice", timeout_ms=10**400)),
+    "a timedelta to drain": ("end_in_ms", lambda client: client.drain(end_in_ms=timedelta(hours=1))),
+    "no reason": ("reason", lambda client: client.detach("alice", expected_version=1, reason=None)),
+    "a long reason": ("reason", lambda client: client.detach("alice", expected_version=1, reason="x" * 99_000)),
+    "bytes in a binding": (
+        "binding.proto",
+        lambda client: client.create("alice", binding=BINDING._replace(proto=b"udp")),
+    ),
+    "a long cursor": ("after", lambda client: client.list_sessions(after="x" * 9_000)),
+    "a flag as a limit": ("limit", lambda client: client.list_sessions(limit=True)),
+    "a number as a name": ("changes", lambda client: client.change_table(0, {5: b"x"})),
+}
+
+
+@pytest.mark.parametrize("call", WRONG_CALLS)
+def test_a_wrong_argument_is_refused_before_anything_is_sent(tmp_path: Path, call: str) -> None:
+    """Nobody listens there, so a request would raise Unreachable."""
+    field, make = WRONG_CALLS[call]
+
+    async def main() -> None:
+        async with Client(f"unix:{tmp_path}/nobody") as client:
+            await make(client)
+
+    with pytest.raises(InvalidArgument) as invalid:
+        asyncio.run(main())
+    assert invalid.value.field == field
+
+
+def test_what_json_turns_into_a_right_argument_is_still_accepted(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with connected(tmp_path) as (client, node):
+            made = await client.op("create", "alice", binding=BINDING._asdict())
+            assert made.session.binding == BINDING
+            await client.detach("alice", expected_version=1, reason=Reason.LEASE_LOST)
+            assert node.sessions["alice"].state_version == 2
 
     asyncio.run(main())
 
