@@ -67,6 +67,8 @@ def parse_duration(text: str, bare_unit: str | None = None) -> Fraction:
     if (iso := _ISO_8601.fullmatch(text)) and iso.lastgroup:
         parts = (_exactly(count) * UNITS_MS[unit] for unit, count in iso.groupdict().items() if count)
         return sum(parts, Fraction())
+    if re.match(rf"P{_NUMBER}[YM]", text):
+        raise ValueError(f"Months and years have no fixed length. In {text!r}, write days, like P30D.")
     return _sum_of_parts(text)
 
 

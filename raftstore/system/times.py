@@ -77,7 +77,17 @@ def parse_time(text: str, now_ms: int) -> int:
     A time without a zone is local, a clock without a day is of today, and a day without a clock is its beginning.
     A duration means so long before `now_ms`.
     """
+    return _parse(text, now_ms, is_ahead=False)
+
+
+def parse_coming_time(text: str, now_ms: int) -> int:
+    """Do as `parse_time` does, but let a duration mean so long after `now_ms`."""
+    return _parse(text, now_ms, is_ahead=True)
+
+
+def _parse(text: str, now_ms: int, *, is_ahead: bool) -> int:
     text = tidied(text)
+    forms = _COMING_FORMS if is_ahead else _FORMS
     try:
         moment_ms = _unix_time(text)
         if moment_ms is None:
@@ -85,32 +95,16 @@ def parse_time(text: str, now_ms: int) -> int:
     except _UnclearError as problem:
         raise ValueError(f"{text!r} {problem}.") from None
     except _BEYOND_THE_CALENDAR:
-        raise _not_in_calendar(text) from None
+        raise _not_in_calendar(text, forms) from None
     if moment_ms is None:
-        moment_ms = _relative_time(text, now_ms)
+        moment_ms = _relative_time(text, now_ms, is_ahead=is_ahead)
     if moment_ms is None:
-        raise ValueError(f"{text!r} is not a time. {_advice(text)}")
+        raise ValueError(f"{text!r} is not a time. {_advice(text) or forms}")
     try:
         _local(moment_ms)
     except _BEYOND_THE_CALENDAR:
-        raise _not_in_calendar(text) from None
+        raise _not_in_calendar(text, forms) from None
     return moment_ms
-
-
-def parse_coming_time(text: str, now_ms: int) -> int:
-    """Do as `parse_time` does, but let a duration mean so long after `now_ms`."""
-    try:
-        return parse_time(f"in {tidied(text)}" if _is_bare_duration(text) else text, now_ms)
-    except ValueError as problem:
-        raise ValueError(str(problem).replace(_FORMS, _COMING_FORMS)) from None
-
-
-def _is_bare_duration(text: str) -> bool:
-    try:
-        parse_duration(f"in {text}")
-    except NoDurationError:
-        return False
-    return True
 
 
 def format_time(moment_ms: int, timespec: Literal["auto", "seconds"] = "auto") -> str:
@@ -154,18 +148,18 @@ def _offset_text(moment: datetime) -> str:
     return moment.isoformat(timespec="seconds")[len("2026-12-17T03:12:00") :]
 
 
-def _not_in_calendar(text: str) -> ValueError:
-    return ValueError(f"{text!r} is not a time that the calendar has. {_FORMS}")
+def _not_in_calendar(text: str, forms: str) -> ValueError:
+    return ValueError(f"{text!r} is not a time that the calendar has. {forms}")
 
 
-def _advice(text: str) -> str:
+def _advice(text: str) -> str | None:
     if re.match(r"\d\d?([-/.])\d\d?\1\d{4}|\d\d?/\d\d?\b", text):
         return "The order of day and month differs between countries, so write the year first, like 2026-12-17."
     if re.fullmatch(r"@?[\d.]{9,}", text):
         return "A Unix time has 10 digits for seconds, or 13 for milliseconds."
     if re.search(r"(?:^|[ T])\d\d?[-.,h]\d\d\b", text):
         return "Write a colon between hours and minutes, like 03:12."
-    return _FORMS
+    return None
 
 
 def _unix_time(text: str) -> int | None:
@@ -176,12 +170,18 @@ def _unix_time(text: str) -> int | None:
     return None
 
 
-def _relative_time(text: str, now_ms: int) -> int | None:
+def _relative_time(text: str, now_ms: int, *, is_ahead: bool) -> int | None:
+    """`is_ahead` is the direction of a duration that has neither "in" nor "ago"."""
     if text.lower() == "now":
         return now_ms
-    is_ahead = text.startswith("in ")
+    if text.startswith("in "):
+        text = text.removeprefix("in ")
+        is_ahead = True
+    elif text.lower().endswith(" ago"):
+        text = text[: -len(" ago")]
+        is_ahead = False
     try:
-        duration_ms = round(parse_duration(text if is_ahead else re.sub(r"(?i) ago$", "", text)))
+        duration_ms = round(parse_duration(text))
     except NoDurationError:
         return None
     return now_ms + duration_ms if is_ahead else now_ms - duration_ms

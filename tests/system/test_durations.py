@@ -20,10 +20,10 @@ READ = {
     604_800_000: ["7d", "7 days", "1w", "P1W", "P6DT24H"],
 }
 REFUSED = {
-    "is not a duration": ["", "s", "nan", "inf", "infs", "1e999", "1:30", "1h30", "1.2.3s", "5 x", "P", "P1M", "P1DT"],
+    "is not a duration": ["", "s", "nan", "inf", "infs", "1e999", "1:30", "1h30", "1.2.3s", "5 x", "P", "P1DT"],
     "is negative": ["-5", "-5s", "\u22125s", "-.5h"],
     "The comma": ["1,5h", "1,500 s", "0,500 ms", "1,5"],
-    "Months and years": ["1M", "2 months", "1y"],
+    "Months and years": ["1M", "2 months", "1y", "P1M", "P1Y2D"],
     "each unit once": ["1h1h", "30m1h"],
     f"at most {TIME_CHARS_MAX}": ["9" * 5_000 + "s"],
 }
