@@ -16,6 +16,8 @@ from raftstore.config import WireguardTable
 from raftstore.config.pasted_addresses import read_host
 from raftstore.config.tables import BALANCED, MODES
 from raftstore.config.timings import GATEWAY_DEFAULT, TIMINGS
+from raftstore.config.typed_values import read_list
+from raftstore.config.wireguard import read_typed_keys
 from raftstore.manage.bundles.writing import has_own_machine, how_to_install
 from raftstore.manage.cluster import OPERATOR
 from raftstore.manage.new_cluster import CA_NAME, CONFIG_NAME, NewCluster, create_cluster, is_on_loopback, node_tables
@@ -35,8 +37,8 @@ def _host(text: str) -> str:
 
 
 def _hosts(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) -> tuple[str, ...]:
-    """Read all hosts. Each value may be a list with commas."""
-    return tuple(_host(text) for value in values for text in value.strip(", ").split(","))
+    """Read all hosts. Each value may be a list."""
+    return tuple(map(_host, read_list("--host", values)))
 
 
 @click.command()
@@ -137,7 +139,7 @@ def init(
         raise click.UsageError(
             f"You gave {len(hosts)} hosts for {what}. Give one for all, or one for each, or leave out --nodes."
         )
-    given = _gateway_keys(gateway_options)
+    given = read_typed_keys({key: value for key, value in gateway_options.items() if value not in (None, ())})
     if old_file is None:
         _check_gateway_options(wireguard, given, key_file)
     made = create_cluster(
@@ -153,13 +155,6 @@ def init(
     )
     click.echo(f"{directory / CONFIG_NAME}: {counted(nodes, 'node')}, cluster {cluster}, strategy {strategy}")
     _say_what_next(directory, made, old_file)
-
-
-def _gateway_keys(options: dict[str, Any]) -> dict[str, Any]:
-    """Return the keys of [wireguard] that were given. Lists may be typed with commas, as in WireGuard's files."""
-    given = {key: value for key, value in options.items() if value not in (None, ())}
-    lists = {key: " ".join(value).replace(",", " ").split() for key, value in given.items() if isinstance(value, tuple)}
-    return given | lists
 
 
 def _check_gateway_options(wireguard: bool, given: dict[str, Any], key_file: str | None) -> None:

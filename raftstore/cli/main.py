@@ -35,7 +35,12 @@ class LazyCommand(click.Command):
         self, info_name: str | None, args: list[str], parent: click.Context | None = None, **extra: Any
     ) -> click.Context:
         """Make the context of the real command. Click calls this first, and then runs the command of the context."""
-        return self.load().make_context(info_name, args, parent, **extra)
+        from raftstore.cli.empty_values import refuse_empty_values  # `raftstore --help` does without its imports.
+
+        command = self.load()
+        if parent is not None and not parent.resilient_parsing:  # The shell's completion must not fail.
+            refuse_empty_values(command, args, parent)
+        return command.make_context(info_name, args, parent, **extra)
 
 
 COMMANDS = (

@@ -9,11 +9,11 @@ from collections.abc import Callable
 
 import click
 
+from raftstore.cli.empty_values import MayBeEmpty
 from raftstore.cli.output import console, print_progress, show
-from raftstore.cli.target import Target, api_command, file_or_stdin
+from raftstore.cli.target import Option, Target, api_command, file_or_stdin
 from raftstore.cli.wireguard_files import export, import_
 from raftstore.cli.wireguard_key import rotate_key
-from raftstore.cli.wireguard_lists import items, replacing
 from raftstore.cli.wireguard_probe import probe
 from raftstore.cli.wireguard_settings import client_settings
 from raftstore.cli.wireguard_table import client_table
@@ -51,47 +51,66 @@ def wireguard() -> None:
 _name = click.argument("name", metavar="CLIENT")
 
 
-_CLIENT_OPTIONS = (
-    click.option("--qr", is_flag=True, help="Print a QR code for the WireGuard app of a phone."),
-    click.option("--label", metavar="TEXT", help="Free text that `list` shows beside the name."),
-    click.option(
-        "--public-key", metavar="KEY", help="The client's public key, if it keeps its private key for itself."
-    ),
-    click.option("--preshared-key", is_flag=True, help="Give the client a new preshared key."),
-    click.option(
-        "--preshared-key-file", metavar="FILE", help="Read its preshared key from this file, or from stdin with -."
-    ),
-    click.option(
-        "--address", "wanted", multiple=True, help="The client's address. `add` takes the next free ones without it."
-    ),
-    click.option(
-        "--network", "networks", multiple=True, metavar="CIDR", help="A network behind the client. May be repeated."
-    ),
-    click.option("--endpoint", metavar="HOST:PORT", help="Where the gateway dials the client. Without one it waits."),
-    click.option(
-        "--keepalive",
-        type=Duration("s", 0, KEEPALIVE_S_MAX, whole=True),
-        metavar="SECONDS",
-        help="How often the gateway sends the client a keepalive.",
-    ),
-    click.option(
-        "--expires",
-        type=ComingTime(),
-        metavar="TIME",
-        help='When the client is disabled, such as 30d, "2027-03-31 18:00" or never. A day means its beginning.',
-    ),
-)
+def _client_options(removable: type[click.Option]) -> Option:
+    """The options of `add` and `set`. `removable` is the class of those whose value `set` can take away."""
+    options = (
+        click.option("--qr", is_flag=True, help="Print a QR code for the WireGuard app of a phone."),
+        click.option("--label", cls=MayBeEmpty, metavar="TEXT", help="Free text that `list` shows beside the name."),
+        click.option(
+            "--public-key", metavar="KEY", help="The client's public key, if it keeps its private key for itself."
+        ),
+        click.option("--preshared-key", is_flag=True, help="Give the client a new preshared key."),
+        click.option(
+            "--preshared-key-file", metavar="FILE", help="Read its preshared key from this file, or from stdin with -."
+        ),
+        click.option(
+            "--address",
+            "wanted",
+            cls=removable,
+            multiple=True,
+            help="The client's address. `add` takes the next free ones without it.",
+        ),
+        click.option(
+            "--network",
+            "networks",
+            cls=removable,
+            multiple=True,
+            metavar="CIDR",
+            help="A network behind the client. May be repeated.",
+        ),
+        click.option(
+            "--endpoint",
+            cls=removable,
+            metavar="HOST:PORT",
+            help="Where the gateway dials the client. Without one it waits.",
+        ),
+        click.option(
+            "--keepalive",
+            cls=removable,
+            type=Duration("s", 0, KEEPALIVE_S_MAX, whole=True),
+            metavar="SECONDS",
+            help="How often the gateway sends the client a keepalive.",
+        ),
+        click.option(
+            "--expires",
+            cls=removable,
+            type=ComingTime(),
+            metavar="TIME",
+            help='When the client is disabled, such as 30d, "2027-03-31 18:00" or never. A day means its beginning.',
+        ),
+    )
 
+    def decorate(command: Callable[..., None]) -> Callable[..., None]:
+        for option in reversed(options):
+            command = option(command)
+        return command
 
-def _client_options(command: Callable[..., None]) -> Callable[..., None]:
-    for option in reversed(_CLIENT_OPTIONS):
-        command = option(command)
-    return command
+    return decorate
 
 
 @wireguard.command()
 @_name
-@_client_options
+@_client_options(click.Option)
 @api_command
 def add(
     target: Target,
@@ -122,10 +141,10 @@ def add(
         target,
         name,
         public_key=public_key,
-        addresses=items(wanted),
+        addresses=wanted,
         label=label,
         preshared_key=secret,
-        networks=items(networks),
+        networks=networks,
         endpoint=endpoint,
         keepalive=keepalive,
         expires_at=expires,
@@ -140,7 +159,7 @@ def add(
 
 @wireguard.command("set")
 @_name
-@_client_options
+@_client_options(MayBeEmpty)
 @click.option("--new-key", is_flag=True, help="Make a new key pair. The former file of the client works no more.")
 @click.option("--no-preshared-key", is_flag=True, help="Take its preshared key away.")
 @api_command
@@ -189,8 +208,8 @@ def set_(
         target,
         name,
         label=label,
-        addresses=replacing(wanted),
-        networks=replacing(networks),
+        addresses=wanted or None,
+        networks=networks or None,
         endpoint=endpoint,
         keepalive=keepalive,
         expires_at=expires,

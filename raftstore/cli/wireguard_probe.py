@@ -10,6 +10,8 @@ from raftstore.cli.exits import DEGRADED, ERROR, OK
 from raftstore.cli.output import show, table_of
 from raftstore.cli.target import file_or_stdin, output_option
 from raftstore.config import Address
+from raftstore.config.pasted_addresses import read_endpoint
+from raftstore.config.typed_values import read_list
 from raftstore.manage.wireguard.probing import (
     PROBE_TIMEOUT_MAX_S,
     PROBE_TIMEOUT_S,
@@ -25,10 +27,11 @@ from raftstore.wireguard.server_files.of_client import ClientFile, read_client_f
 HEADINGS = ("STEP", "TARGET", "RESULT", "RTT", "TRIES")
 
 
-def _addresses(_context: click.Context, _option: click.Parameter, texts: tuple[str, ...]) -> list[packets.Address]:
-    """Read the values of a repeated option. Each may be a list with commas, but not empty, as an unset variable is."""
+def _addresses(_context: click.Context, option: click.Parameter, texts: tuple[str, ...]) -> list[packets.Address]:
+    """Read the values of a repeated option. Each may be a list."""
+    items = read_list(option.opts[0], texts)
     try:
-        return [ip_address(item.strip()) for text in texts for item in text.split(",")]
+        return [ip_address(item) for item in items]
     except ValueError as problem:
         raise click.BadParameter(f"{problem}. Write one like 10.0.0.5 or fd00::5.") from None
 
@@ -101,16 +104,10 @@ def probe(
 
 def _endpoint(text: str, client: ClientFile) -> Address:
     """Read --endpoint. Without a port it has that of the file."""
-    text = text.strip()
-    if text.count(":") > 1 and not text.startswith("["):
-        text = f"[{text}]"
-    if client.endpoint and (":" not in text or text.endswith("]")):
-        text = f"{text}:{client.endpoint.port}"
     try:
-        return Address.parse(text)
+        return read_endpoint(text, client.endpoint.port if client.endpoint else None, allows_zone=True)
     except ValueError as problem:
-        advice = "Write it like gw1.example, 10.0.0.1:51820 or [fd00::1]:51820."
-        raise click.BadParameter(f"{problem}. {advice}", param_hint="'--endpoint'") from None
+        raise click.BadParameter(str(problem), param_hint="'--endpoint'") from None
 
 
 def _exit_status(report: ProbeReport) -> int:

@@ -6,19 +6,33 @@ import asyncio
 
 import click
 
+from raftstore.cli.empty_values import MayBeEmpty
 from raftstore.cli.output import print_progress, show, table_of_one
 from raftstore.cli.target import Target, api_command
-from raftstore.cli.wireguard_lists import replacing
 from raftstore.manage.wireguard.client_settings import wireguard_client_settings
 
 
 @click.command("client-settings")
-@click.option("--endpoint", metavar="HOST:PORT", help="What clients dial. Without a port, it is that of the gateways.")
-@click.option("--dns", multiple=True, metavar="IP", help="A DNS server or search domain. May be repeated.")
 @click.option(
-    "--network", "networks", multiple=True, metavar="CIDR", help="What clients send into the tunnel. May be repeated."
+    "--endpoint",
+    cls=MayBeEmpty,
+    metavar="HOST:PORT",
+    help="What clients dial. Without a port, it is that of the gateways.",
 )
-@click.option("--mtu", type=int, metavar="BYTES", help="The MTU of their tunnels. With 0 their programs choose.")
+@click.option(
+    "--dns", cls=MayBeEmpty, multiple=True, metavar="IP", help="A DNS server or search domain. May be repeated."
+)
+@click.option(
+    "--network",
+    "networks",
+    cls=MayBeEmpty,
+    multiple=True,
+    metavar="CIDR",
+    help="What clients send into the tunnel. May be repeated.",
+)
+@click.option(
+    "--mtu", cls=MayBeEmpty, type=int, metavar="BYTES", help="The MTU of their tunnels. With 0 their programs choose."
+)
 @click.option("--reset", is_flag=True, help="Forget what the cluster holds, so that cluster.conf counts again.")
 @api_command
 def client_settings(
@@ -43,8 +57,8 @@ def client_settings(
     changes = wireguard_client_settings(
         target,
         endpoint=endpoint,
-        dns=replacing(dns),
-        networks=replacing(networks),
+        dns=dns or None,
+        networks=networks or None,
         mtu=mtu,
         reset=reset,
         progress=print_progress,

@@ -1,4 +1,4 @@
-"""Reads the hosts and addresses that people type or paste into a command.
+"""Reads the hosts, endpoints and networks that people type or paste, for all commands and procedures.
 
 This is stricter than `Address.parse`, which must go on reading whatever a cluster has stored. It refuses what no
 resolver finds or what a resolver misreads, while somebody can still correct it. ValueError says why, and what to write.
@@ -7,7 +7,7 @@ resolver finds or what a resolver misreads, while somebody can still correct it.
 from __future__ import annotations
 
 import re
-from ipaddress import ip_address
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 
 from raftstore.config.addresses import Address
 from raftstore.members.public_addresses import PUBLIC_ADDRESS_CHARS_MAX
@@ -21,6 +21,9 @@ _NUMBERS = re.compile(r"[0-9.]+")
 _SHORT_LOOPBACK = re.compile(r"127(?:\.0)?\.(?P<last>[1-9][0-9]?)")
 _NAME = re.compile(r"(?:[a-z0-9_-]{1,63}\.)*[a-z0-9_-]{1,63}\.?")
 _ZONE = re.compile(r"([a-z0-9_-]{1,15}(\.[0-9]{1,4}){0,2})?")  # a device, which may be one of a VLAN
+_DOMAIN = re.compile(r"[A-Za-z0-9._-]{0,252}[A-Za-z.]")
+_MISTYPED_ADDRESS = re.compile(r"(?=[0-9])([0-9lIoO]{1,3}\.){2,}[0-9]*[A-Za-z]?[0-9]*\.?")  # such as 10.8.0.l
+_BROADCAST = IPv4Address("255.255.255.255")
 
 
 def read_address(text: str) -> Address:
@@ -29,6 +32,7 @@ def read_address(text: str) -> Address:
     bare = _unwrapped(text)
     try:
         address = _address(bare)
+        _check_no_typo(address)
     except ValueError as problem:
         raise ValueError(f"{text!r} cannot be used, because {problem}. Write HOST:PORT.") from None
     if bare != text:
@@ -38,43 +42,83 @@ def read_address(text: str) -> Address:
     return address
 
 
-def read_public_address(text: str) -> Address:
-    """Read "host:port" or "[IPv6]:port", where the clients of the VPN reach a node."""
-    text = _trimmed(text)
-    bare = _unwrapped(text)
-    try:
-        address = _address(bare)
-        _check_public(address)
-    except ValueError as problem:
-        raise ValueError(f"{text!r} cannot be used, because {problem}. Write HOST:PORT.") from None
-    if bare != text:
-        raise ValueError(f"{text!r} cannot be used, because {_surplus(text, 'a host and a port')}. Write {address}.")
+def read_endpoint(text: str, default_port: int | None = None, *, allows_zone: bool = False) -> Address:
+    """Read where the packets of a VPN go: "host:port", "[IPv6]:port", or only the host if there is a default port.
+
+    A zone, as in [fe80::1%eth0]:51820, names a device of one machine. So it is refused unless `allows_zone` is set.
+    """
+    return _endpoint(text, default_port, allows_zone=allows_zone, is_stored=False)
+
+
+def read_public_address(text: str, *, is_stored: bool = False) -> Address:
+    """Read the endpoint at which the clients of the VPN reach a node.
+
+    With `is_stored` a probable typo passes. Releases have stored those, and one must not keep a node from starting.
+    """
+    address = _endpoint(text, None, allows_zone=False, is_stored=is_stored)
+    if len(str(address)) > PUBLIC_ADDRESS_CHARS_MAX:
+        problem = f"a public address has at most {PUBLIC_ADDRESS_CHARS_MAX} characters"
+        raise ValueError(f"{text!r} cannot be used, because {problem}. Write a shorter name.")
     return address
 
 
-def _check_public(address: Address) -> None:
-    if address.ip is not None and (address.ip.is_unspecified or address.ip.is_multicast):
-        raise ValueError(f"no client can reach a node at {address.host}")
-    if "%" in address.host:
-        raise ValueError("the device after the % means nothing on the machine of a client")
-    if len(str(address)) > PUBLIC_ADDRESS_CHARS_MAX:
-        raise ValueError(f"a public address has at most {PUBLIC_ADDRESS_CHARS_MAX} characters")
+def _endpoint(text: str, default_port: int | None, *, allows_zone: bool, is_stored: bool) -> Address:
+    text = _trimmed(text)
+    bare = _unwrapped(text)
+    try:
+        address = _address(bare if default_port is None else _with_port(bare, default_port))
+        if address.ip is not None and (address.ip.is_unspecified or address.ip.is_multicast):
+            raise ValueError("no host can have this address")
+        if "%" in address.host and not allows_zone:
+            raise ValueError("the device after the % means nothing on another machine")
+        if not is_stored:
+            _check_no_typo(address)
+    except ValueError as problem:
+        form = "HOST:PORT" if default_port is None else "HOST or HOST:PORT"
+        raise ValueError(f"{text!r} cannot be used, because {problem}. Write {form}.") from None
+    if bare != text:
+        raise ValueError(f"{text!r} cannot be used, because {_surplus(text, 'a host and a port')}. Write {address}.")
+    return address
 
 
 def read_host(text: str) -> str:
     """Read a host name or an IP address. An IPv6 address may have brackets, and is returned without them."""
     text = _trimmed(text)
     bare = _unwrapped(text)
-    has_port = "]:" in bare or bare.count(":") == 1
     try:
-        host = _address(bare if has_port else f"{_in_brackets(bare)}:1").host
+        address = _address(_with_port(bare, 1))
+        _check_no_typo(address)
     except ValueError as problem:
         raise ValueError(f"{text!r} cannot be used, because {problem}.") from None
+    host = address.host
     if bare != text:
         raise ValueError(f"{text!r} cannot be used, because {_surplus(text, 'a host')}. Write {host}.")
-    if has_port:
+    if _has_port(bare):
         raise ValueError(f"{text!r} cannot be used, because it has a port. Write {host}, and use --base-port.")
     return host
+
+
+def read_network(text: str) -> IPv4Network | IPv6Network:
+    """Read a network as `wg` does, for which 192.168.7.1/24 is the whole network. An address is a network of one."""
+    try:
+        return ip_network(_trimmed(text).replace("%", " "), strict=False)  # No network belongs to one device only.
+    except ValueError:
+        raise ValueError(f"{text!r} is no network; write it like 192.168.7.0/24") from None
+
+
+def read_dns(text: str) -> str:
+    """Read a DNS server, or a search domain as wg-quick allows it in the same list. ValueError gives only the cause."""
+    if _DOMAIN.fullmatch(text) and not _is_mistyped(text):
+        return text
+    return str(read_host_address(text.replace("%", " ")))
+
+
+def read_host_address(text: str) -> IPv4Address | IPv6Address:
+    """Read the IP address of a single host. ValueError gives only the cause."""
+    address = ip_address(text)
+    if address.is_unspecified or address.is_multicast or address == _BROADCAST:
+        raise ValueError("no host can have this address")
+    return address
 
 
 def _trimmed(text: str) -> str:
@@ -92,8 +136,29 @@ def _surplus(text: str, wanted: str) -> str:
     return "it is a URL" if "://" in text else f"it is more than {wanted}"
 
 
-def _in_brackets(host: str) -> str:
-    return f"[{host}]" if ":" in host and not host.startswith("[") else host
+def _has_port(text: str) -> bool:
+    return "]:" in text or text.count(":") == 1
+
+
+def _with_port(text: str, port: int) -> str:
+    if _has_port(text):
+        return text
+    return f"[{text}]:{port}" if ":" in text and not text.startswith("[") else f"{text}:{port}"
+
+
+def _check_no_typo(address: Address) -> None:
+    if address.ip is not None:
+        if address.ip == _BROADCAST:
+            raise ValueError("no host can have this address")
+    elif _is_mistyped(address.host):
+        raise ValueError(f"{address.host!r} is neither an IP address nor a host name")
+
+
+def _is_mistyped(name: str) -> bool:
+    """A name such as gw.1 may stand in /etc/hosts. One that ends in a number and has another is meant as an address."""
+    *labels, last = name.split(".")
+    has_numbers = last.isdigit() and any(label.isdigit() for label in labels)
+    return has_numbers or ".." in name or _MISTYPED_ADDRESS.fullmatch(name) is not None
 
 
 def _address(text: str) -> Address:

@@ -12,6 +12,7 @@ import hashlib
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -336,8 +337,12 @@ class ConfigReader:
 
     def public_address(self, key: str, text: str | None) -> Address | None:
         """Return where clients reach a node. Nothing in the cluster connects there, so only this finds a mistake."""
+        return None if text is None else self.typed(key, text, partial(read_public_address, is_stored=True))
+
+    def typed(self, key: str, text: str, read: Callable[[str], _T]) -> _T:
+        """Read a value with a function whose ValueError also says what to write."""
         try:
-            return None if text is None else read_public_address(text)
+            return read(text)
         except ValueError as error:
             raise self._error(key, str(error)) from None
 

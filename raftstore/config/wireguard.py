@@ -3,22 +3,25 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
-from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface, ip_network
-from typing import TYPE_CHECKING, NamedTuple
+from functools import partial
+from ipaddress import ip_address, ip_interface, ip_network
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftstore.config.addresses import Address
+from raftstore.config.pasted_addresses import read_dns, read_endpoint, read_host_address, read_network
 from raftstore.config.tables import BALANCED, IPV4_MTU_MIN, IPV6_MTU_MIN, MODES, MTU_MAX, WireguardTable
+from raftstore.config.typed_values import read_list, reading
+from raftstore.errors import InvalidArgument
 
 if TYPE_CHECKING:
     from raftstore.config.reading import ConfigReader, NodeConfig
 
 _DEVICE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,14}\Z")
 _WIREGUARD_KEY = re.compile(r"[A-Za-z0-9+/]{43}=")
-_DOMAIN = re.compile(r"[A-Za-z0-9._-]{0,252}[A-Za-z.]\Z")
-_MISTYPED_ADDRESS = re.compile(r"(?=[0-9])([0-9lIoO]{1,3}\.){2,}[0-9]*[A-Za-z]?[0-9]*\.?\Z")  # such as 10.8.0.l
-_BROADCAST = IPv4Address("255.255.255.255")
+_LISTS = ("clients", "networks", "tunnel_addresses", "dns")
+_WORDS_FOR_NOTHING = ("none", "null", "nil", "off", "no", "false")
 
 
 def read_wireguard(reader: ConfigReader, data: object, strategy: str, nodes: tuple[NodeConfig, ...]) -> WireguardTable:
@@ -41,6 +44,27 @@ def read_wireguard(reader: ConfigReader, data: object, strategy: str, nodes: tup
     if misfit := misfit_in(table):
         raise reader.fail(f"wireguard.{misfit.key}", misfit.problem, misfit.remedy)
     return table
+
+
+def read_typed_keys(given: Mapping[str, Any], *, may_be_empty: bool = False) -> dict[str, Any]:
+    """Return keys of [wireguard] that somebody has typed, with lists and networks in the form that the table has.
+
+    Raises InvalidArgument. The result still needs the checks that stored values get.
+    """
+    keys = dict(given)
+    for key in _LISTS:
+        if key in keys:
+            keys[key] = list(read_list(key, keys[key], may_be_empty=may_be_empty))
+    for key in ("clients", "networks"):
+        if key in keys:
+            with reading(key):
+                keys[key] = [str(read_network(text)) for text in keys[key]]
+    for key, names in {"endpoint": [keys.get("endpoint")], "dns": keys.get("dns", [])}.items():
+        for name in names:
+            if isinstance(name, str) and name.strip().lower() in _WORDS_FOR_NOTHING:
+                advice = 'Give "" to take the value away.' if may_be_empty else "Leave the option out."
+                raise InvalidArgument(key, f"{name!r} would be taken for a name. {advice}")
+    return keys
 
 
 class Misfit(NamedTuple):
@@ -74,56 +98,24 @@ def _in_usual_form(reader: ConfigReader, table: WireguardTable) -> WireguardTabl
         text = reader.text(f"wireguard.{key}", value, empty=True)
         return str(reader.parsed(f"wireguard.{key}", text, kind, f'it like "{example}"'))
 
-    def read_if_set(key: str, kind: Callable[[str], object], example: str) -> str:
-        return read(key, getattr(table, key), kind, example) if getattr(table, key) else ""
-
     def read_all(key: str, kind: Callable[[str], object], example: str) -> tuple[str, ...]:
         return tuple(read(key, value, kind, example) for value in getattr(table, key))
 
+    endpoint = partial(read_endpoint, default_port=table.port, allows_zone=True)
+    health_address = table.health_address
     # A balancer that translates addresses sends to each gateway's own one. Then clients know only the endpoint.
     has_no_address = table.mode == BALANCED and table.endpoint and not table.address
     return replace(
         table,
-        address="" if has_no_address else read("address", table.address, _host_address, "198.51.100.10"),
-        endpoint=read_if_set("endpoint", lambda text: read_endpoint(text, table.port), "vpn.example.org:51820"),
+        address="" if has_no_address else read("address", table.address, read_host_address, "198.51.100.10"),
+        endpoint=table.endpoint and str(reader.typed("wireguard.endpoint", table.endpoint, endpoint)),
         key=str(reader.base_dir / table.key),
-        health_address=read_if_set("health_address", _host_address, "10.0.0.254"),
+        health_address=health_address and read("health_address", health_address, read_host_address, "10.0.0.254"),
         clients=read_all("clients", ip_network, "10.0.0.128/26"),
         networks=read_all("networks", ip_network, "10.0.0.0/24"),
         tunnel_addresses=read_all("tunnel_addresses", _tunnel_address, "10.0.0.129"),
         dns=read_all("dns", read_dns, "10.0.0.53"),
     )
-
-
-def read_endpoint(text: str, port: int) -> Address:
-    """Read where clients send to. Without a port it is this one. Raises ValueError, which says what is wrong."""
-    try:
-        endpoint = Address(str(ip_address(text.removeprefix("[").removesuffix("]"))), port)
-    except ValueError:
-        endpoint = Address.parse(text if ":" in text else f"{text}:{port}")
-    if endpoint.ip is not None:
-        _host_address(endpoint.host)
-    elif endpoint.host.rpartition(".")[2].isdigit() or _is_mistyped(endpoint.host):  # No host name ends in a number.
-        raise ValueError(f"{endpoint.host!r} is neither an IP address nor a host name")
-    return endpoint
-
-
-def read_dns(text: str) -> str:
-    """Read a DNS server, or a search domain as wg-quick allows it in the same list. Raises ValueError."""
-    if _DOMAIN.match(text) and not _is_mistyped(text):
-        return text
-    return str(_host_address(text.replace("%", " ")))
-
-
-def _is_mistyped(name: str) -> bool:
-    return ".." in name or _MISTYPED_ADDRESS.match(name) is not None
-
-
-def _host_address(text: str) -> IPv4Address | IPv6Address:
-    address = ip_address(text)
-    if address.is_unspecified or address.is_multicast or address == _BROADCAST:
-        raise ValueError("no host can have this address")
-    return address
 
 
 def _tunnel_address(text: str) -> str:

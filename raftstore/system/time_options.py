@@ -70,7 +70,7 @@ class PastTime(click.ParamType):  # type: ignore[type-arg]  # generic in newer r
 
 
 class ComingTime(click.ParamType):  # type: ignore[type-arg]  # generic in newer releases only
-    """A moment in whole seconds since 1970, or 0 for "never" and for the empty text. A duration counts from now."""
+    """A moment in whole seconds since 1970, or 0 for "never". A duration counts from now."""
 
     name = "time"
 
@@ -78,7 +78,7 @@ class ComingTime(click.ParamType):  # type: ignore[type-arg]  # generic in newer
         """Return the moment, or end the command with a usage error."""
         if isinstance(value, int):
             return value
-        if value.strip().lower() in ("", "never"):
+        if value.strip().lower() == "never":
             return 0
         now_ms = time.time_ns() // 1_000_000
         try:

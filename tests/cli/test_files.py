@@ -167,7 +167,7 @@ def test_init_overwrites_nothing(tmp_path: Path) -> None:
         (["--nodes", "65", "--strategy", "sticky"], "65 nodes are too many. Use at most 64."),
         (["--strategy", "other"], "'other' is not one of 'shared', 'sticky'"),
         (["--cluster", "a b"], "cluster: the value 'a b' is not allowed"),
-        (["--host", "a b"], "is no host name"),
+        (["--host", "a+b"], "is no host name"),
         (["--host", "a", "--host", "b"], "2 nodes with a vote survive no more failures than 1"),
         (["--nodes", "3", "--host", "a", "--host", "b"], "2 hosts for 3 nodes"),
         (["--host", "10.0.0.256"], "an IPv4 address has four numbers from 0 to 255"),

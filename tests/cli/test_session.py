@@ -267,7 +267,7 @@ USAGE = [
     (["session", "renew", "s", "-e", "1", "--ttl", "-5s"], "'-5s' is negative"),
     (["session", "renew", "s", "-e", "1", "--ttl", "0s"], "--ttl must be at least 1 ms"),
     (["session", "create", "a b"], "session_id: must be"),
-    (["session", "create", ""], "session_id: must be"),
+    (["session", "create", ""], "ID is empty"),
     (["session", "create", "x" * 65], "session_id: must be"),
     (["session", "create", "s", "-b", "t", "udp", "é"], "binding.remote: must be"),
     (["session", "migrate", "s", "-e", "1", "--to", "vpn-1"], "to: is this node itself"),

@@ -68,10 +68,10 @@ def test_it_says_what_the_gateways_do_not_follow(gateways):
     [
         (("--mtu", "14200"), "Use at most 9216"),
         (("--mtu", "-1"), "too small"),
-        (("--endpoint", "203.0.113.256"), "neither an IP address nor a host name"),
+        (("--endpoint", "203.0.113.256"), "an IPv4 address has four numbers"),
         (("--endpoint", "10.0.0.9"), "lies inside the tunnel"),
         (("--dns", "10.0.0.533"), "write it like 10.0.0.53"),
-        (("--network", "10.0.0.1/24"), "has host bits set"),
+        (("--network", "10.0.0.0/33"), "is no network"),
         (("--network", ",".join(f"10.{n}.0.0/16" for n in range(99))), "the limit is 1024"),
     ],
 )

@@ -60,7 +60,7 @@ def test_the_leader_refuses_addresses_that_help_no_client(monkeypatch):
             assert (now.public_address("a"), now.public_address("b")) == (FIRST, None)
             for wrong, why in (
                 ({"c": "x:1"}, "c would have a public address, but be no member"),
-                ({"a": "0.0.0.0:1"}, "no client can reach a node at 0.0.0.0"),
+                ({"a": "0.0.0.0:1"}, "no host can have this address"),
                 ({"a": "x:1", "b": "X:1"}, "a and b would have the same public address x:1"),
             ):
                 with pytest.raises(Unavailable, match=why):

@@ -11,7 +11,8 @@ from typing import NamedTuple
 from raftstore.client import Client
 from raftstore.config import Address
 from raftstore.config.pasted_addresses import read_address, read_public_address
-from raftstore.errors import InvalidArgument, Unavailable
+from raftstore.config.typed_values import reading, refuse_empty
+from raftstore.errors import Unavailable
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.cluster_map import (
     Edit,
@@ -128,7 +129,8 @@ async def add_member(
     `public_address` is where the clients of the VPN reach the node. It needs protocol level 3. Without it, the one in
     the node's table counts, if cluster.conf has that table already.
     """
-    public_address = _checked_public_address(public_address) or None
+    refuse_empty(public_address=public_address)
+    public_address = _checked_public_address(public_address)
     wanted = _new_member(cluster, Member(node_id, address, role, weight), public_address)
     async with _connect(cluster) as client:
         await check_no_client_covers(cluster, client, node_id, Address.parse(wanted.address))
@@ -235,18 +237,14 @@ def _connect(cluster: Cluster, avoid: str | None = None) -> AbstractAsyncContext
 
 
 def _checked_address(text: str) -> Address:
-    try:
+    with reading("address"):
         return read_address(text)
-    except ValueError as problem:
-        raise InvalidArgument("address", str(problem)) from None
 
 
 def _checked_public_address(text: str | None) -> str | None:
     """Return the address in its usual form. None and the empty text stay as they are."""
-    try:
+    with reading("public_address"):
         return text and str(read_public_address(text))
-    except ValueError as problem:
-        raise InvalidArgument("public_address", str(problem)) from None
 
 
 def _with_public_address(wanted: ClusterMap, node_id: str, address: str | None) -> ClusterMap:

@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from raftstore.config import Address, WireguardTable
+from raftstore.config.typed_values import read_list, refuse_empty
 from raftstore.errors import InvalidArgument
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
@@ -32,7 +33,7 @@ from raftstore.wireguard.clients.client_file import client_file
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, LABELS, ClientEntry, all_clients_in, pack_label
 from raftstore.wireguard.clients.expiry import Expiry, expiry_of, storing
 from raftstore.wireguard.clients.file_settings import for_files
-from raftstore.wireguard.clients.roster import ClashError, Roster, check_level, in_usual_form
+from raftstore.wireguard.clients.roster import ClashError, Roster, check_endpoint, check_level, in_usual_form
 from raftstore.wireguard.resolver import addresses_of
 
 
@@ -75,12 +76,18 @@ async def set_wireguard_client(
     the key file of the gateways if the client has a preshared key.
     """
     gateways = gateways_of(cluster)
+    refuse_empty(public_key=public_key)
     if public_key and new_key:
         raise InvalidArgument("public_key", "give either this or `new_key`")
     private_key = keys.new_key() if new_key else None
     key = keys.public_key(private_key) if private_key else public_key and keys.pasted_key(public_key, "public")
     secret = None if preshared_key is None else given_preshared_key(preshared_key)
-    for_gateways = {"addresses": addresses, "networks": networks, "endpoint": endpoint, "keepalive": keepalive}
+    for_gateways = {
+        "addresses": None if addresses is None else read_list("addresses", addresses, may_be_empty=True),
+        "networks": None if networks is None else read_list("networks", networks, may_be_empty=True),
+        "endpoint": endpoint and check_endpoint(endpoint),
+        "keepalive": keepalive,
+    }
     given: dict[str, Any] = {field: value for field, value in for_gateways.items() if value is not None}
     given |= {"key": key} if key else {}
     keeps_file = not given and preshared_key is None

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from raftstore.client import Client
 from raftstore.config import Address, WireguardTable
+from raftstore.config.typed_values import read_list, refuse_empty
 from raftstore.errors import ConfigError, InvalidArgument, RaftstoreError, Rejected
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
@@ -27,7 +28,7 @@ from raftstore.wireguard.clients.client_file import client_file
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, LABELS, ClientEntry, all_clients_in, clients_in
 from raftstore.wireguard.clients.expiry import EXPIRY_LEVEL, EXPIRY_MAX_S, Expiry, expiry_of, storing
 from raftstore.wireguard.clients.file_settings import for_files
-from raftstore.wireguard.clients.roster import ClashError, Roster, check_level
+from raftstore.wireguard.clients.roster import ClashError, Roster, check_endpoint, check_level
 from raftstore.wireguard.resolver import addresses_of
 
 # Each failed attempt means that somebody else has changed the table, or that there was an election. After so many the
@@ -80,18 +81,19 @@ async def add_wireguard_client(
     """
     gateways = gateways_of(cluster)
     clients.check_name(name)
+    refuse_empty(public_key=public_key, endpoint=endpoint, keepalive=keepalive, expires_at=expires_at)
     private_key = None if public_key else keys.new_key()
     key = keys.pasted_key(public_key, "public") if public_key else keys.public_key(str(private_key))
     gateways_key = keys.read_key(gateways.key)
     secret = given_preshared_key(preshared_key)
     wanted = ClientEntry(
         key=key,
-        addresses=tuple(addresses),
+        addresses=read_list("addresses", addresses),
         server_key=keys.public_key(gateways_key),
         label=label,
         sealed_key=None if secret is None else keys.PresharedKeySeal(gateways_key).seal(secret, key),
-        networks=tuple(networks),
-        endpoint=endpoint,
+        networks=read_list("networks", networks),
+        endpoint=None if endpoint is None else check_endpoint(endpoint),
         keepalive=keepalive,
     )
     others: Mapping[str, ClientEntry] = {}

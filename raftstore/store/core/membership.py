@@ -298,7 +298,7 @@ class Membership:
             if wanted.member(node_id) is None:
                 return f"{node_id} would have a public address, but be no member; leave its address out"
             try:
-                usual = str(read_public_address(address))
+                usual = str(read_public_address(address, is_stored=True))
             except ValueError as problem:
                 return f"the public address of {node_id} is wrong: {problem}"
             other = used.setdefault(usual, node_id)

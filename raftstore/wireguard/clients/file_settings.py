@@ -7,13 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
-from ipaddress import ip_network
 from typing import Any
 
 import orjson
 
 from raftstore.config import WireguardTable
-from raftstore.config.wireguard import doubt_about_mtu, misfit_in, read_dns, read_endpoint
+from raftstore.config.pasted_addresses import read_dns, read_endpoint, read_network
+from raftstore.config.typed_values import reading
+from raftstore.config.wireguard import doubt_about_mtu, misfit_in, read_typed_keys
 from raftstore.errors import InvalidArgument
 from raftstore.ops import TABLE_VALUE_BYTES_MAX
 from raftstore.system.programs import CommandError
@@ -28,7 +29,7 @@ def for_files(gateways: WireguardTable, entries: Mapping[str, bytes], **changes:
     Raises InvalidArgument for a change that cannot be right, and CommandError for such a value in the table. Other
     programs may write there, and `wg-quick` runs lines of a file as root.
     """
-    changed = _with_values(gateways, changes)
+    changed = _with_values(gateways, read_typed_keys(changes, may_be_empty=True))
     if "mtu" in changes and (doubt := doubt_about_mtu(changed.mtu)):
         raise InvalidArgument("mtu", doubt)
     try:
@@ -56,13 +57,11 @@ def pack_file_settings(settings: WireguardTable) -> bytes:
 def _with_values(gateways: WireguardTable, values: Mapping[str, Any]) -> WireguardTable:
     usual = dict(values)
     if values.get("endpoint", "") != "":
-        usual["endpoint"] = _read(
-            "endpoint", values["endpoint"], lambda text: read_endpoint(text, gateways.port), "vpn.example.org:51820"
-        )
+        usual["endpoint"] = _read("endpoint", values["endpoint"], lambda text: read_endpoint(text, gateways.port))
     if "dns" in values:
-        usual["dns"] = _read_all("dns", values["dns"], read_dns, "10.0.0.53")
+        usual["dns"] = _read_all("dns", values["dns"], _dns)
     if "networks" in values:
-        usual["networks"] = _read_all("networks", values["networks"], ip_network, "10.0.0.0/24")
+        usual["networks"] = _read_all("networks", values["networks"], read_network)
     if type(values.get("mtu", 0)) is not int or values.get("mtu", 0) >= 1 << 16:
         raise InvalidArgument("mtu", "it must be a whole number below 65536")
     settings = replace(gateways, **usual)
@@ -73,16 +72,21 @@ def _with_values(gateways: WireguardTable, values: Mapping[str, Any]) -> Wiregua
     return settings
 
 
-def _read_all(key: str, texts: Iterable[str], parse: Callable[[str], object], example: str) -> tuple[str, ...]:
+def _read_all(key: str, texts: Iterable[str], read: Callable[[str], object]) -> tuple[str, ...]:
     if isinstance(texts, str):
-        raise InvalidArgument(key, f'it must be a list, such as ["{example}"]')
-    return tuple(dict.fromkeys(_read(key, text, parse, example) for text in texts))
+        raise InvalidArgument(key, "it must be a list")
+    return tuple(dict.fromkeys(_read(key, text, read) for text in texts))
 
 
-def _read(key: str, text: object, parse: Callable[[str], object], example: str) -> str:
-    if not isinstance(text, str) or not text.isprintable() or "%" in text:
-        raise InvalidArgument(key, f"{text!r} cannot be used; write it like {example}")
+def _read(key: str, text: object, read: Callable[[str], object]) -> str:
+    if not isinstance(text, str):
+        raise InvalidArgument(key, f"{text!r} cannot be used, because it is no text")
+    with reading(key):
+        return str(read(text))
+
+
+def _dns(text: str) -> str:
     try:
-        return str(parse(text.strip()))
+        return read_dns(text.strip())
     except ValueError as error:
-        raise InvalidArgument(key, f"{text!r} cannot be used, because {error}; write it like {example}") from None
+        raise ValueError(f"{text!r} cannot be used, because {error}; write it like 10.0.0.53") from None

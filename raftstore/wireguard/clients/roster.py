@@ -8,6 +8,8 @@ from ipaddress import ip_address, ip_network
 
 from raftstore.config import ClusterConfig
 from raftstore.config.addresses import Address
+from raftstore.config.pasted_addresses import read_endpoint, read_network
+from raftstore.config.typed_values import reading
 from raftstore.errors import InvalidArgument
 from raftstore.members import ClusterMap, why_level_too_low
 from raftstore.ops import TABLE_ENTRIES_MAX, TABLE_VALUE_BYTES_MAX
@@ -199,7 +201,10 @@ def check_level(applied: ClusterMap | None, name: str, entry: ClientEntry) -> No
 
 
 def in_usual_form(entry: ClientEntry) -> ClientEntry:
-    """Return the entry with each value in its usual form. Raises InvalidArgument if no table may hold it."""
+    """Return the entry with each value in its usual form. Raises InvalidArgument if no table may hold it.
+
+    It also reads stored entries, so an endpoint that somebody has just typed must pass `check_endpoint` first.
+    """
     addresses = tuple(dict.fromkeys(str(one_address(text)) for text in entry.addresses))
     singles = {ip_network(address) for address in addresses}
     networks = [network for network in dict.fromkeys(map(_network, entry.networks)) if network not in singles]
@@ -214,7 +219,7 @@ def in_usual_form(entry: ClientEntry) -> ClientEntry:
         addresses=addresses,
         networks=tuple(map(str, networks)),
         label=_label(entry.label) if entry.label else None,
-        endpoint=check_endpoint(entry.endpoint, [*singles, *networks]) if entry.endpoint else None,
+        endpoint=_stored_endpoint(entry.endpoint, [*singles, *networks]) if entry.endpoint else None,
         keepalive=_keepalive(entry.keepalive) if entry.keepalive else None,
     )
     if (size := len(entry.pack())) > TABLE_VALUE_BYTES_MAX:
@@ -262,11 +267,8 @@ def _written_in(config: ClusterConfig) -> dict[Host, str]:
 
 
 def _network(text: str) -> Network:
-    """Read a network as `wg` does, for which 192.168.7.1/24 is the whole network."""
-    try:
-        return ip_network(text.strip().replace("%", " "), strict=False)  # No network belongs to one device only.
-    except ValueError:
-        raise InvalidArgument("network", f"{text!r} is no network; write it like 192.168.7.0/24") from None
+    with reading("network"):
+        return read_network(text)
 
 
 def _check_is_routed(field: str, network: Network) -> None:
@@ -290,13 +292,24 @@ def _label(label: str) -> str:
     return label
 
 
-def check_endpoint(text: str, behind: Iterable[Network]) -> str:
-    """Return the usual form of the endpoint of a client with these addresses and networks, or raise InvalidArgument."""
+def check_endpoint(text: str, behind: Iterable[Network] = ()) -> str:
+    """Return the usual form of a new endpoint for a client with these networks, or raise InvalidArgument."""
+    with reading("endpoint"):
+        endpoint = read_endpoint(text)
+    return _outside_of(endpoint, behind)
+
+
+def _stored_endpoint(text: str, behind: Iterable[Network]) -> str:
+    """Releases have stored typos such as 203.0.113.256:51820. Such a client must stay readable and changeable."""
     try:
         endpoint = Address.parse(text.strip().replace("%", " "))  # The gateways' devices may have different names.
     except ValueError as error:
         advice = "write it like site.example.org:51820"
         raise InvalidArgument("endpoint", f"{text!r} cannot be used: {error}; {advice}") from None
+    return _outside_of(endpoint, behind)
+
+
+def _outside_of(endpoint: Address, behind: Iterable[Network]) -> str:
     if endpoint.ip is not None and any(endpoint.ip in network for network in behind):
         problem = f"{endpoint.ip} lies behind the client, so the tunnel would lead through itself"
         raise InvalidArgument("endpoint", f"{problem}; name its address outside of the tunnel")

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
-from ipaddress import ip_address, ip_interface
+from contextlib import suppress
+from ipaddress import ip_interface
 from typing import NamedTuple
 
-from raftstore.config import Address
+from raftstore.config.pasted_addresses import read_endpoint
+from raftstore.config.typed_values import split_list
 from raftstore.errors import InvalidArgument
 from raftstore.system.text_files import QUOTES
 from raftstore.wireguard.clients.keys import check_key, why_no_key
@@ -77,18 +79,16 @@ def address(setting: Setting, text: str) -> Interface:
 
 def words(setting: Setting) -> list[str]:
     """Split a list in which commas or spaces stand between the items."""
-    return re.sub(r" ?/ ?", "/", " ".join(setting.value.split())).replace(",", " ").split()
+    return split_list(setting.value)
 
 
 def endpoint(setting: Setting) -> str:
     """Read "host:port". `wg` also takes an IPv6 address without brackets."""
     host, _, port = setting.compact.rpartition(":")
-    try:
-        if re.fullmatch(r"[0-9.]+|[0-9A-Fa-f.]*:.*", host):
-            host = f"[{host}]" if ip_address(host).version == 6 else host
+    if ":" in host and not host.startswith("["):
+        host = f"[{host}]"
+    with suppress(ValueError):  # Its message could show a key.
         if not holds_key(setting.compact) or "." in host:
-            return str(Address.parse(f"{host}:{port}"))
-    except ValueError:
-        pass
+            return str(read_endpoint(f"{host}:{port}", allows_zone=True))
     advice = "Write it like vpn.example.org:51820 or [2001:db8::1]:51820."
     raise setting.wrong(f"{shown_value(setting.value)} is no host with a port. {advice}")

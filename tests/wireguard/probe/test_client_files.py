@@ -89,10 +89,10 @@ def test_a_mistake_in_the_file_is_named(refusal, problem):
         (["--ping", "fd00::1"], "no IPv6 address"),
         (["--tunnel-address", "10.8.0.2"], "the client's own address"),
         (["--ping", "10.0.0.0/24"], "Write one like"),
-        (["--ping", ""], "Write one like"),
+        (["--ping", ""], "--ping is empty"),
         (["--ping", ",".join(f"10.0.0.{number}" for number in range(1, 66))], "at most 64"),
         (["--endpoint", "gw1:port"], "must be a number"),
-        (["--endpoint", ""], "the host or the port is missing"),
+        (["--endpoint", ""], "--endpoint is empty"),
     ],
 )
 def test_a_mistake_in_an_option_is_named(refusal, options, problem):
