@@ -48,10 +48,7 @@ def verify(
     """
     check = verify_audit(target, files, through_api=through_api, against=against, ca=ca)
     headings = ("NODE", "FIRST", "LAST", "LOG INDEX", "CHAIN HEAD", "GAPS", "VERDICT")
-    rows = [
-        (r.node, r.first, r.last, r.last_index, r.head.hex()[:16], len(r.gaps), "DAMAGED" if r.problems else "whole")
-        for r in check.trails
-    ]
+    rows = [(r.node, r.first, r.last, r.last_index, r.head.hex()[:16], len(r.gaps), _verdict(r)) for r in check.trails]
     lines = [
         f"{report.node}: the last write is not finished, or a crash has cut it: {report.unfinished}"
         for report in check.trails
@@ -96,6 +93,12 @@ def head(target: Target, through_api: bool | None) -> None:
     _end(check)
 
 
+def _verdict(report: VerifyReport) -> str:
+    if report.is_damaged:
+        return "DAMAGED"
+    return "NOT VERIFIED" if report.problems else "whole"
+
+
 def _findings(check: AuditCheck) -> list[str]:
     problems = [f"{report.node}: {problem}" for report in check.trails for problem in report.problems]
     return [*problems, *check.differences, *check.not_compared]
@@ -104,7 +107,9 @@ def _findings(check: AuditCheck) -> list[str]:
 def _end(check: AuditCheck) -> None:
     """End with the exit status that the check deserves."""
     if check.has_failed:
-        damaged = sum(bool(report.problems) for report in check.trails)
+        damaged = sum(report.is_damaged for report in check.trails)
+        if not damaged and not check.differences:
+            raise Failure("Some files could not be verified, because they are not exact copies of audit files.")
         found = f"Damaged or incomplete audit trails: {damaged} of {len(check.trails)}"
         raise Failure(f"{found}. Differences: {len(check.differences)}.")
     if check.is_partial:

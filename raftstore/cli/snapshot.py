@@ -4,25 +4,32 @@ from __future__ import annotations
 
 import asyncio
 import shlex
+import sys
 from collections import Counter
+from contextlib import redirect_stdout
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import IO, NoReturn, TextIO
 
 import click
 
-from raftstore.cli.exits import Failure
+from raftstore.cli.exits import OUTPUT, USAGE, Failure
 from raftstore.cli.output import print_progress, show, table_of_one
 from raftstore.cli.own_data import service_of, with_own_data
 from raftstore.cli.paths import TypedPath, default_config
 from raftstore.cli.target import Target, api_command, common_options, node_option, output_option
 from raftstore.errors import ConfigError, FormatError
 from raftstore.install.machine import locked
+from raftstore.manage.backup.files import BackupFile
 from raftstore.manage.backup.recovery import CONFIRMATION, recover_cluster, restore_cluster
-from raftstore.manage.backup.saving import SavedState, UnreadBackup, download_backup, load_backup
+from raftstore.manage.backup.saving import SavedState, UnreadBackup, download_backup, load_backup, stream_backup
 from raftstore.ops import NUMBER_MAX
 from raftstore.store.ownership.records import STATE_NAMES
 from raftstore.store.storage.wal_format import digest16
+
+_STDIN = ("-", "/dev/stdin")
+_STDOUT = ("-", "/dev/stdout")
 
 
 @click.group()
@@ -30,39 +37,52 @@ def snapshot() -> None:
     """Save the state of a cluster to a file, look at the file, and restore a cluster from it."""
 
 
-_file = click.argument("file", type=TypedPath(path_type=Path, dir_okay=False))
+# FILE stays a string, because `Path` would turn "./-" into "-".
+_file = click.argument("file", type=TypedPath(dir_okay=False, allow_dash=True))
 
 
 @snapshot.command()
 @_file
 @click.option("--local", is_flag=True, help="Save what one node knows, by default the newest. It may be old.")
 @api_command
-def save(target: Target, file: Path, local: bool) -> None:
+def save(target: Target, file: str, local: bool) -> None:
     """Save all sessions, nodes and settings of the cluster to FILE, which must not exist.
 
-    The file holds the addresses of clients, so only you can read it.
+    The file holds the addresses of clients, so only you can read it. If FILE is -, the backup goes to standard
+    output once it is verified, and the report goes to standard error.
 
     This also works if the cluster runs a later release. Then the command verifies the checksums, and warns of what it
     cannot check and of unknown keys in cluster.conf.
 
     \b
       raftstore snapshot save monday.snap
+      raftstore snapshot save - | gzip > monday.snap.gz
     """
     target = replace(target, on_unknown_key=_warn)
-    saved = asyncio.run(download_backup(target, file, local=local, progress=print_progress))
-    if isinstance(saved, UnreadBackup):
-        _show_unread(target, saved)
-    else:
-        _show(target, saved)
+    if file not in _STDOUT:
+        _show_saved(target, asyncio.run(download_backup(target, Path(file), local=local, progress=print_progress)))
+        return
+    click.get_current_context().meta.pop(OUTPUT, None)  # Otherwise an error would go into the pipe as JSON.
+    stream = _redirected(sys.stdout, "standard output")
+    try:
+        saved = asyncio.run(stream_backup(target, stream, "standard output", local=local, progress=print_progress))
+    except BrokenPipeError:
+        print_progress("raftstore: the backup is incomplete, because the program that reads it has closed the pipe.")
+        raise
+    with redirect_stdout(sys.stderr):
+        _show_saved(target, saved)
 
 
 @snapshot.command()
 @_file
 @common_options(output_option)
-def inspect(target: Target, file: Path) -> None:
-    """Show what is in FILE. The exit status is 1 if the file is not whole, or has the format of another release."""
+def inspect(target: Target, file: str) -> None:
+    """Show what is in FILE, which may be compressed with gzip. Use - for standard input.
+
+    The exit status is 1 if the file is not whole, is no backup, or has the format of another release.
+    """
     try:
-        saved = load_backup(file)
+        saved = load_backup(_backup_in(file))
     except FormatError as other:
         raise Failure(str(other), body={"whole": None, "format_version": other.version}) from None
     _show(target, saved)
@@ -86,11 +106,13 @@ _end_sessions = click.option("--end-sessions", is_flag=True, help="End all sessi
 @_above
 @_end_sessions
 @_restoring
-def restore_file(target: Target, file: Path, above: int, end_sessions: bool, confirm: str | None) -> None:
+def restore_file(target: Target, file: str, above: int, end_sessions: bool, confirm: str | None) -> None:
     """Bootstrap a new cluster with the state in FILE, after the former cluster has stopped for good.
 
     Run this for one node only. The new cluster serves when all other nodes of cluster.conf have started with empty
     data directories. If a proxy still accepts connections for a former node, you have to confirm that the node is down.
+
+    FILE may be compressed with gzip. Use - for standard input.
 
     \b
       raftstore snapshot restore monday.snap --node vpn-1
@@ -100,10 +122,10 @@ def restore_file(target: Target, file: Path, above: int, end_sessions: bool, con
     restored = restore_cluster(
         target.config,
         node.id,
-        file,
+        _backup_in(file),
         above=above,
         end_sessions=end_sessions,
-        confirm=confirm or _ask,
+        confirm=confirm or (_cannot_ask if file in _STDIN else _ask),
         progress=print_progress,
     )
     _show_changed_settings(target, restored.changed_settings)
@@ -152,6 +174,22 @@ def _ask() -> str:
     return str(click.prompt(f'Type "{CONFIRMATION}" to go on', err=True))
 
 
+def _cannot_ask() -> NoReturn:
+    raise Failure(f'nothing was changed. Standard input holds the backup, so confirm with --confirm "{CONFIRMATION}".')
+
+
+def _backup_in(file: str) -> BackupFile:
+    return _redirected(sys.stdin, "standard input") if file in _STDIN else Path(file)
+
+
+def _redirected(stream: TextIO | None, name: str) -> IO[bytes]:
+    """Return the binary side of a standard stream, which must lead to a pipe or a file."""
+    if stream is None or stream.isatty():
+        problem = "is closed" if stream is None else "is a terminal, and a backup is binary"
+        raise Failure(f"{name} {problem}. Name a file, or use a pipe. With ssh, leave out -t.", USAGE)
+    return stream.buffer
+
+
 def _start_command(target: Target) -> str:
     if service := service_of(target):
         return f"systemctl start {service}"
@@ -162,6 +200,13 @@ def _start_command(target: Target) -> str:
 def _show_changed_settings(target: Target, differences: list[str]) -> None:
     for difference in differences:
         click.echo(f"{target.config.source} counts from now on. In the former cluster {difference}.", err=True)
+
+
+def _show_saved(target: Target, saved: SavedState | UnreadBackup) -> None:
+    if isinstance(saved, UnreadBackup):
+        _show_unread(target, saved)
+    else:
+        _show(target, saved)
 
 
 def _show(target: Target, saved: SavedState) -> None:

@@ -12,6 +12,7 @@ from typing import Any, Self
 
 from raftstore.config.toml_text import plain_toml
 from raftstore.errors import ConfigError
+from raftstore.system.file_kinds import CLUSTER_CONF, other_kind
 from raftstore.system.saved_text import SavedText
 from raftstore.system.text_files import character_name, decode, expanded, read_bytes
 
@@ -32,6 +33,8 @@ class ConfigFile:
 
     def __init__(self, data: bytes, source: str) -> None:
         text = decode(data, source)
+        if problem := other_kind(text, source, CLUSTER_CONF):  # No other kind is a valid cluster.conf.
+            raise ConfigError(problem)
         self._source = source
         self.saved = SavedText(data)
         self._plain, self._statements = plain_toml(text, source, self.saved.is_guessed)

@@ -24,4 +24,4 @@ class NoNodeAnswersError(ProcedureError):
 
 
 class DamagedBackupError(ProcedureError):
-    """A backup file is truncated or corrupt."""
+    """A backup file is truncated or corrupt, or the file is of another kind. The message says which."""

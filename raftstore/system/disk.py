@@ -11,13 +11,27 @@ these promises, so every implementation must keep them.
 from __future__ import annotations
 
 import fcntl
+import io
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import closing
-from typing import Protocol
+from typing import Any, Protocol
 
 from raftstore.system.descriptors import RESERVE, keep_from_children
 from raftstore.system.platform import allocate, sync_data, sync_file
+
+
+class ReadOnlyFile(Protocol):
+    """What readers need of an open file."""
+
+    def pread(self, size: int, offset: int) -> bytes:
+        """Return `size` bytes from `offset` on, or fewer at the end of the file."""
+
+    def size(self) -> int:
+        """Return the length of the file."""
+
+    def close(self) -> None:
+        """Give the file up."""
 
 
 class File(Protocol):
@@ -224,11 +238,44 @@ class OsDisk:
         return release
 
 
-def replace_file(disk: Disk, path: str, content: bytes) -> None:
+class SequentialReader(io.RawIOBase):
+    """A `ReadOnlyFile` as a stream, which `io.BufferedReader` and `gzip` can read. Closing it closes the file."""
+
+    def __init__(self, file: ReadOnlyFile) -> None:
+        self._file = file
+        self._offset = 0
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        start = {os.SEEK_SET: 0, os.SEEK_CUR: self._offset}
+        self._offset = offset + (self._file.size() if whence == os.SEEK_END else start[whence])
+        return self._offset
+
+    def readinto(self, buffer: Any) -> int:
+        data = self._file.pread(len(buffer), self._offset)
+        buffer[: len(data)] = data
+        self._offset += len(data)
+        return len(data)
+
+    def close(self) -> None:
+        if not self.closed:
+            self._file.close()
+        super().close()
+
+
+def replace_file(disk: Disk, path: str, content: bytes | Iterator[bytes]) -> None:
     """Write a file, or replace it. It is durable on return, and a crash leaves the old file or the new one."""
     with closing(disk.open(f"{path}.tmp", create=True)) as file:
-        file.pwrite(content, 0)
-        file.truncate(len(content))  # A crash may have left a longer one.
+        size = 0
+        for piece in content if isinstance(content, Iterator) else [content]:
+            file.pwrite(piece, size)
+            size += len(piece)
+        file.truncate(size)  # A crash may have left a longer one.
         file.datasync()
     disk.rename(f"{path}.tmp", path)
     disk.sync_dir(os.path.dirname(path))

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import IO
 
 from raftstore.errors import ConfigError
+from raftstore.system.file_kinds import HEAD_BYTES, refuse_binary
 
 # The straight quotes, and those that web pages and word processors make of them.
 DOUBLE_QUOTES = '"\u201c\u201d\u201e\u201f\xab\xbb'
@@ -67,6 +68,7 @@ def read_bytes(file: IO[bytes], source: str, bytes_max: int) -> bytes:
     """Return the bytes of an open file. Raises ConfigError if they are too many, also if they have no end."""
     data = file.read(bytes_max + 1)
     if len(data) > bytes_max:
+        refuse_binary(data, source)
         raise ConfigError(f"{source}: the file has more than {bytes_max:,} bytes. Is it the right one?")
     return data
 
@@ -77,6 +79,7 @@ def read_lines(path: str | Path, line_chars_max: int) -> Iterator[str]:
     Raises OSError as `read_file` does, and ConfigError if a line is too long or no text.
     """
     with expanded(path).open("rb") as file:
+        refuse_binary(file.peek(HEAD_BYTES), str(path))
         text = io.TextIOWrapper(file, wide_encoding(file.peek(4)) or "utf-8", errors="replace")
         for number, whole in enumerate(iter(lambda: text.readline(line_chars_max + 1), ""), start=1):
             line = whole.removeprefix("\ufeff").removesuffix("\n")
@@ -89,6 +92,7 @@ def read_lines(path: str | Path, line_chars_max: int) -> Iterator[str]:
 
 def decode(data: bytes, source: str) -> str:
     """Return the text without a byte order mark, and with LF at the end of lines. Raises ConfigError if it is none."""
+    refuse_binary(data, source)
     encoding = wide_encoding(data)
     try:
         text = data.decode(encoding).removeprefix("\ufeff") if encoding else _narrow_text(data)

@@ -108,6 +108,10 @@ def _given(files: Sequence[Path]) -> list[Trail]:
     """The files of each directory, from a list of files and directories. Files in one directory belong to one node."""
     trails: dict[Path, list[Path]] = {}
     for path in files:
+        if path.exists() and not path.is_dir() and not path.is_file():
+            raise ProcedureError(
+                f"{path} is a pipe or a device. Audit files are read several times, so save them first."
+            )
         found = list_files(path, ending=(".jsonl", ".gz")) if path.is_dir() else [path]
         if not found:
             raise ProcedureError(f"{path}: no audit files here. Their names have the form audit-NUMBER.jsonl.")

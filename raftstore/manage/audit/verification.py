@@ -148,7 +148,8 @@ def _authority_files(cluster: Cluster, given: Path | None) -> list[Path]:
 
 def _compare(cluster: Cluster, trails: Trails, reports: list[VerifyReport]) -> AuditCheck:
     are_separate = bool(is_sticky(cluster))
-    groups, differences, apart = TrailAgreement([], [], []) if are_separate else agreement_of(reports)
+    read = [report for report in reports if not report.unread]
+    groups, differences, apart = TrailAgreement([], [], []) if are_separate else agreement_of(read)
     not_compared = [text for name, text in trails.absent.items() if name not in trails.unreadable]
     damaged = [VerifyReport([], name, problems=[trails.absent[name]]) for name in sorted(trails.unreadable)]
     (not_compared if trails.through_api else differences).extend(apart)  # Whoever brings files expects a comparison.

@@ -29,6 +29,7 @@ from typing import NamedTuple
 from raftstore.config import Address, ClusterConfig, NodeConfig
 from raftstore.doctor.tcp_ports import probing_context
 from raftstore.errors import CorruptionError
+from raftstore.manage.backup.files import BackupFile
 from raftstore.manage.backup.saving import DISK, SavedState, load_backup, stopped_node
 from raftstore.manage.errors import ProcedureError
 from raftstore.manage.progress import Progress, silent
@@ -73,7 +74,7 @@ class Recovered(NamedTuple):
 def restore_cluster(
     config: ClusterConfig,
     node_id: str,
-    file: Path,
+    file: BackupFile,
     *,
     above: int = 0,
     end_sessions: bool = False,
@@ -84,7 +85,7 @@ def restore_cluster(
 
     Call this for one node only, on its machine. Then start that node, and all others with empty data directories.
     Clients can reattach to their sessions, unless `end_sessions` is set. All epochs and versions begin above `above`,
-    which you need only if the clock was set back.
+    which you need only if the clock was set back. `file` is what `load_backup` takes.
 
     Raises ProcedureError, and changes nothing, if the node has data or if another node still answers. If its port
     accepts connections without a node's TLS handshake, as a proxy does, `confirm` is needed as for `recover_cluster`.

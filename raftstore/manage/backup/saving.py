@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, NamedTuple
+from typing import IO, TYPE_CHECKING, BinaryIO, NamedTuple
 
 from raftstore.config import NodeConfig
 from raftstore.errors import CorruptionError, FormatError
+from raftstore.manage.backup.files import BackupFile, MemoryFile, name_of, open_backup, reporting_damage
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import DamagedBackupError, ProcedureError
 from raftstore.manage.progress import Progress, silent
@@ -27,7 +28,7 @@ from raftstore.store.storage.snapshot_format import check_file, check_format, re
 from raftstore.store.storage.store import Store
 from raftstore.store.storage.values import REMEDY, Entry, Limits
 from raftstore.store.storage.wal_format import digest16
-from raftstore.system.disk import Disk, File, OsDisk
+from raftstore.system.disk import Disk, OsDisk, ReadOnlyFile
 from raftstore.system.platform import sync_file
 
 if TYPE_CHECKING:
@@ -80,63 +81,85 @@ async def download_backup(
 
     FormatError then means that even the frame is unknown, so that nothing proves that the download is complete.
     """
-    saved: SavedState | UnreadBackup | FormatError
-    with _new_file(file) as output:
+    with _new_file(file) as output, closing(DISK.open(str(file), read_only=True)) as written:
         async with cluster.connect() as client:
-            if local:
-                status = await client.status()
-                progress(f"This saves the copy of {status['node']}, which may be old.")
-            async for piece in client.snapshot(consistency="local" if local else "linearizable"):
+            async for piece in _pieces(client, local, progress):
                 output.write(piece)
             output.flush()
-            try:
-                saved = await _check_download(client, file, local=local)
-            except FormatError as unknown_frame:
-                saved = unknown_frame
+            saved = await _check_download(client, written, str(file), local=local)
     if isinstance(saved, FormatError):
         raise saved
     return saved
 
 
-async def _check_download(client: Client, file: Path, *, local: bool) -> SavedState | UnreadBackup:
-    """Verify the frame, and then the content if this release can read it."""
-    with _open_backup(file, DISK) as opened:
-        header, _ = check_file(opened, str(file), CHUNK_BYTES_MAX)
+async def stream_backup(
+    cluster: Cluster, stream: IO[bytes], source: str, *, local: bool = False, progress: Progress = silent
+) -> SavedState | UnreadBackup:
+    """Do what `download_backup` does, but write to a stream, whose name in messages is `source`.
+
+    The backup is verified first, because nothing can be taken back from a pipe.
+    """
+    copy = MemoryFile(source)
+    async with cluster.connect() as client:
+        async for piece in _pieces(client, local, progress):
+            copy.append(piece)
+        saved = await _check_download(client, copy, source, local=local)
+    copy.copy_to(stream)
+    if isinstance(saved, FormatError):
+        raise saved
+    return saved
+
+
+async def _pieces(client: Client, local: bool, progress: Progress) -> AsyncIterator[bytes]:
+    if local:
+        status = await client.status()
+        progress(f"This saves the copy of {status['node']}, which may be old.")
+    async for piece in client.snapshot(consistency="local" if local else "linearizable"):
+        yield piece
+
+
+async def _check_download(
+    client: Client, file: ReadOnlyFile, source: str, *, local: bool
+) -> SavedState | UnreadBackup | FormatError:
+    """Verify the frame, and then the content if this release can read it.
+
+    The error for an unknown frame is returned and not raised, because such a download is kept.
+    """
+    try:
+        with reporting_damage():
+            header, _ = check_file(file, source, CHUNK_BYTES_MAX)
+    except FormatError as unknown_frame:
+        return unknown_frame
     try:
         try:
-            return load_backup(file)
+            with reporting_damage():
+                return _load(file, source)
         except DamagedBackupError:
             # The node sent exactly these bytes. Only a later protocol level excuses content that looks invalid. A local
             # backup includes entries that the node has not applied, so it can be of any level that the node speaks.
             status = await client.status()
             level = status.get("level_max", 0) if local else status.get("level", 0)
-            check_level(str(file), level, LEVEL_MAX)
+            check_level(source, level, LEVEL_MAX)
             raise
     except FormatError as other_release:
         return UnreadBackup((header.index, header.term), header.cluster, other_release)
 
 
-def load_backup(file: Path, disk: Disk = DISK) -> SavedState:
-    """Verify a backup file, and load the state in it. This needs no node.
+def load_backup(file: BackupFile, disk: Disk = DISK) -> SavedState:
+    """Verify a backup, and load the state in it. This needs no node.
 
-    Raises DamagedBackupError if the file is not whole, and FormatError if another release has written it.
+    `file` is a path or an open binary file, and may be compressed with gzip. Raises DamagedBackupError if it is not
+    whole or is another kind of file, and FormatError if another release has written it.
     """
-    with _open_backup(file, disk) as opened:
-        check_format(opened, str(file))
-        header, _ = check_file(opened, str(file), CHUNK_BYTES_MAX)
-        machine = restore(data for _, data in read_chunks(opened, str(file), CHUNK_BYTES_MAX))
-    return _checked_state(str(file), (header.index, header.term), header.cluster, machine)
+    with open_backup(file, disk) as opened:
+        return _load(opened, name_of(file))
 
 
-@contextmanager
-def _open_backup(file: Path, disk: Disk) -> Iterator[File]:
-    """Open a backup file, and raise DamagedBackupError for any damage that the block finds."""
-    try:
-        with closing(disk.open(str(file), read_only=True)) as opened:
-            yield opened
-    except (CorruptionError, ValueError) as problem:
-        text = str(problem).removesuffix(f"; {REMEDY}")
-        raise DamagedBackupError(f"{text}. The file is not whole, so use another one.") from None
+def _load(file: ReadOnlyFile, source: str) -> SavedState:
+    check_format(file, source)
+    header, _ = check_file(file, source, CHUNK_BYTES_MAX)
+    machine = restore(data for _, data in read_chunks(file, source, CHUNK_BYTES_MAX))
+    return _checked_state(source, (header.index, header.term), header.cluster, machine)
 
 
 def _checked_state(source: str, end: tuple[int, int], cluster: bytes, machine: StateMachine) -> SavedState:

@@ -30,6 +30,7 @@ from typing import IO
 from raftstore.config.reading import CLUSTER_NAME, NODE_ID
 from raftstore.errors import ConfigError
 from raftstore.manage.errors import ProcedureError
+from raftstore.system.file_kinds import BUNDLE, other_kind
 from raftstore.system.text_files import decode, expanded, read_bytes, with_plain_spaces
 
 BUNDLE_FORMAT = 1
@@ -119,7 +120,7 @@ def _read(file: IO[bytes], source: str) -> Bundle:
     try:
         return _bundle_of(_members(_unarmoured(text)))
     except BundleError as problem:
-        raise BundleError(f"{source}: {problem}") from None
+        raise BundleError(other_kind(text, source, BUNDLE) or f"{source}: {problem}") from None
 
 
 def _pasted(terminal: IO[bytes]) -> bytes:

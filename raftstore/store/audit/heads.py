@@ -20,6 +20,7 @@ from raftstore.store.transport.chains import chain_to, extension_of
 from raftstore.store.transport.pem import certificates_in, foreign_key, key_block_in, pem_of, signing_key
 from raftstore.store.transport.signatures import is_signed, sign
 from raftstore.store.transport.tls import own_certificates, uris_in
+from raftstore.system.file_kinds import SIGNED_HEADS, other_kind
 from raftstore.system.text_files import expanded, read_lines, with_plain_spaces
 
 HEADS_BYTES_MAX = 256 * 1024 * 1024  # A larger file of signed heads is refused, and has to be split.
@@ -75,8 +76,10 @@ def read_heads(path: Path, *ca_paths: Path) -> list[SignedHead]:
     """
     authorities = [ca for ca_path in ca_paths for ca in certificates_in(ca_path)]
     signers = _Signers(authorities, " or ".join(map(str, ca_paths)))
-    heads = []
+    heads: list[SignedHead] = []
     for place, line in _lines_of(path):
+        if not heads and (mistaken := other_kind(line, str(path), SIGNED_HEADS)):
+            raise StorageError(mistaken)
         heads += [signers.verified(fields, place) for fields in _objects_in(line, place)]
     if not heads:
         raise StorageError(f"{path}: there is no signed chain head in this file")

@@ -14,30 +14,20 @@ import os
 import zlib
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, Protocol
 
 from raftstore.store.audit.layouts import Layout
 from raftstore.store.audit.lines import GAP_EVENT, LINE_BYTES_MAX, Line, first_of, layout_of, parse_line
-from raftstore.system.disk import Disk, OsDisk
+from raftstore.system.disk import Disk, OsDisk, ReadOnlyFile, SequentialReader
+from raftstore.system.file_kinds import GZIP, HEAD_BYTES, TAR, TEXT, kind_of
 
 BISECT_BYTES_MIN = 1 << 14  # a stretch this short is read line by line
 PIECE_BYTES = 256 << 10  # The API serves a file in pieces of this size. Callers count on it.
 OS_DISK = OsDisk()
+_PACKED_OR_DAMAGED = (GZIP, TAR, TEXT, None)  # the kinds that are read as gzip if the name ends in .gz
 _NESTED = frozenset({list, dict})  # No event has such a value.
-
-
-class ReadOnlyFile(Protocol):
-    """What readers need of an open file."""
-
-    def pread(self, size: int, offset: int) -> bytes:
-        """Return `size` bytes from `offset` on, or fewer at the end of the file."""
-
-    def size(self) -> int:
-        """Return the length of the file."""
-
-    def close(self) -> None:
-        """Give the file up."""
 
 
 class Source(Protocol):
@@ -71,10 +61,14 @@ def with_archived(files: Sequence[Path], archived: Sequence[Path]) -> list[Path]
     return [*(path for path in archived if not files or first_of(path) < first_of(files[0])), *files]
 
 
-def open_lines(path: Path, disk: Source = OS_DISK) -> BinaryIO:
-    """Open a file for reading line by line."""
-    raw = _Raw(disk.open(str(path), read_only=True))
-    return io.BufferedReader(_Archived(path, raw) if path.suffix == ".gz" else raw, BISECT_BYTES_MIN)
+def open_lines(path: Path, disk: Source = OS_DISK) -> io.BufferedReader:
+    """Open a file for reading line by line. An archived one is unpacked, unless a download has done that already."""
+    with ExitStack() as undo:
+        file = disk.open(str(path), read_only=True)
+        raw = undo.enter_context(SequentialReader(file))
+        is_packed = path.suffix == ".gz" and kind_of(file.pread(HEAD_BYTES, 0)) in _PACKED_OR_DAMAGED
+        undo.pop_all()
+    return io.BufferedReader(_Archived(path, raw) if is_packed else raw, BISECT_BYTES_MIN)
 
 
 class DamagedFileError(OSError):
@@ -87,7 +81,7 @@ class _Archived(io.RawIOBase):
     This is no subclass of `GzipFile`, because it depends on the release of Python which of its methods a reader calls.
     """
 
-    def __init__(self, path: Path, packed: _Raw) -> None:
+    def __init__(self, path: Path, packed: SequentialReader) -> None:
         self._path = path
         self._packed = packed
         self._content = gzip.GzipFile(fileobj=packed, mode="rb")
@@ -104,36 +98,6 @@ class _Archived(io.RawIOBase):
     def close(self) -> None:
         self._content.close()
         self._packed.close()
-        super().close()
-
-
-class _Raw(io.RawIOBase):
-    """An open file of a `Source`, in the form from which `io.BufferedReader` reads lines."""
-
-    def __init__(self, file: ReadOnlyFile) -> None:
-        self._file = file
-        self._offset = 0
-
-    def readable(self) -> bool:
-        return True
-
-    def seekable(self) -> bool:
-        return True
-
-    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        start = {os.SEEK_SET: 0, os.SEEK_CUR: self._offset}
-        self._offset = offset + (self._file.size() if whence == os.SEEK_END else start[whence])
-        return self._offset
-
-    def readinto(self, buffer: Any) -> int:
-        data = self._file.pread(len(buffer), self._offset)
-        buffer[: len(data)] = data
-        self._offset += len(data)
-        return len(data)
-
-    def close(self) -> None:
-        if not self.closed:
-            self._file.close()
         super().close()
 
 

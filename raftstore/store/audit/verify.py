@@ -20,6 +20,7 @@ from itertools import combinations
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from raftstore.store.audit.copies import why_no_audit_file
 from raftstore.store.audit.layouts import Layout, layout_of_shown
 from raftstore.store.audit.lines import (
     GAP_EVENT,
@@ -36,9 +37,11 @@ from raftstore.store.audit.lines import (
 )
 from raftstore.store.audit.read import OS_DISK, DamagedFileError, Source, Trail, lines_of, open_lines, read_layout
 from raftstore.store.ownership.events import Event, chain_next, pack_events
+from raftstore.system.file_kinds import HEAD_BYTES
 from raftstore.system.wording import counted
 
 PROBLEMS_MAX = 200  # Further problems are not listed, because they would tell nothing new.
+UNREAD_LISTED_MAX = 100  # the same for files that are no audit files. It leaves room for real damage in the list.
 # With so many problems in one file the verification of its trail ends, because a small archive can unpack to billions
 # of lines.
 DAMAGE_MAX = 1_000_000
@@ -62,6 +65,12 @@ class VerifyReport:
     unfinished: str = ""  # what follows the last complete batch of the newest file, if anything
     last_wall_ms: int = 0  # the time of the last event that a chain head covers
     disk: Source = OS_DISK  # where `paths` are
+    unread: int = 0  # how many of the problems are files of another kind, or copies that were converted or renamed
+
+    @property
+    def is_damaged(self) -> bool:
+        """Whether the files that could be read have a problem."""
+        return len(self.problems) > self.unread
 
 
 def verify_files(paths: Sequence[Path], disk: Source = OS_DISK) -> VerifyReport:
@@ -95,12 +104,17 @@ class _Walk(VerifyReport):
     batch_is_whole: bool = True  # If a line of it is damaged, its chain head cannot be checked.
     damage: int = 0  # how many problems the file has that is being read
     next_number: int = 0  # the number that the next event must have, or 0 if that is not known yet
+    follows_unread: bool = False  # The previous file was not read, so nobody knows where it ends.
 
     def file(self, path: Path, *, is_newest: bool) -> None:
         with open_lines(path, self.disk) as lines:
+            if problem := why_no_audit_file(path, lines.peek(HEAD_BYTES)):
+                self.skip(path, problem)
+                return
             self.place = f"{path.name}:1"
             self.damage = 0
             self.header(path, lines.readline(LINE_BYTES_MAX), is_newest=is_newest)
+            self.follows_unread = False
             for count, line in enumerate(lines_of(lines), start=2):
                 self.place = f"{path.name}:{count}"
                 if not line.endswith(b"\n") and len(line) < LINE_BYTES_MAX and is_newest:
@@ -114,6 +128,12 @@ class _Walk(VerifyReport):
                 if self.damage > DAMAGE_MAX:
                     raise DamagedFileError(errno.EIO, f"more than {DAMAGE_MAX:,} lines are damaged", str(path))
         self.end_of_file(is_newest=is_newest)
+
+    def skip(self, path: Path, problem: str) -> None:
+        self.follows_unread = True
+        if self.unread < UNREAD_LISTED_MAX:
+            self.unread += 1
+            self.problems.append(f"{path.name}: {problem}")
 
     def header(self, path: Path, line: bytes, *, is_newest: bool) -> None:
         if is_newest and not line.endswith(b"\n") and len(line) < LINE_BYTES_MAX:
@@ -141,13 +161,17 @@ class _Walk(VerifyReport):
             return
         if (node, cluster) != (self.node, self.cluster):
             self.problem(f"a file of node {node} in cluster {cluster} among those of {self.node} in {self.cluster}")
+        if not self.follows_unread:
+            self.check_continuation(first, prev_head)
+        self.head = prev_head
+        self.last = first - 1
+        self.next_number = first
+
+    def check_continuation(self, first: int, prev_head: bytes) -> None:
         if first > self.next_number:  # A file is missing.
             self.missing(self.next_number, first - 1)
         elif prev_head != self.head:
             self.problem("the chain head in the header is not the one that the previous file ends with")
-        self.head = prev_head
-        self.last = first - 1
-        self.next_number = first
 
     def line(self, line: bytes) -> None:
         fields = parse_line(line, self.layout)

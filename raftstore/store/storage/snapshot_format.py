@@ -25,7 +25,7 @@ from raftstore.store.formats import SNAPSHOT_FORMATS, other_data_format, other_f
 from raftstore.store.ownership.snapshot import data_format
 from raftstore.store.storage.values import Limits
 from raftstore.store.storage.wal_reading import corrupt
-from raftstore.system.disk import File
+from raftstore.system.disk import ReadOnlyFile
 
 FORMAT_VERSION = 1
 MAGIC = b"RSTSNAP\x01"
@@ -106,7 +106,7 @@ def encode_file(header: SnapshotHeader, chunks: Iterable[bytes]) -> Iterator[byt
     yield encoder.trailer()
 
 
-def read_header(file: File, path: str) -> SnapshotHeader:
+def read_header(file: ReadOnlyFile, path: str) -> SnapshotHeader:
     """Read the header. Raises CorruptionError if it is damaged, and FormatError if the frame has another version."""
     data = file.pread(HEADER_BYTES, 0)
     if len(data) == HEADER_BYTES:
@@ -118,7 +118,13 @@ def read_header(file: File, path: str) -> SnapshotHeader:
     raise corrupt(path, 0, "the snapshot's header is damaged")
 
 
-def check_format(file: File, path: str) -> None:
+def has_trailer(file: ReadOnlyFile) -> bool:
+    """Return whether the file ends like a snapshot, whatever its beginning is."""
+    end = file.pread(TRAILER_BYTES, max(0, file.size() - TRAILER_BYTES))
+    return len(end) == TRAILER_BYTES and _TRAILER.unpack(end)[1] == TRAILER_MAGIC
+
+
+def check_format(file: ReadOnlyFile, path: str) -> None:
     """Raise FormatError if the frame or the content has another version, and CorruptionError if that cannot be told.
 
     This reads only the header and the first chunk.
@@ -130,7 +136,7 @@ def check_format(file: File, path: str) -> None:
         raise other_data_format(path, "the snapshot", version, max(SNAPSHOT_FORMATS))
 
 
-def read_chunks(file: File, path: str, chunk_bytes_max: int) -> Iterator[tuple[int, bytes]]:
+def read_chunks(file: ReadOnlyFile, path: str, chunk_bytes_max: int) -> Iterator[tuple[int, bytes]]:
     """Yield offset and bytes of each chunk. Raises CorruptionError at a damaged one. Does not look at the trailer."""
     offset = HEADER_BYTES
     size = file.size()
@@ -146,7 +152,7 @@ def read_chunks(file: File, path: str, chunk_bytes_max: int) -> Iterator[tuple[i
         offset += CHUNK_HEADER_BYTES + length
 
 
-def check_file(file: File, path: str, chunk_bytes_max: int) -> tuple[SnapshotHeader, bytes]:
+def check_file(file: ReadOnlyFile, path: str, chunk_bytes_max: int) -> tuple[SnapshotHeader, bytes]:
     """Read the whole file, and return its header and its SHA-256. Raises CorruptionError if anything is damaged.
 
     This is about the frame alone. The content may have any data format.

@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives import serialization
 
 from raftstore.errors import ConfigError, TransportError
 from raftstore.store.transport.signatures import SigningKey
+from raftstore.system.file_kinds import PEM, other_kind, refuse_binary
 from raftstore.system.text_files import decode, expanded, with_plain_spaces
 
 # A larger file of certificates or keys is refused. A running node keeps the files that it had.
@@ -135,8 +136,22 @@ def _encrypted(place: str) -> TransportError:
 
 
 def _blocks_in(path: str | Path) -> list[Block]:
+    try:
+        text = _text_of(path)
+    except ConfigError as problem:
+        raise TransportError(str(problem)) from None
+    mistaken = other_kind(text, str(path), PEM)
+    try:
+        blocks = _blocks_of(_pieces(text, path))
+    except TransportError as problem:
+        raise TransportError(mistaken or str(problem)) from None
+    if mistaken and not blocks:
+        raise TransportError(mistaken)
+    return blocks
+
+
+def _blocks_of(pieces: Iterator[_Piece]) -> list[Block]:
     blocks = []
-    pieces = _pieces(_text_of(path), path)
     former = _Piece("", "")
     for piece in pieces:
         if piece.is_marker("BEGIN"):
@@ -205,6 +220,7 @@ def _text_of(path: str | Path) -> str:
         raise TransportError(f"{path}: there is no such file ('raftstore init' makes those of a new cluster)") from None
     except OSError as problem:
         raise TransportError(f"{path}: this file cannot be read: {problem.strerror}") from None
+    refuse_binary(data, str(path))
     if len(data) > PEM_BYTES_MAX:
         raise TransportError(f"{path}: this file has more than {PEM_BYTES_MAX:,} bytes (is it the right one?)")
     has_narrow_block = b"-----BEGIN " in data
@@ -213,7 +229,4 @@ def _text_of(path: str | Path) -> str:
         raise TransportError(f"{path}: this file is binary DER or PKCS #12, and not PEM ({advice})")
     if has_narrow_block and b"-\0-\0" in data:
         raise TransportError(f"{path}: this file is partly in UTF-16 (save its parts as UTF-8, and join them again)")
-    try:
-        return with_plain_spaces(decode(data.rstrip(b"\0") if has_narrow_block else data, str(path)))
-    except ConfigError as problem:
-        raise TransportError(str(problem)) from None
+    return with_plain_spaces(decode(data.rstrip(b"\0") if has_narrow_block else data, str(path)))

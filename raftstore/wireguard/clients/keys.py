@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 import raftstore.sealing
 from raftstore.errors import ConfigError, InvalidArgument
+from raftstore.system.file_kinds import WIREGUARD_KEY, other_kind
 from raftstore.system.programs import CommandError
 from raftstore.system.text_files import QUOTES, read_named, with_plain_spaces
 
@@ -58,6 +59,8 @@ def read_key(file: str | Path | IO[bytes], kind: KeyKind = "private") -> str:
     try:
         return pasted_key(" ".join(filled.values()), kind)
     except InvalidArgument as error:
+        if mistaken := other_kind(text, source, WIREGUARD_KEY):
+            raise ConfigError(mistaken) from None
         place = f"{source}: line {min(filled)}" if filled else source
         problem = error.problem
         if len(filled) > 1:

@@ -6,7 +6,6 @@ import re
 
 from raftstore.wireguard.server_files.model import LineError
 
-SQLITE = b"SQLite format 3\0"
 FOR_SQLITE = (
     "this is a database, as wg-easy has one from version 15 on. Name its wg0.conf instead, which "
     "`docker exec wg-easy cat /etc/wireguard/wg0.conf` prints."

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 from raftstore.config import Address
 from raftstore.errors import ConfigError
+from raftstore.system.file_kinds import WIREGUARD_CONF, other_kind
 from raftstore.system.text_files import read_named, with_plain_spaces
 from raftstore.wireguard.clients.client_file import OWN_KEY_PLACEHOLDER
 from raftstore.wireguard.server_files.model import Interface, LineError, Network, Server
@@ -42,7 +43,7 @@ def read_client_file(file: File) -> ClientFile:
         _refuse_placeholder(text)
         return _as_client(source, read_any_wg_quick(text))
     except LineError as problem:
-        raise ConfigError(f"{source}: {problem}") from None
+        raise ConfigError(other_kind(text, source, WIREGUARD_CONF) or f"{source}: {problem}") from None
 
 
 def _refuse_placeholder(text: str) -> None:

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
 import re
 from itertools import islice
 from pathlib import Path
 from typing import IO
 
 from raftstore.errors import ConfigError
+from raftstore.system.file_kinds import SQLITE, WIREGUARD_CONF, WrongKindError, other_kind
 from raftstore.system.text_files import expanded, read_file, read_named, with_plain_spaces
 from raftstore.wireguard.clients.entry import printable
 from raftstore.wireguard.clients.keys import KeyKind, read_key
-from raftstore.wireguard.server_files.foreign import FOR_SQLITE, SQLITE, refuse_foreign
+from raftstore.wireguard.server_files.foreign import FOR_SQLITE, refuse_foreign
 from raftstore.wireguard.server_files.hiding import holds_key
 from raftstore.wireguard.server_files.model import LineError, Server, too_many
 from raftstore.wireguard.server_files.networkd import drop_ins_of, is_netdev, read_netdev
@@ -35,9 +34,9 @@ def read_server_file(file: File) -> Server:
     """Return what the file says. Raises ConfigError, which names the line and shows no key, if it has an error."""
     try:
         source, text = read_named(file, SERVER_FILE_BYTES_MAX)
-    except ConfigError:
-        if isinstance(file, (str, Path)) and _begins_with(Path(file), SQLITE):
-            raise ConfigError(f"{file}: {FOR_SQLITE}") from None
+    except WrongKindError as wrong:
+        if wrong.kind is SQLITE:
+            raise ConfigError(f"{wrong.source}: {FOR_SQLITE}") from None
         raise
     text = with_plain_spaces(text)
     try:
@@ -50,7 +49,7 @@ def read_server_file(file: File) -> Server:
         else:
             server = read_wg_quick(text)
     except LineError as problem:
-        raise ConfigError(f"{source}: {problem}") from None
+        raise ConfigError(other_kind(text, source, WIREGUARD_CONF) or f"{source}: {problem}") from None
     server.source = source
     server.addresses = list(dict.fromkeys(server.addresses))
     server.notes.sort(key=lambda note: note.line)
@@ -81,14 +80,6 @@ def _read_drop_ins(file: Path | str, text: str) -> dict[str, str]:
         raise LineError(None, cause) from None
     _check_size("".join([text, *drop_ins.values()]))
     return drop_ins
-
-
-def _begins_with(path: Path, start: bytes) -> bool:
-    if not os.path.isfile(path):  # A pipe cannot be read twice.
-        return False
-    with contextlib.suppress(OSError), path.open("rb") as file:
-        return file.read(len(start)) == start
-    return False
 
 
 def _check_size(text: str) -> None:

@@ -1,0 +1,140 @@
+"""Opens the backup that a user names: a file or a stream, plain or in gzip. Other kinds of file are named as such.
+
+The checks read a backup twice. So a stream and the content of a gzip file are held in memory, where the state is loaded
+anyway, and the sessions' values never reach a temporary directory.
+"""
+
+from __future__ import annotations
+
+import gzip
+import io
+import os
+import stat
+import zlib
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from typing import IO
+
+from raftstore.errors import CorruptionError
+from raftstore.manage.errors import DamagedBackupError, ProcedureError
+from raftstore.store.storage.snapshot_format import MAGIC, has_trailer
+from raftstore.store.storage.values import REMEDY
+from raftstore.system.disk import Disk, ReadOnlyFile, SequentialReader
+from raftstore.system.file_kinds import BACKUP, GZIP, HEAD_BYTES, TEXT, kind_of, mismatch
+from raftstore.system.platform import sync_file
+
+# The size of a backup that is unpacked from gzip or goes through a pipe. A larger one must be a plain file.
+UNPACKED_BACKUP_BYTES_MAX = 1 << 30
+_BLOCK_BYTES = 1 << 20
+
+BackupFile = Path | IO[bytes]  # a path, or an open file such as standard input
+
+
+class MemoryFile:
+    """A backup in memory. `source` is its name in messages."""
+
+    def __init__(self, source: str) -> None:
+        self._source = source
+        self._data = bytearray()
+
+    def append(self, data: bytes) -> None:
+        """Add bytes at the end. Raises ProcedureError if the backup becomes too large."""
+        if len(self._data) + len(data) > UNPACKED_BACKUP_BYTES_MAX:
+            raise ProcedureError(
+                f"{self._source}: the backup has more than {UNPACKED_BACKUP_BYTES_MAX:,} bytes, which is the limit for "
+                "pipes and gzip. Use a plain, uncompressed file."
+            )
+        self._data += data
+
+    def copy_to(self, stream: IO[bytes]) -> None:
+        """Write all bytes to a stream. If that is a regular file, they are durable on return."""
+        offset = 0
+        while offset < self.size():
+            offset += stream.write(self.pread(_BLOCK_BYTES, offset))
+        stream.flush()
+        with suppress(io.UnsupportedOperation):  # It has no descriptor.
+            if stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
+                sync_file(stream.fileno())
+
+    def pread(self, size: int, offset: int) -> bytes:
+        """Return `size` bytes from `offset` on, or fewer at the end."""
+        return bytes(self._data[offset : offset + size])
+
+    def size(self) -> int:
+        """Return the length in bytes."""
+        return len(self._data)
+
+    def close(self) -> None:
+        """Free the memory."""
+        self._data.clear()
+
+
+def name_of(file: BackupFile) -> str:
+    """Return the name of a backup for messages."""
+    if isinstance(file, (str, Path)):
+        return str(file)
+    name = getattr(file, "name", None)
+    return name if isinstance(name, str) and name != "<stdin>" else "standard input"
+
+
+@contextmanager
+def open_backup(file: BackupFile, disk: Disk) -> Iterator[ReadOnlyFile]:
+    """Yield the plain bytes of a backup.
+
+    Raises DamagedBackupError for a file of another kind, and for any damage that the block finds.
+    """
+    source = name_of(file)
+    with reporting_damage(), closing(_open(file, source, disk)) as packed:
+        is_gzip = kind_of(packed.pread(HEAD_BYTES, 0)) is GZIP
+        opened = _unpacked(packed, source) if is_gzip else packed
+        _refuse_other_kind(opened, f"{source} (unpacked)" if is_gzip else source)
+        yield opened
+
+
+@contextmanager
+def reporting_damage() -> Iterator[None]:
+    """Raise DamagedBackupError for any damage that the block finds in a backup."""
+    try:
+        yield
+    except (CorruptionError, ValueError) as problem:
+        text = str(problem).removesuffix(f"; {REMEDY}")
+        raise DamagedBackupError(f"{text}. The file is not whole, so use another one.") from None
+
+
+def _open(file: BackupFile, source: str, disk: Disk) -> ReadOnlyFile:
+    if not isinstance(file, (str, Path)):
+        return _read_stream(file, source)
+    if os.path.exists(file) and not os.path.isfile(file):  # a FIFO, or a device such as /dev/stdin
+        with open(file, "rb") as stream:
+            return _read_stream(stream, source)
+    return disk.open(str(file), read_only=True)
+
+
+def _read_stream(stream: IO[bytes] | gzip.GzipFile, source: str) -> MemoryFile:
+    """Read to the end. If the first bytes show that this is no backup, stop there, because it may have no end."""
+    copy = MemoryFile(source)
+    while copy.size() < HEAD_BYTES and (data := stream.read(HEAD_BYTES)):
+        copy.append(data)
+    if kind_of(copy.pread(HEAD_BYTES, 0)) in (BACKUP, GZIP):
+        while data := stream.read(_BLOCK_BYTES):
+            copy.append(data)
+    return copy
+
+
+def _unpacked(packed: ReadOnlyFile, source: str) -> MemoryFile:
+    try:
+        with gzip.GzipFile(fileobj=SequentialReader(packed), mode="rb") as content:
+            return _read_stream(content, source)
+    except (EOFError, zlib.error, gzip.BadGzipFile) as problem:
+        raise CorruptionError(f"{source}: this gzip file is damaged ({problem})") from None
+
+
+def _refuse_other_kind(file: ReadOnlyFile, source: str) -> None:
+    head = file.pread(HEAD_BYTES, 0)
+    if not head:
+        raise CorruptionError(f"{source}: the file is empty")
+    kind = kind_of(head)
+    is_remnant = kind is TEXT and (MAGIC.startswith(head[: len(MAGIC)]) or has_trailer(file))
+    if kind is not None and kind is not BACKUP and not is_remnant:
+        raise DamagedBackupError(f"{source}: {mismatch(kind, BACKUP, source)}")
