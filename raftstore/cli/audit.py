@@ -6,7 +6,6 @@ import asyncio
 import json
 import re
 from contextlib import suppress
-from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +22,7 @@ from raftstore.manage.audit.trails import files_of
 from raftstore.store.audit.addresses import quoted
 from raftstore.store.audit.files import archive_files
 from raftstore.store.audit.lines import GAP_EVENT
-from raftstore.store.audit.search import search
+from raftstore.store.audit.search import events_since
 from raftstore.system.time_options import PastTime
 from raftstore.system.times import format_timestamp
 from raftstore.system.wording import counted
@@ -80,10 +79,13 @@ def tail(
                     paths: list[Path] = []
                     with suppress(OSError):  # They may be on another machine. Then the node sends all events.
                         paths = files_of(target.config, status["node"])
-                    events = search(paths, session_id)
-                    start = next(events, {"from": 1})["from"] - 1
-                    for event in reversed(list(takewhile(is_new, events))):
-                        tell(event)
+                    for event in events_since(paths, session_id, since_ms):
+                        if (
+                            event["event"] == GAP_EVENT and event["to"] is None
+                        ):  # The node sends what follows the files.
+                            start = event["from"] - 1
+                        else:
+                            tell(event)
             try:
                 async for event in client.events(start, follow=follow):
                     start = event["number"]

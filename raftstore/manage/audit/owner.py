@@ -6,6 +6,7 @@ compared over the events that this answer relies on.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Sequence
 from itertools import islice
 from pathlib import Path
@@ -18,7 +19,7 @@ from raftstore.manage.errors import RefusedError
 from raftstore.store.audit.agreement import agreement_of
 from raftstore.store.audit.lines import GAP_EVENT, Line
 from raftstore.store.audit.read import Trail
-from raftstore.store.audit.search import OwnerFound, owner_at, relied_on, search, why_unproven
+from raftstore.store.audit.search import OwnerFound, events_since, owner_at, relied_on, why_unproven
 from raftstore.store.audit.verify import VerifyReport, verify_trail
 
 STICKY_SAMPLE_EVENTS = 1_000  # Without a cluster.conf, so many events of each trail tell whether nodes are sticky.
@@ -77,7 +78,8 @@ def find_owner(
 
 def _is_about_one_node(trail: Trail, finding: _Finding) -> bool:
     """Whether only the trail's own node acts in it. That cannot hold for two nodes that share their events."""
-    events = islice(search(trail.paths, None, trail.disk), STICKY_SAMPLE_EVENTS)
+    ends = (deque(events_since([path], disk=trail.disk), STICKY_SAMPLE_EVENTS) for path in reversed(trail.paths))
+    events = islice((event for end in ends for event in reversed(end)), STICKY_SAMPLE_EVENTS)
     return {event["node"] for event in events if event["event"] != GAP_EVENT} - {None, ""} == {finding.report.node}
 
 

@@ -17,9 +17,9 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import gzip
 import itertools
-from collections.abc import Sequence
+import zlib
+from collections.abc import Iterator, Sequence
 from enum import Enum
 from pathlib import Path
 
@@ -32,7 +32,7 @@ from raftstore.store.audit.read import OS_DISK, list_files, open_lines
 from raftstore.store.ownership.events import GENESIS_HEAD
 from raftstore.system.disk import Disk, File, replace_file
 
-BLOCK_BYTES = 1 << 20  # When a file is opened, it is written again in blocks of this size.
+BLOCK_BYTES = 1 << 20  # Files are written again and archived in blocks of this size.
 
 NOT_CONVERTED = (
     "this audit file is of data format 1, but the data directory of the node was not converted from that format; put "
@@ -263,20 +263,29 @@ class AuditFiles:
 def archive_files(source: Path, archive: Path) -> int:
     """Compress the files of a node into the directory `archive`, and remove them. Returns how many there were.
 
-    The two newest stay, because a node that crashes may go on in either. One file at a time is in memory. After an
-    interruption, call this again. Raises OSError if the archive cannot be used, or holds other content under the same
-    name.
+    The two newest stay, because a node that crashes may go on in either. After an interruption, call this again. Raises
+    OSError if the archive cannot be used, or holds other content under the same name.
     """
     OS_DISK.makedirs(str(archive))
     paths = list_files(source)[:-2]
     for path in paths:
-        content = path.read_bytes()
         target = archive / f"{path.name}.gz"
-        if target.exists():  # An interrupted call may have left it.
-            with open_lines(target) as archived:
-                if archived.read(len(content) + 1) != content:
-                    problem = "this archive is of an earlier data directory of the node; rename its directory"
-                    raise FileExistsError(errno.EEXIST, problem, str(target))
-        replace_file(OS_DISK, str(target), gzip.compress(content, 6))
+        # An interrupted call may have left it.
+        if target.exists() and any(a != b for a, b in itertools.zip_longest(_blocks(path), _blocks(target))):
+            problem = "this archive is of an earlier data directory of the node; rename its directory"
+            raise FileExistsError(errno.EEXIST, problem, str(target))
+        replace_file(OS_DISK, str(target), _compressed(path))
         path.unlink()
     return len(paths)
+
+
+def _blocks(path: Path) -> Iterator[bytes]:
+    with open_lines(path) as file:
+        while block := file.read(BLOCK_BYTES):
+            yield block
+
+
+def _compressed(path: Path) -> Iterator[bytes]:
+    compressor = zlib.compressobj(6, wbits=16 + zlib.MAX_WBITS)  # which means gzip
+    yield from map(compressor.compress, _blocks(path))
+    yield compressor.flush()

@@ -2,23 +2,24 @@
 
 A search begins with the newest file. It looks for the id of the session in large blocks, and parses only the lines that
 hold it. So it takes less than a second in a trail of a million events. The search checks nothing. `why_unproven`
-tells whether the verifier bears out an answer.
+tells whether the verifier bears out an answer. `events_since` reads in the other direction, and streams.
 """
 
 from __future__ import annotations
 
 import errno
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
-from typing import NamedTuple
+from typing import BinaryIO, NamedTuple
 
 import orjson
 
 from raftstore.ops import NUMBER_MAX
+from raftstore.store.audit.layouts import Layout
 from raftstore.store.audit.lines import GAP_EVENT, LINE_BYTES_MAX, TIME_ENDS, Line, first_of
 from raftstore.store.audit.read import OS_DISK, Source, Trail, event_in, lines_of, open_lines, read_layout
-from raftstore.store.audit.verify import VerifyReport
+from raftstore.store.audit.verify import BATCH_BYTES_MAX, GAPS_MAX, VerifyReport
 
 BLOCK_BYTES = 1 << 16
 BEGINNING_LINES = 1000  # A file without an event among so many lines has no time, and is always searched.
@@ -29,47 +30,145 @@ FOUND_OVERHEAD_BYTES = 128  # what a line that was found needs beside its own by
 OWNER_EVENTS = ("SessionCreated", "Revived", "OwnerChanged", "SessionAdmitted")
 
 
-def search(paths: Sequence[Path], session_id: str | None, disk: Source = OS_DISK) -> Iterator[Line]:
-    """Yield the events of a session, or of all, and the gaps in the files of one node. The newest come first.
+def search(paths: Sequence[Path], session_id: str, disk: Source = OS_DISK) -> Iterator[Line]:
+    """Yield the events of a session and the gaps in the files of one node. The newest come first.
 
     The `head` of each event is the chain head after its batch. The `wall_ms` of a gap is the time of the last event
     before it. The first gap begins where the files end, and has no `to`.
     """
-    needle = b"" if session_id is None else b",%b," % orjson.dumps(session_id)
     following = None  # the number of the first event in the next file
     for path in reversed(paths):
         found = []
         found_bytes = 0
-        before = b""
-        lacks_head = False
         with open_lines(path, disk) as file:
-            layout = read_layout(path, file)
-            while block := file.read(BLOCK_BYTES) + file.readline(LINE_BYTES_MAX):
-                if not (lacks_head or needle in block or block.startswith(b"{") or b"\n{" in block):
-                    block = block[block.rfind(b"\n", 0, block.rfind(b"\n")) + 1 :]  # Only the last whole line counts.
-                for line in block.splitlines(keepends=True):
-                    if needle in line or line.startswith(b"{") or (lacks_head and not line.endswith(TIME_ENDS)):
-                        found.append((line, before))
-                        found_bytes += len(line) + len(before) + FOUND_OVERHEAD_BYTES
-                        lacks_head = line.endswith(TIME_ENDS)
-                    if line.endswith(b"\n"):  # A crash or a running writer can leave half a line at the end.
-                        before = line
-                if session_id is not None and found_bytes > FOUND_BYTES_MAX:
+            scan = _Scan(path, file, session_id)
+            for line, before in scan:
+                found.append((line, before))
+                found_bytes += len(line) + len(before) + FOUND_OVERHEAD_BYTES
+                if found_bytes > FOUND_BYTES_MAX:
                     problem = f"too many lines here may be about {session_id} (FOUND_BYTES_MAX); is the file damaged?"
                     raise OSError(errno.EFBIG, problem, str(path))
-        last = event_in(before, layout) or {"number": first_of(path) - 1}
-        head = None
+        last = scan.last_event()
         if following is None or last["number"] + 1 < following:
             yield _gap(last["number"] + 1, following and following - 1, last)
         following = first_of(path)
+        head = None
         for line, before in reversed(found):
-            fields = event_in(line, layout) or {"event": None}
-            if fields["event"] == GAP_EVENT:
-                yield _gap(fields.get("from"), fields["to"], event_in(before, layout) or {})
-            elif fields["event"]:
-                head = fields.setdefault("head", head)
-                if session_id in (None, fields.get("session_id")):
+            if fields := _event_or_gap(line, before, scan.layout):
+                if fields["event"] != GAP_EVENT:
+                    head = fields.setdefault("head", head)
+                if _is_wanted(fields, session_id):
                     yield fields
+
+
+def events_since(
+    paths: Sequence[Path], session_id: str | None = None, since_ms: int | None = None, disk: Source = OS_DISK
+) -> Iterator[Line]:
+    """Yield the events of a session, or of all, and the gaps since a time. The oldest come first.
+
+    They look like those of `search`, and the last is the gap that begins where the files end. At most one batch is in
+    memory, however many events there are.
+    """
+    if since_ms is None:
+        yield from _forward(paths, session_id, disk)
+        return
+    gaps: list[Line] = []  # Only the next event tells whether they end before the time.
+    for event in _forward(_from(paths, since_ms, disk), session_id, disk):
+        if event["event"] == GAP_EVENT and len(gaps) < GAPS_MAX:
+            gaps.append(event)
+            continue
+        if event["event"] == GAP_EVENT or event["wall_ms"] >= since_ms:
+            yield from (*gaps, event)
+        gaps = []
+    yield from gaps
+
+
+def _forward(paths: Sequence[Path], session_id: str | None, disk: Source) -> Iterator[Line]:
+    last: Line = {"number": first_of(paths[0]) - 1 if paths else 0}
+    for path in paths:
+        try:
+            file = open_lines(path, disk)
+        except FileNotFoundError:  # It was removed or archived while a slow reader was busy. A gap says so.
+            continue
+        with file:
+            if last["number"] + 1 < first_of(path):
+                yield _gap(last["number"] + 1, first_of(path) - 1, last)
+            scan = _Scan(path, file, session_id)
+            for batch in _batches(scan):
+                yield from (event for event in _with_head(batch, scan.layout) if _is_wanted(event, session_id))
+        last = scan.last_event()
+    yield _gap(last["number"] + 1, None, last)
+
+
+class _Scan:
+    """Iterates over the lines of a file that matter for a session, or over all. Each comes with the line before it.
+
+    Gaps matter too, and so does the line with the chain head of each batch that holds an event of the session.
+    """
+
+    def __init__(self, path: Path, file: BinaryIO, session_id: str | None) -> None:
+        self.layout = read_layout(path, file)
+        self._path = path
+        self._file = file
+        # An argument that is not UTF-8 has surrogates, which orjson refuses. No session has such an id.
+        self._needle = (
+            b"" if session_id is None else b",%b," % orjson.dumps(session_id.encode(errors="replace").decode())
+        )
+        self._before = b""
+
+    def __iter__(self) -> Iterator[tuple[bytes, bytes]]:
+        needle = self._needle
+        lacks_head = False
+        while block := self._file.read(BLOCK_BYTES) + self._file.readline(LINE_BYTES_MAX):
+            if not (lacks_head or needle in block or block.startswith(b"{") or b"\n{" in block):
+                block = block[block.rfind(b"\n", 0, block.rfind(b"\n")) + 1 :]  # Only the last whole line counts.
+            for line in block.splitlines(keepends=True):
+                if needle in line or line.startswith(b"{") or (lacks_head and not line.endswith(TIME_ENDS)):
+                    yield line, self._before
+                    lacks_head = line.endswith(TIME_ENDS)
+                if line.endswith(b"\n"):  # A crash or a running writer can leave half a line at the end.
+                    self._before = line
+
+    def last_event(self) -> Line:
+        """Return the event or gap with which the file ends, after the iteration."""
+        return event_in(self._before, self.layout) or {"number": first_of(self._path) - 1}
+
+
+def _batches(lines: Iterable[tuple[bytes, bytes]]) -> Iterator[list[tuple[bytes, bytes]]]:
+    """Group the lines up to each chain head. A damaged batch that has no end comes in parts."""
+    batch = []
+    batch_bytes = 0
+    for line, before in lines:
+        batch.append((line, before))
+        batch_bytes += len(line) + len(before) + FOUND_OVERHEAD_BYTES
+        if not line.endswith(TIME_ENDS) or batch_bytes > BATCH_BYTES_MAX:
+            yield batch
+            batch = []
+            batch_bytes = 0
+    if batch:
+        yield batch
+
+
+def _with_head(batch: Sequence[tuple[bytes, bytes]], layout: Layout | None) -> Iterator[Line]:
+    """Parse the lines of a batch, and give each event the chain head of the last one."""
+    end = _event_or_gap(*batch[-1], layout)
+    head = end.setdefault("head", None) if end and end["event"] != GAP_EVENT else None
+    for line, before in batch[:-1]:
+        if fields := _event_or_gap(line, before, layout):
+            yield fields | {"head": head}
+    if end:
+        yield end
+
+
+def _event_or_gap(line: bytes, before: bytes, layout: Layout | None) -> Line | None:
+    fields = event_in(line, layout)
+    if fields is not None and fields["event"] == GAP_EVENT:
+        return _gap(fields.get("from"), fields["to"], event_in(before, layout) or {})
+    return fields if fields and fields["event"] else None
+
+
+def _is_wanted(event: Line, session_id: str | None) -> bool:
+    return event["event"] == GAP_EVENT or session_id in (None, event.get("session_id"))
 
 
 def _gap(first: object, last: int | None, before: Line) -> Line:
@@ -98,7 +197,7 @@ def owner_at(paths: Sequence[Path], session_id: str, at_ms: int, disk: Source = 
             if last is None:  # A gap at the beginning of a file has no time. Now it is known to be after the moment.
                 gaps = [gap for gap in gaps if gap["wall_ms"]]
         elif event["event"] == GAP_EVENT:
-            gaps += [] if last else [event]
+            gaps += [] if last or len(gaps) > GAPS_MAX else [event]  # With so many, the verifier refuses the answer.
         elif event["event"] != "Refused":
             last = last or event
             if event["epoch"] != last["epoch"]:  # The event that began this epoch is missing.
@@ -140,6 +239,14 @@ def _up_to(paths: Sequence[Path], at_ms: int, disk: Source) -> Sequence[Path]:
     while end > 1 and _begins_ms(paths[end - 1], disk) > at_ms:
         end -= 1
     return paths[: end + 1]
+
+
+def _from(paths: Sequence[Path], since_ms: int, disk: Source) -> Sequence[Path]:
+    """The newest file that begins before the moment, and all after it. A file without a time does not count."""
+    begin = max(0, len(paths) - 1)
+    while begin > 0 and not 0 < _begins_ms(paths[begin], disk) < since_ms:
+        begin -= 1
+    return paths[begin:]
 
 
 def _begins_ms(path: Path, disk: Source) -> int:
