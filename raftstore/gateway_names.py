@@ -10,6 +10,9 @@ NOWHERE = Binding("gateway", "udp", "none")  # the binding of a client that nobo
 ASLEEP = "gateway-hears-nothing"  # stands in place of "gateway" in the binding of a client that has fallen silent
 DIALLED = "udp-dialled"  # stands in place of "udp" if the gateway sends to the address, and has had no answer from it
 UNANSWERED = "udp-unanswered"  # stands in place of "udp" if silence has moved the session, until its client is heard
+# The entry of the shared table with the public key that `rotate-key` has made last. No gateway reads it. While the
+# gateways have another key than the clients expect, only this tells which of the two is the newer one.
+ROTATED_KEY = "wireguard-key"
 
 
 def has_no_answer(binding: Binding | None) -> bool:

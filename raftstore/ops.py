@@ -45,6 +45,7 @@ TABLE_CHANGES_MAX: Final = 32  # how many entries of the table one operation may
 TABLE_VALUE_BYTES_MAX: Final = 1_024
 # With the longest values, so many take about 20 MB. It is not `Final`, so that tests can lower it in compiled modules.
 TABLE_ENTRIES_MAX = 16_384
+TABLE_RESERVE = 128  # entries of the table that are kept for the reports of gateways and for their rotated key
 TABLE_CHANGE_BYTES_MAX: Final = 1_536  # names and values in one operation, which must fit into the smallest log entry
 BULK_CHANGES_MAX: Final = 256  # the same for `change_table_in_bulk`
 BULK_CHANGE_BYTES_MAX: Final = 32_768  # In Base64 they fit the usual `limits.api_body_bytes_max`.

@@ -74,7 +74,8 @@ def test_every_limit_that_is_described_exists() -> None:
         ".".join(path.with_suffix("").parts).removesuffix(".__init__"): (ROOT / path).read_text() for path in paths
     }
     limits = described_limits()
-    assert len(limits) == (ROOT / "docs" / "limits.md").read_text().count("\n| ") - 1 > 0  # all rows but the head
+    first_section = (ROOT / "docs" / "limits.md").read_text().partition("\n## ")[0]
+    assert len(limits) == first_section.count("\n| ") - 1 > 0  # all rows but the head
     wrong = []
     for names, text in limits:
         stated = quantities(text)

@@ -93,6 +93,8 @@ def with_gateways(plan: Plan, mode: str | None = None) -> Plan:
 
     `mode` takes the place of the mode that the seed chooses. `Hook` knows only `shared`, so the others exclude it.
     """
+    # Gateways take the longest time to live that they may, and a run must see renewals.
+    plan = replace(plan, sessions=plan.sessions | {"ttl_max_ms": plan.sessions["ttl_default_ms"]})
     chosen = _with_kind(plan, mode)
     rng = Random(f"bounds of gateways:{plan.seed}")
     if chosen.has_hooks or rng.random() >= AS_IF_MANY:
@@ -183,7 +185,12 @@ def calm(plan: Plan, rng: Random, scenes: Sequence[str], *, has_hooks: bool) -> 
         "lease_ttl_ms": rng.choice((1_500, 3_000)),
         "op_timeout_ms": 2_000,
     }
-    sessions = {"ttl_default_ms": 20_000, "reattach_window_ms": 60_000, "freeze_timeout_ms": 4_000}
+    sessions = {
+        "ttl_default_ms": 20_000,
+        "ttl_max_ms": 20_000,
+        "reattach_window_ms": 60_000,
+        "freeze_timeout_ms": 4_000,
+    }
     return replace(
         plan,
         size=3,

@@ -25,10 +25,12 @@ from raftstore.manage.wireguard.clients import (
     remove_wireguard_client,
     show_wireguard_client,
 )
+from raftstore.manage.wireguard.expired import enable_wireguard_clients_expired_early, remove_expired_wireguard_clients
 from raftstore.manage.wireguard.listing import list_wireguard_clients
 from raftstore.manage.wireguard.moves import move_wireguard_address, move_wireguard_client
 from raftstore.system.programs import CommandError
 from raftstore.system.time_options import ComingTime, Duration
+from raftstore.system.wording import counted
 from raftstore.wireguard.clients.client_file import qr_code
 from raftstore.wireguard.clients.entry import KEEPALIVE_S_MAX
 from raftstore.wireguard.server_files.reading import read_key_file
@@ -49,6 +51,7 @@ def wireguard() -> None:
 
 
 _name = click.argument("name", metavar="CLIENT")
+_optional_name = click.argument("name", metavar="[CLIENT]", required=False)
 
 
 def _client_options(removable: type[click.Option]) -> Option:
@@ -249,8 +252,9 @@ def _print_qr_code(configuration: str) -> None:
 
 
 @wireguard.command("list")
+@click.option("--expired", is_flag=True, help="Show only the clients that have expired.")
 @api_command
-def list_(target: Target) -> None:
+def list_(target: Target, expired: bool) -> None:
     """Show all clients, their gateways, their states and their traffic.
 
     \b
@@ -268,7 +272,7 @@ def list_(target: Target) -> None:
     sign of life of a lost one. It was longer if the takeover had to wait, as for a majority. A narrow terminal gets
     fewer columns, and a pipe gets all.
     """
-    found = asyncio.run(list_wireguard_clients(target))
+    found = asyncio.run(list_wireguard_clients(target, expired=expired))
     parts = [] if target.output == "json" else client_table(found, console().width)
     told = [client._asdict() | {"expires_at": client.expires_at} for client in found]
     show(target.output, {"clients": told}, *parts)
@@ -287,7 +291,7 @@ def show_(target: Target, name: str) -> None:
 
 
 @wireguard.command()
-@click.argument("name", metavar="[CLIENT]", required=False)
+@_optional_name
 @click.option("--address", is_flag=True, help="Move the virtual IP, which all clients follow.")
 @click.option("--to", required=True, metavar="NODE", help="The gateway that serves from now on.")
 @api_command
@@ -321,24 +325,42 @@ def disable(target: Target, name: str) -> None:
 
 
 @wireguard.command()
-@_name
+@_optional_name
+@click.option("--expired-early", is_flag=True, help="Enable all clients that expired although their date lies ahead.")
 @api_command
-def enable(target: Target, name: str) -> None:
-    """Serve a disabled client again."""
-    asyncio.run(enable_wireguard_client(target, name))
-    show(target.output, {"enabled": name}, f"{name} is enabled.")
+def enable(target: Target, name: str | None, expired_early: bool) -> None:
+    """Serve a disabled client again.
+
+    A gateway whose clock is ahead expires its clients early. Correct the clock, and then use --expired-early.
+    """
+    if expired_early == (name is not None):
+        raise click.UsageError("Name either a client, or --expired-early.")
+    if name is None:
+        names = asyncio.run(enable_wireguard_clients_expired_early(target))
+        show(target.output, {"enabled_clients": names}, f"Enabled {counted(len(names), 'client')}.")
+    else:
+        asyncio.run(enable_wireguard_client(target, name))
+        show(target.output, {"enabled": name}, f"{name} is enabled.")
 
 
 @wireguard.command()
-@_name
+@_optional_name
+@click.option("--expired", is_flag=True, help="Remove all clients that have expired. `list --expired` shows them.")
 @api_command
-def remove(target: Target, name: str) -> None:
+def remove(target: Target, name: str | None, expired: bool) -> None:
     """Remove a client. The gateways serve it no more.
 
-    A gateway that is cut off serves it until its lease expires.
+    A gateway that is cut off serves it until its lease expires. --expired keeps a client whose date lies ahead by this
+    machine's clock.
     """
-    asyncio.run(remove_wireguard_client(target, name, progress=print_progress))
-    show(target.output, {"removed": name}, f"{name} is removed.")
+    if expired == (name is not None):
+        raise click.UsageError("Name either a client, or --expired.")
+    if name is None:
+        names = asyncio.run(remove_expired_wireguard_clients(target, progress=print_progress))
+        show(target.output, {"removed_clients": names}, f"Removed {counted(len(names), 'expired client')}.")
+    else:
+        asyncio.run(remove_wireguard_client(target, name, progress=print_progress))
+        show(target.output, {"removed": name}, f"{name} is removed.")
 
 
 wireguard.add_command(import_)

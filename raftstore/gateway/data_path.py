@@ -87,6 +87,10 @@ class DataPath(ABC):
         """Return what holds the clients of a warm standby, or None if this data path cannot be one."""
         return None
 
+    def has_expired(self, session_id: str) -> bool:
+        """Return whether a client's date has come. Then it is neither installed nor fetched, despite its entry."""
+        return False
+
     def why_withdrawn(self, session_id: str) -> str:
         """Return the reason with which the session of a client ends that has no entry any more."""
         return "REMOVED"

@@ -448,7 +448,8 @@ class Hook:
     async def _renew_one(self, session_id: str) -> None:
         session = await self._sessions.get(session_id)
         if session is not None and self.node.owns(session_id):
-            await self._store.upkeep.renew(session_id, expected_version=session.state_version)
+            ttl_ms = self._sessions.ttl_ms
+            await self._store.upkeep.renew(session_id, expected_version=session.state_version, ttl_ms=ttl_ms)
 
     async def _evacuate(self) -> None:
         """Move the clients to other gateways, while there are fitter ones."""

@@ -100,7 +100,7 @@ class Reconciler:
         self._loss_ns = 0  # when the last lost gateway has given its last sign of life
         # What the node has said about its cluster. It is asked once in a round, and not once for each client.
         self.lease_ns = 0  # how long the longest lease lasts, as far as `refresh_lease` has seen
-        self._cluster_time_ms = 0
+        self._renew_before_ms = 0
         self._creators = Placement({})  # the gateways that create the sessions of new clients
 
     # --- what the node reports ----------------------------------------------------------------------------------------
@@ -216,7 +216,7 @@ class Reconciler:
 
     def refresh_cluster(self) -> None:
         """Ask the node about its cluster. It must have caught up."""
-        self._cluster_time_ms = self._store.leases().cluster_time_ms
+        self._renew_before_ms = self._store.leases().cluster_time_ms + self._sessions.renew_margin_ms
         self.refresh_lease()
         self._creators = self._node.successors()
 
@@ -303,7 +303,7 @@ class Reconciler:
             refuge=self._refuge(session) if session is not None and is_owned and has_fitter else None,
             leaves_in_silence=trouble is not None and trouble.is_silence,
             is_answered=installed is not None and self._is_answered(session_id, installed),
-            renew_before_ms=self._cluster_time_ms + self._sessions.renew_margin_ms,
+            renew_before_ms=self._renew_before_ms,
             now_ns=SystemClock.now_ns(),
         )
 
@@ -328,7 +328,8 @@ class Reconciler:
 
     def _may_install(self, session_id: str) -> bool:
         is_wanted = self._standby.may_install(session_id) and self._mode.may_install(session_id)
-        return is_wanted and self._table.is_settled(session_id) and self._health.is_reported()
+        is_allowed = is_wanted and self._table.is_settled(session_id) and self._health.is_reported()
+        return is_allowed and not self._data_path.has_expired(session_id)
 
     def _fetch_with(self, session: Session) -> Binding | None:
         """Return the binding with which to fetch a client. One that could not be installed here stays where it is."""
@@ -376,7 +377,8 @@ class Reconciler:
             await self._installed.release(session_id)
         elif step.action is Action.CREATE:
             version = None if session is None else session.state_version
-            await self._store.upkeep.create(session_id, binding=step.binding, expected_version=version)
+            ttl_ms = self._sessions.ttl_ms
+            await self._store.upkeep.create(session_id, binding=step.binding, ttl_ms=ttl_ms, expected_version=version)
         elif step.action is Action.FETCH:
             await self._fetch(session_id)
         elif step.action is Action.INSTALL:
@@ -415,7 +417,7 @@ class Reconciler:
             case Action.RECORD_ENDPOINT:
                 await node.reattach(session_id, expected_version=version, binding=step.binding)
             case Action.RENEW:
-                await node.renew(session_id, expected_version=version)
+                await node.renew(session_id, expected_version=version, ttl_ms=self._sessions.ttl_ms)
             case _:  # Otherwise the repair would choose the same step for ever.
                 raise AssertionError(f"{step.action} is no change of a session")
 

@@ -12,6 +12,9 @@ from raftstore.store.gateway_api import GatewayApi
 from raftstore.types import Session
 
 REFUSED_BY = "refused-by"  # begins the binding of a client that could not be served by the gateways named after it
+# The time to live that a gateway gives its sessions, within `sessions.ttl_max_ms`. Each renewal is an audit event, so
+# with a short one idle clients would push all other events out of the trail.
+GATEWAY_TTL_MS = 7 * 86_400_000
 
 
 def refusers_of(session: Session) -> list[str]:
@@ -30,9 +33,17 @@ class GatewaySessions:
         self._moving: set[str] = set()
 
     @property
+    def ttl_ms(self) -> int:
+        """The time to live with which a gateway creates and renews sessions."""
+        return min(max(GATEWAY_TTL_MS, self._node.config.sessions.ttl_default_ms), self._store.ttl_max_ms())
+
+    @property
     def renew_margin_ms(self) -> int:
-        """How long before its end a gateway renews the session of a client that it serves."""
-        return self._node.config.sessions.ttl_default_ms // 2
+        """How long before its end a gateway renews the session of a client that it serves.
+
+        It does not grow with `ttl_ms`, or a session with the default time to live would be due as soon as it arrives.
+        """
+        return min(self._node.config.sessions.ttl_default_ms, self._store.ttl_max_ms()) // 2
 
     async def get(self, session_id: str) -> Session | None:
         """Return the session as this node knows it. This never waits."""

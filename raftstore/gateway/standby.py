@@ -321,6 +321,8 @@ class WarmStandby:
         return self._health.is_reported() and self._mode.may_serve()
 
     def _may_stay(self, session_id: str) -> bool:
+        if self._installed.data_path.has_expired(session_id):
+            return False
         return self._has_present_entry(session_id) and self._table.is_settled(session_id)
 
     def _hand_over(self, ours: Mapping[str, Session]) -> None:

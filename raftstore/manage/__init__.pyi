@@ -58,6 +58,10 @@ from raftstore.manage.wireguard.clients import disable_wireguard_client as disab
 from raftstore.manage.wireguard.clients import enable_wireguard_client as enable_wireguard_client
 from raftstore.manage.wireguard.clients import remove_wireguard_client as remove_wireguard_client
 from raftstore.manage.wireguard.clients import show_wireguard_client as show_wireguard_client
+from raftstore.manage.wireguard.expired import (
+    enable_wireguard_clients_expired_early as enable_wireguard_clients_expired_early,
+)
+from raftstore.manage.wireguard.expired import remove_expired_wireguard_clients as remove_expired_wireguard_clients
 from raftstore.manage.wireguard.key_rotation import RotatedWireguardKey as RotatedWireguardKey
 from raftstore.manage.wireguard.key_rotation import rotate_wireguard_key as rotate_wireguard_key
 from raftstore.manage.wireguard.listing import WireguardClient as WireguardClient

@@ -179,6 +179,13 @@ class GatewayApi:
         assert cluster_map is not None
         return int(dict(cluster_map.settings)["timing.lease_ttl_ms"])
 
+    def ttl_max_ms(self) -> int:
+        """Return the longest time to live that a session may get. The cluster map counts, as soon as there is one."""
+        cluster_map = self.node.cluster_map()
+        if cluster_map is None:
+            return self.node.config.sessions.ttl_max_ms
+        return int(dict(cluster_map.settings)["sessions.ttl_max_ms"])
+
     def clock_drift_ppm(self) -> int:
         """Return by how much a node's clock may be wrong. It is 0 without a cluster map, when nobody has a lease."""
         cluster_map = self.node.cluster_map()

@@ -444,6 +444,10 @@ class WireguardGateway(Gateway, DataPath):
         """Only the mode `floating` has a warm standby."""
         return self._warm
 
+    def has_expired(self, session_id: str) -> bool:
+        """Compare the client's expiry date with this machine's clock."""
+        return self._expirer.has_expired(session_id)
+
     def why_withdrawn(self, session_id: str) -> str:
         """Distinguish clients that have expired or were disabled from those that were removed."""
         return self._expirer.why_withdrawn(session_id)
@@ -462,4 +466,5 @@ class WireguardGateway(Gateway, DataPath):
         warnings = [str(finding) for finding in findings if finding.severity is Severity.WARNS]
         warnings += self._probes.disputes
         warnings += self._of_direct_clients
+        warnings += self._expirer.warnings()
         return warnings + self._dialler.warnings() + self._guard.warnings() + self._comparison.warnings

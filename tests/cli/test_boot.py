@@ -243,7 +243,7 @@ def test_a_command_that_hangs_counts_as_a_problem_that_may_pass(monkeypatch) -> 
 
 
 def test_a_gateway_that_gives_up_is_restarted(machine) -> None:
-    node = machine(sessions={"ttl_default_ms": 1_000})
+    node = machine(sessions={"ttl_default_ms": 1_000, "ttl_max_ms": 1_000})
     node.run("--hook", node.hook('#!/bin/sh\n[ "$1" != release ]\n'))
 
     async def attach_a_client() -> None:

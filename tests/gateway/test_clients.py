@@ -37,7 +37,7 @@ def test_a_client_in_the_table_is_served_before_it_has_sent_anything() -> None:
     """Its session is bound, and renewed for as long as the client is in the table. Then it ends."""
 
     async def main() -> None:
-        async with gateways(3, sessions={"ttl_default_ms": 3_000}) as paths:
+        async with gateways(3, sessions={"ttl_default_ms": 3_000, "ttl_max_ms": 3_000}) as paths:
             await change(paths[0].node, {"client/alice": b"key"})
             await until(lambda: carrier(paths))
             owner = carrier(paths)

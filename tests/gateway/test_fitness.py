@@ -131,7 +131,7 @@ def test_a_takeover_goes_to_the_gateway_that_may_pass_packets():
 
 def test_clients_outlast_programs_that_fail_everywhere_with_an_outage_and_a_newcomer():
     async def main():
-        async with gateways(3, takeover="auto", sessions={"ttl_default_ms": 8_000}) as paths:
+        async with gateways(3, takeover="auto", sessions={"ttl_default_ms": 8_000, "ttl_max_ms": 8_000}) as paths:
             first = paths[0]
             name, epoch = await client_at_first(paths)
             for path in paths:

@@ -223,6 +223,7 @@ def test_a_gate_that_was_opened_for_good_shuts_when_a_gateway_needs_it() -> None
 def test_the_status_says_why_a_gateway_cannot_report(monkeypatch: pytest.MonkeyPatch) -> None:
     """It serves nobody before the others know it. Here the shared table is full."""
     monkeypatch.setattr("raftstore.store.ownership.nodes.TABLE_ENTRIES_MAX", 0)
+    monkeypatch.setattr("raftstore.store.ownership.nodes.TABLE_RESERVE", 0)
 
     async def main() -> None:
         async with local_cluster(1, timing=TIMING) as nodes:

@@ -6,25 +6,25 @@ import asyncio
 
 import pytest
 
-from raftstore import Node, Reason, Unavailable, local_cluster
+from raftstore import Reason, Unavailable, local_cluster
 from raftstore.gateway import NOWHERE
 from raftstore.store import gateway_api
 from raftstore.store.core import proposals
 from raftstore.testing.waiting import until
-from tests.support.data_path import carrier, cut_off, gateways, is_well, names_for, order_failover, serve, until_session
+from tests.support.data_path import (
+    carrier,
+    cut_off,
+    fill_disk,
+    fill_queue,
+    gateways,
+    is_well,
+    names_for,
+    order_failover,
+    serve,
+    until_session,
+)
 
 pytestmark = pytest.mark.slow
-
-
-async def fill_disk(node: Node) -> None:
-    node._runtime.persistence.watch._free_bytes_min = 1 << 62
-    node._call(lambda runtime: runtime.persistence.watch.on_space(1_000))
-    await until(lambda: node._runtime.core.why_storage_refuses())
-
-
-async def fill_queue(node: Node) -> None:
-    node._runtime.core.proposals._pending_ops_max = 0
-    await until(lambda: "too many operations" in str(node.status()["not_ready"]))
 
 
 def test_clients_leave_a_gateway_that_is_short_of_space_and_no_new_ones_come(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -66,7 +66,7 @@ def test_an_overloaded_gateway_renews_its_sessions_and_can_be_drained(fill, monk
     monkeypatch.setattr(gateway_api, "WELL_FOR_MS", 3_600_000)  # The client does not leave by itself.
 
     async def main() -> None:
-        async with gateways(3, sessions={"ttl_default_ms": 4_000}) as paths:
+        async with gateways(3, sessions={"ttl_default_ms": 4_000, "ttl_max_ms": 4_000}) as paths:
             (name,) = names_for(paths, "vpn-3")
             await serve(paths, name)
             owner = carrier(paths, name)
@@ -136,5 +136,23 @@ def test_the_reserve_has_a_limit_too() -> None:
             node._runtime.core.proposals._pending_ops_max = -proposals.UPKEEP_OPS_MAX
             with pytest.raises(Unavailable, match="too many operations"):
                 await node._for_upkeep().create("alice")
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("count", [1, 100], ids=["few", "bulk"])
+def test_a_short_disk_refuses_only_those_changes_of_the_table_that_need_room(count):
+    async def main():
+        async with local_cluster(1) as nodes:
+            node = nodes["vpn-1"]
+            on, off = ([f"{prefix}/{number}" for number in range(count)] for prefix in ("on", "off"))
+            await node.change_table(0, dict.fromkeys(on, b"x"))
+            await fill_disk(node)
+            await node.change_table(1, dict.fromkeys(on) | dict.fromkeys(off, b"x"))
+            await node.change_table(2, {"wireguard-key": b"new"} | dict.fromkeys(off, b"y"))
+            with pytest.raises(Unavailable, match="disk space is short"):
+                await node.change_table(3, dict.fromkeys(on) | {"new": b"x"})  # It removes only what is not there.
+            await node.change_table(3, dict.fromkeys(off))
+            assert list(node.table().entries) == ["wireguard-key"]
 
     asyncio.run(main())

@@ -167,3 +167,19 @@ def test_there_is_no_warm_standby_without(lacks, monkeypatch):
 
     monkeypatch.setattr(standby, "WARM_LEVEL", LEVEL_MAX + (lacks == "the level"))
     asyncio.run(main())
+
+
+def test_a_takeover_leaves_out_a_warm_client_whose_date_has_passed():
+    async def main():
+        async with site() as (_, (first, *others)):
+            expired, *valid = NAMES
+            await until(lambda: all(has_endpoints(path) for path in others))
+            await until(lambda: all(path.engine.table.is_settled(name) for path in others for name in NAMES))
+            for path in others:
+                path.has_expired = lambda session_id: session_id == expired
+            cut_off([first, *others], first)
+            successor = await until(lambda: next((path for path in others if path.called), None))
+            assert all(successor.passes(name.encode()) for name in valid)
+            assert not successor.passes(expired.encode()) and expired not in dict(successor.called)
+
+    asyncio.run(main())

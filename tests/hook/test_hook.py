@@ -337,6 +337,7 @@ def test_a_session_lives_as_long_as_its_client_is_here(tmp_path: Path) -> None:
                 return (await vpn.node.get("alice")).expires_at_ms != session.expires_at_ms
 
             await until(is_renewed)
+            assert (await vpn.node.get("alice")).expires_at_ms > session.expires_at_ms + 6 * 86_400_000
 
     asyncio.run(main())
 

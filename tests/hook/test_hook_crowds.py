@@ -17,9 +17,8 @@ from raftstore.hook import PROGRAMS_AT_ONCE, GatedPlace, Hook
 from raftstore.store import gateway_api
 from raftstore.store.node import dispatch
 from raftstore.testing.waiting import until
-from tests.gateway.test_overload import fill_disk
 from tests.hook.test_hook import PHONE, TestGate
-from tests.support.data_path import cut_off, end, now, order_failover
+from tests.support.data_path import cut_off, end, fill_disk, now, order_failover
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("without_tls")]
 VPNS: dict[str, Vpn] = {}

@@ -218,6 +218,17 @@ async def end(node: Node, session_id: str) -> None:
     await _until_accepted(terminate, f"{session_id} has ended")
 
 
+async def fill_disk(node: Node) -> None:
+    node._runtime.persistence.watch._free_bytes_min = 1 << 62
+    node._call(lambda runtime: runtime.persistence.watch.on_space(1_000))
+    await until(lambda: node._runtime.core.why_storage_refuses())
+
+
+async def fill_queue(node: Node) -> None:
+    node._runtime.core.proposals._pending_ops_max = 0
+    await until(lambda: "too many operations" in str(node.status()["not_ready"]))
+
+
 async def order_failover(node: Node, gone: str) -> None:
     """Order the others to take over from a node, as soon as the cluster has noted that its lease has ended."""
     await _until_accepted(lambda: node.failover_all(gone), f"the others take over from {gone}")

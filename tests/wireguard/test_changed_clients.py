@@ -7,9 +7,12 @@ import pytest
 
 from jepsen_like.tunnel.user import why_no_laboratory
 from raftstore import RaftstoreError, manage
+from raftstore.manage.remarks import remarks
+from raftstore.manage.wireguard.clients import change_table
 from raftstore.system.programs import run
 from raftstore.testing.network import Site
 from raftstore.testing.waiting import until
+from raftstore.wireguard.clients.expiry import expiring, expiry_of
 from tests.support.effort import BUSY_TIMING
 
 pytestmark = pytest.mark.slow
@@ -82,5 +85,27 @@ def test_a_client_expires_also_while_the_cluster_is_down_and_the_audit_trail_say
             await until(is_nowhere, within_s=WAIT_S, poll_s=0.2)
             await manage.set_wireguard_client(cluster, "alice", expires_at=0)
             assert (await served(cluster)).epoch > before.epoch
+
+    asyncio.run(main())
+
+
+def test_status_names_a_client_that_expired_early_and_one_command_brings_it_back(monkeypatch):
+    if why := why_no_laboratory():
+        pytest.skip(why)
+    monkeypatch.setattr("raftstore.testing.processes.READY_WAIT_S", WAIT_S)
+
+    async def main():
+        async with Site(BUSY_TIMING, mode="floating") as site:
+            cluster = manage.Cluster(site.directory / "cluster.conf", timeout_s=WAIT_S)
+            await manage.add_wireguard_client(cluster, "alice", expires_at=int(time.time()) + 3_600)
+            async with cluster.connect() as client:  # This is what an owner does whose clock is ahead.
+                await change_table(client, lambda entries: expiring(entries, "alice", expiry_of(entries, "alice")))
+
+            async def is_named():
+                return any("raftstore wireguard enable alice" in remark for remark in remarks(await cluster.ask_all()))
+
+            await until(is_named, within_s=WAIT_S, poll_s=0.2)
+            assert await manage.enable_wireguard_clients_expired_early(cluster) == ["alice"]
+            assert (await served(cluster)).problem is None
 
     asyncio.run(main())

@@ -2,15 +2,18 @@
 
 import asyncio
 import time
+from types import SimpleNamespace
 
 import pytest
 
 from raftstore import Rejected, local_cluster
+from raftstore.gateway import NOWHERE
 from raftstore.ops import TABLE_VALUE_BYTES_MAX
 from raftstore.store.gateway_api import GatewayApi
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
-from raftstore.wireguard.clients.expiry import EXPIRES, Expiry, expiry_of, storing
+from raftstore.wireguard.clients.expiry import EXPIRES, Expiry, expiring, expiry_of, storing
 from raftstore.wireguard.expirer import Expirer
+from tests.support.data_path import change, fill_disk, fill_queue
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 
@@ -26,6 +29,10 @@ async def write(node, changes):
     await node.change_table((await node.read_table()).version, changes)
 
 
+async def own(node, *names):
+    await asyncio.gather(*(node.create(name, binding=NOWHERE) for name in names))
+
+
 def enabled(node):
     return sorted(name.removeprefix(CLIENTS) for name in node.table().entries if name.startswith(CLIENTS))
 
@@ -38,6 +45,7 @@ def test_all_whose_time_has_come_are_disabled_and_nobody_else(entry_bytes_max):
         async with local_cluster(1, limits={"entry_bytes_max": entry_bytes_max}) as nodes:
             node = nodes["vpn-1"]
             expirer = Expirer(GatewayApi(node))
+            await own(node, *due, "later", "off", "damaged")
             for name in due:
                 await write(node, client(name, PAST))
             await write(node, client("later", FUTURE))
@@ -61,6 +69,7 @@ def test_a_client_that_gets_more_time_at_the_last_moment_stays(monkeypatch):
         async with local_cluster(1) as nodes:
             node = nodes["vpn-1"]
             await write(node, client("alice", PAST))
+            await own(node, "alice")
             former = node.table()
             await write(node, client("alice", FUTURE))
             expirer = Expirer(GatewayApi(node))
@@ -73,15 +82,83 @@ def test_a_client_that_gets_more_time_at_the_last_moment_stays(monkeypatch):
     asyncio.run(main())
 
 
-def test_the_last_gateway_waits_for_the_others_and_then_does_it_alone(monkeypatch):
-    monkeypatch.setattr("raftstore.wireguard.expirer.TURN_S", 1_000)
+def test_a_client_that_is_enabled_after_its_date_expires():
+    """Only the client's entry moves, so the date is not among the changed names."""
 
     async def main():
+        async with local_cluster(1) as nodes:
+            node = nodes["vpn-1"]
+            expirer = Expirer(GatewayApi(node))
+            await own(node, "alice")
+            await write(node, client("alice", PAST, DISABLED))
+            await expirer.expire()
+            await write(node, {DISABLED + "alice": None, CLIENTS + "alice": ENTRY})
+            await expirer.expire()
+            assert enabled(node) == []
+
+    asyncio.run(main())
+
+
+def test_a_clock_that_is_ahead_expires_only_the_clients_of_its_own_gateway(monkeypatch):
+    async def main():
         async with local_cluster(3) as nodes:
-            node = nodes["vpn-3"]
-            await write(node, client("just", int(time.time()) - 1_000))
-            await write(node, client("long", int(time.time()) - 2_001))
+            node = nodes["vpn-1"]
+            for name in ("mine", "theirs", "new"):
+                await change(node, client(name, FUTURE))
+            await own(node, "mine")
+            await own(nodes["vpn-2"], "theirs")
+            monkeypatch.setattr("raftstore.wireguard.expirer.time", SimpleNamespace(time=lambda: FUTURE + 60))
+            expirer = Expirer(GatewayApi(node))
+            await expirer.expire()
+            assert enabled(node) == ["new", "theirs"]
+
+            await own(node, "new")  # The table has not changed.
+            assert expirer.has_expired("new") and not expirer.has_expired("nobody")
+            await expirer.expire()
+            assert enabled(node) == ["theirs"]
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("fill", [fill_disk, fill_queue])
+def test_an_overloaded_gateway_expires_its_clients(fill):
+    async def main():
+        async with local_cluster(1) as nodes:
+            node = nodes["vpn-1"]
+            await own(node, "alice")
+            await write(node, client("alice", PAST))
+            await fill(node)
             await Expirer(GatewayApi(node)).expire()
-            assert enabled(node) == ["just"]
+            assert enabled(node) == []
+
+    asyncio.run(main())
+
+
+def test_clients_that_expired_before_their_date_are_named_and_stay_disabled():
+    async def main():
+        async with local_cluster(1) as nodes:
+            node = nodes["vpn-1"]
+            expirer = Expirer(GatewayApi(node))
+
+            async def warnings_after_expiry(name, at_s):
+                await write(node, client(name, at_s))
+                await write(node, expiring(node.table().entries, name, Expiry("k", at_s)))
+                await expirer.expire()
+                return expirer.warnings()
+
+            await write(node, client("off", FUTURE, DISABLED))
+            assert await warnings_after_expiry("on-time", PAST) == []
+            assert await warnings_after_expiry("slight-skew", int(time.time()) + 5) == []
+            (warning,) = await warnings_after_expiry("$(id)", FUTURE)
+            assert warning.endswith(": raftstore wireguard enable '$(id)'")
+            for number in range(8):
+                (warning,) = await warnings_after_expiry(f"guest{number}", FUTURE)
+            assert "$(id), guest0, guest1, guest2, guest3 and 4 more" in warning
+            assert warning.endswith(": raftstore wireguard enable --expired-early")
+            assert enabled(node) == []
+
+            await write(node, dict.fromkeys(node.table().entries))
+            await expirer.expire()
+            assert expirer.warnings() == []
 
     asyncio.run(main())

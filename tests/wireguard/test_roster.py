@@ -5,7 +5,6 @@ import pytest
 from raftstore.config import ClusterConfig
 from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.system.programs import CommandError
-from raftstore.wireguard.clients import roster as roster_module
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry, printable
 from raftstore.wireguard.clients.keys import new_key
 from raftstore.wireguard.clients.roster import Roster, check_level, free_addresses
@@ -93,14 +92,6 @@ def test_a_single_address_outside_of_the_ranges_lies_behind_the_client(roster):
     allowed = ["10.8.0.9/32", "172.16.0.1/32", "172.17.0.1/24"]
     assert roster.split(allowed) == (("10.8.0.9",), ("172.16.0.1/32", "172.17.0.0/24"))
     assert Roster().split(allowed) == (("10.8.0.9", "172.16.0.1"), ("172.17.0.0/24",))
-
-
-def test_a_full_table_takes_no_client(monkeypatch):
-    monkeypatch.setattr(roster_module, "TABLE_ENTRIES_MAX", 3)
-    roster = Roster(TABLE)
-    roster.admit("carol", CAROL)
-    with pytest.raises(InvalidArgument, match="is full"):
-        roster.admit("dave", ClientEntry(new_key(), ("10.8.0.100",), SERVER))
 
 
 def test_a_damaged_entry_is_named():

@@ -20,13 +20,14 @@ from raftstore.manage.progress import Progress, silent
 from raftstore.manage.wireguard.hosts import hosts_in_use, statuses_in_reach
 from raftstore.manage.wireguard.server_key import check_server_key
 from raftstore.members import SHORT_LEASE, ClusterMap, why_level_too_low
+from raftstore.store.ownership.table_room import room_left, room_needed
 from raftstore.system.times import format_time
 from raftstore.types import Reason, Session, SessionState
 from raftstore.wireguard.clients import entry as clients
 from raftstore.wireguard.clients import keys
 from raftstore.wireguard.clients.client_file import client_file
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, LABELS, ClientEntry, all_clients_in, clients_in
-from raftstore.wireguard.clients.expiry import EXPIRY_LEVEL, EXPIRY_MAX_S, Expiry, expiry_of, storing
+from raftstore.wireguard.clients.expiry import EXPIRY_LEVEL, EXPIRY_MAX_S, Expiry, expiry_of, storing, with_expired
 from raftstore.wireguard.clients.file_settings import for_files
 from raftstore.wireguard.clients.roster import ClashError, Roster, check_endpoint, check_level
 from raftstore.wireguard.resolver import addresses_of
@@ -185,18 +186,25 @@ async def enable_wireguard_client(cluster: Cluster, name: str) -> None:
             if expiry is not None and expiry.at_s <= time.time():
                 remedy = f"`raftstore wireguard set {name} --expires` gives it more time"
                 raise RefusedError(f"{name} has expired at {format_time(expiry.at_s * 1_000)}. {remedy}.")
-            entry = clients_in(entries, DISABLED)[name]
-            check_level(applied, name, entry)
-            others = dict(entries)
-            value = others.pop(DISABLED + name)
-            try:
-                Roster(others, cluster.config, hosts).admit(name, entry)
-            except InvalidArgument as refusal:
-                problem = refusal.problem.rstrip(".")
-                raise RefusedError(f"{name} stays disabled: {problem}. `raftstore wireguard set` changes it.") from None
-            return {DISABLED + name: None, CLIENTS + name: clients.written_anew(value)} | _keeping_date(entries, name)
+            others = {place: value for place, value in entries.items() if place != DISABLED + name}
+            return enabling(entries, name, Roster(others, cluster.config, hosts), applied)
 
         await change_table(client, edit)
+
+
+def enabling(
+    entries: Mapping[str, bytes], name: str, others: Roster, applied: ClusterMap | None
+) -> dict[str, bytes | None]:
+    """Return the changes that enable a disabled client. Raises RefusedError unless `others` admits it."""
+    value = entries[DISABLED + name]
+    entry = clients_in({DISABLED + name: value}, DISABLED)[name]
+    check_level(applied, name, entry)
+    try:
+        others.admit(name, entry)
+    except InvalidArgument as refusal:
+        problem = refusal.problem.rstrip(".")
+        raise RefusedError(f"{name} stays disabled: {problem}. `raftstore wireguard set` changes it.") from None
+    return {DISABLED + name: None, CLIENTS + name: clients.written_anew(value)} | _keeping_date(entries, name)
 
 
 async def remove_wireguard_client(cluster: Cluster, name: str, *, progress: Progress = silent) -> None:
@@ -211,14 +219,19 @@ async def remove_wireguard_client(cluster: Cluster, name: str, *, progress: Prog
         has_ended = await _has_ended_as_client(client, name)
 
     def edit(entries: Mapping[str, bytes]) -> dict[str, bytes | None]:
-        present = [prefix + name for prefix in (CLIENTS, DISABLED) if prefix + name in entries]
-        if not present:
+        if CLIENTS + name not in entries and DISABLED + name not in entries:
             if not has_ended:
                 raise unknown_client(name)
             progress(f"{name} was removed already.")
-        return dict.fromkeys(present) | _without_label(entries, name) | storing(entries, name, None)
+        return removing(entries, name)
 
     await _withdraw(cluster, name, edit, reason="REMOVED", outcome="no client any more")
+
+
+def removing(entries: Mapping[str, bytes], name: str) -> dict[str, bytes | None]:
+    """Return the changes after which the table holds nothing of this client."""
+    present = [prefix + name for prefix in (CLIENTS, DISABLED, LABELS) if prefix + name in entries]
+    return dict.fromkeys(present) | storing(entries, name, None)
 
 
 def _without_label(entries: Mapping[str, bytes], name: str) -> dict[str, bytes | None]:
@@ -262,6 +275,9 @@ async def change_table(client: Client, edit: Edit) -> dict[str, bytes]:
     for left in reversed(range(CHANGE_ATTEMPTS_MAX)):
         table = await client.read_table()
         changes = edit(table.entries)
+        needed = room_needed(table.entries, changes)
+        if needed > 0 and needed > room_left(table.entries, await client.cluster_map()):
+            raise InvalidArgument("clients", about_full_table(table.entries))
         try:
             if changes:
                 await client.change_table(table.version, changes)
@@ -270,6 +286,11 @@ async def change_table(client: Client, edit: Edit) -> dict[str, bytes]:
             if refusal.reason is not Reason.VERSION_MISMATCH or not left:
                 raise
     return {name: value for name, value in changes.items() if value is not None}
+
+
+def about_full_table(entries: Mapping[str, bytes]) -> str:
+    """Return why nothing more fits into the shared table, and what helps."""
+    return with_expired("the shared table is full; remove clients that nobody needs", entries)
 
 
 def gateways_of(cluster: Cluster) -> WireguardTable:

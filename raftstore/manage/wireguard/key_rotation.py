@@ -22,20 +22,24 @@ import orjson
 
 from raftstore.client import Client
 from raftstore.errors import Rejected, Unavailable
+from raftstore.gateway_names import ROTATED_KEY
 from raftstore.manage.bundles.writing import bundle_path, offer_bundle, write_bundle
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, reporting, silent
-from raftstore.manage.wireguard.batches import batch_bounds, batches
-from raftstore.manage.wireguard.clients import CHANGE_ATTEMPTS_MAX, gateways_of
+from raftstore.manage.wireguard.batches import batch_bounds
+from raftstore.manage.wireguard.clients import CHANGE_ATTEMPTS_MAX, about_full_table, gateways_of
 from raftstore.manage.wireguard.hosts import statuses_in_reach
 from raftstore.manage.wireguard.key_files import KeyFiles
-from raftstore.manage.wireguard.server_key import ROTATED_KEY, check_server_key, key_digests, rotated_key
-from raftstore.members import WITNESS
+from raftstore.manage.wireguard.server_key import check_server_key, key_digests, rotated_key
+from raftstore.members import WITNESS, ClusterMap
+from raftstore.ops import TABLE_ENTRIES_MAX
 from raftstore.status import Status
+from raftstore.store.ownership.table_room import RESERVE_LEVEL, has_reserve
 from raftstore.system.programs import CommandError
 from raftstore.system.text_files import expanded
 from raftstore.types import Reason, Table
+from raftstore.wireguard.clients.batches import batches
 from raftstore.wireguard.clients.entry import (
     CLIENTS,
     DISABLED,
@@ -82,6 +86,7 @@ async def rotate_wireguard_key(
     with files.locked():
         async with cluster.connect() as client:
             table = await client.read_table()
+            _check_room(table, await client.cluster_map())
         rotation = _Rotation(cluster, files, await statuses_in_reach(cluster))
         unfinished = rotation.unfinished_key(table)
         key = unfinished or new_key()
@@ -104,6 +109,13 @@ async def rotate_wireguard_key(
                 problem.add_note("What was done stays")
             raise
     return RotatedWireguardKey(public_key(key), len(all_clients_in(table.entries)), lagging)
+
+
+def _check_room(table: Table, cluster_map: ClusterMap | None) -> None:
+    """An earlier release may have filled the table to its last entry."""
+    if ROTATED_KEY not in table.entries and len(table.entries) >= TABLE_ENTRIES_MAX and not has_reserve(cluster_map):
+        other_way = f"After `raftstore config set level {RESERVE_LEVEL}` the key fits as it is"
+        raise RefusedError(f"{about_full_table(table.entries)}. {other_way}. Nothing was changed.")
 
 
 class _Rotation:
@@ -173,8 +185,8 @@ class _Rotation:
                 return table
             version = table.version
             try:
-                for batch in batches(changes, bounds):
-                    version = await client.change_table(version, batch)
+                for batch in batches(((place, {place: value}) for place, value in changes.items()), bounds):
+                    version = await client.change_table(version, batch.changes)
             except Rejected as refusal:
                 if refusal.reason is not Reason.VERSION_MISMATCH:
                     raise

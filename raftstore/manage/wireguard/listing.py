@@ -90,8 +90,8 @@ def _expiring(client: WireguardClient, expires_at: int) -> WireguardClient:
     return carrier
 
 
-async def list_wireguard_clients(cluster: Cluster) -> list[WireguardClient]:
-    """Return all clients, disabled ones included, sorted by name.
+async def list_wireguard_clients(cluster: Cluster, *, expired: bool = False) -> list[WireguardClient]:
+    """Return all clients, disabled ones included, sorted by name. With `expired`, return only those in that state.
 
     Only its gateway knows the times, the bytes and the problem of a client. They are None if that gateway does not
     answer. A gateway with more than 1,000 clients tells them of those that have come last.
@@ -101,10 +101,11 @@ async def list_wireguard_clients(cluster: Cluster) -> list[WireguardClient]:
         entries = (await client.read_table()).entries  # This comes first, because the node catches up for it.
         living, rows = await asyncio.gather(_living_sessions(client), cluster.ask_all())
     statuses = answers(rows)
-    return [
+    found = (
         _described(name, entry, living.get(name), statuses, entries)
         for name, entry in sorted(all_clients_in(entries).items())
-    ]
+    )
+    return [each for each in found if each.state == "expired" or not expired]
 
 
 async def _living_sessions(client: Client) -> dict[str, Session]:

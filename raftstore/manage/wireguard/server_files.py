@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
 import time
 from collections.abc import Container, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -19,21 +20,25 @@ from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavaila
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, reporting, silent
-from raftstore.manage.wireguard.batches import batch_bounds, batches
-from raftstore.manage.wireguard.clients import CHANGE_ATTEMPTS_MAX, about_expiry, gateways_of
+from raftstore.manage.wireguard.batches import batch_bounds
+from raftstore.manage.wireguard.clients import CHANGE_ATTEMPTS_MAX, about_expiry, about_full_table, gateways_of
 from raftstore.manage.wireguard.hosts import hosts_in_use, statuses_in_reach
 from raftstore.manage.wireguard.server_key import check_server_key
-from raftstore.ops import TableChanges
+from raftstore.members import why_level_too_low
+from raftstore.ops import TABLE_ENTRIES_MAX, TableChanges
 from raftstore.store.ownership.gateway_reports import GATEWAYS
+from raftstore.store.ownership.table_room import room_left
 from raftstore.system.programs import CommandError
 from raftstore.types import Reason
 from raftstore.wireguard.clients import entry as clients
+from raftstore.wireguard.clients.batches import Changes, batches
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry, Network, clients_in
-from raftstore.wireguard.clients.expiry import expiry_of
+from raftstore.wireguard.clients.expiry import EXPIRY_LEVEL, Expiry, expiry_of, storing
 from raftstore.wireguard.clients.file_settings import for_files
 from raftstore.wireguard.clients.hosts import HostsInUse
 from raftstore.wireguard.clients.keys import PresharedKeySeal, new_key, public_key, read_key
 from raftstore.wireguard.clients.roster import LABEL_CHARS_MAX, Roster, check_endpoint, check_level, in_usual_form
+from raftstore.wireguard.server_files.dates import written_date
 from raftstore.wireguard.server_files.model import Note, Server, ServerPeer
 from raftstore.wireguard.server_files.reading import read_server_file
 from raftstore.wireguard.server_files.rules import changes_for_packets, newly_translated_cards
@@ -104,7 +109,7 @@ def preview_wireguard_import(file: Path | IO[bytes]) -> WireguardImport:
     """
     server = read_server_file(file)
     roster = Roster(tunnel_addresses=[str(address.ip) for address in server.addresses])
-    plan = _Planner(roster, server.private_key or new_key(), {}).plan(server)
+    plan = _Planner(roster, server.private_key or new_key(), {}, TABLE_ENTRIES_MAX).plan(server)
     return _result(server, plan, added=list(plan.new))
 
 
@@ -112,6 +117,8 @@ async def import_wireguard_clients(
     cluster: Cluster, file: Path | IO[bytes], *, progress: Progress = silent
 ) -> WireguardImport:
     """Add the peers in a file of wg-quick, systemd-networkd or wg-easy as clients. `file` is a path or a binary file.
+
+    Expiry dates of wg-easy and of `export_wireguard_server` are kept. A peer whose date has passed is added as expired.
 
     No client that exists is changed, so a second call adds only what an interrupted one has not. The key file of the
     gateways must be on this machine. Nothing is changed if the file has an error (ConfigError), if it or that key
@@ -139,6 +146,7 @@ async def export_wireguard_server(cluster: Cluster, *, local: bool = False, prog
     """Return a file for `wg-quick` with which one plain server serves all clients. Disabled ones are commented out.
 
     So are those that have expired. A plain server knows no expiry dates, so `progress` hears of each that is to come.
+    The dates stand in comments, from which an import gets them back.
 
     It holds the gateways' private key and all preshared keys. The key file of the gateways must be on this machine.
 
@@ -158,11 +166,14 @@ async def export_wireguard_server(cluster: Cluster, *, local: bool = False, prog
 def _as_of_now(entries: Mapping[str, bytes], progress: Progress) -> Iterator[_Stored]:
     """A cluster without a majority has disabled nobody whose time has come since."""
     for stored in _stored_in(entries):
-        expiry = expiry_of(entries, stored.name)
-        has_expired = expiry is not None and expiry.at_s <= time.time()
-        if expiry is not None and not has_expired and not stored.is_disabled:
+        expiry = stored.expiry
+        if expiry is None or stored.is_disabled:
+            yield stored
+        elif expiry.at_s <= time.time():
+            yield stored._replace(is_disabled=True, expiry=expiry._replace(has_disabled=True))
+        else:
             progress(f"{about_expiry(clients.printable(stored.name), expiry.at_s)} A plain server goes on serving it.")
-        yield stored._replace(is_disabled=stored.is_disabled or has_expired)
+            yield stored
 
 
 async def _agreed_entries(cluster: Cluster) -> Mapping[str, bytes]:
@@ -192,10 +203,15 @@ class _Stored(NamedTuple):
     name: str
     entry: ClientEntry
     is_disabled: bool
+    expiry: Expiry | None
 
     @property
     def place(self) -> str:
         return (DISABLED if self.is_disabled else CLIENTS) + self.name
+
+    def adding(self, entries: Mapping[str, bytes]) -> Changes:
+        """Return the changes that add it to this table."""
+        return storing(entries, self.name, self.expiry) | {self.place: self.entry.pack()}
 
 
 @dataclass
@@ -212,8 +228,10 @@ class _ImportPlan:
 class _Planner:
     """Sorts the peers of a file by what is to be done with them. A client is recognised by its key, not its name."""
 
-    def __init__(self, roster: Roster, private_key: str, entries: Mapping[str, bytes]) -> None:
+    def __init__(self, roster: Roster, private_key: str, entries: Mapping[str, bytes], room: int) -> None:
         self._roster = roster
+        self._room = room  # for so many more entries in the table
+        self._why_full = about_full_table(entries)
         self._server_key = public_key(private_key)
         self._seal = PresharedKeySeal(private_key)
         self._by_key = {stored.entry.key: stored for stored in _stored_in(entries)}
@@ -245,12 +263,21 @@ class _Planner:
             plan.left_out[peer.name] = f"{reasons}. It has no other address or network"
             return
         else:
-            entry = self._roster.admit(peer.name, entry, disabled=peer.is_disabled)
-            plan.new[peer.name] = _Stored(peer.name, entry, peer.is_disabled)
+            plan.new[peer.name] = self._admit(peer, entry)
+            entry = plan.new[peer.name].entry
             for address in (text for text in entry.addresses if ip_network(text) not in peer.allowed_ips):
                 plan.guesses.append(Note(peer.line, f"{address} is taken for the own address of {peer.name}."))
         if lost:
             plan.parts_left_out[peer.name] = lost
+
+    def _admit(self, peer: ServerPeer, entry: ClientEntry) -> _Stored:
+        needed = 1 if peer.expires_at is None else 2
+        if needed > self._room:
+            raise InvalidArgument("clients", self._why_full)
+        entry = self._roster.admit(peer.name, entry, disabled=peer.is_disabled)
+        self._room -= needed
+        expiry = None if peer.expires_at is None else Expiry(entry.key, peer.expires_at, peer.has_expired)
+        return _Stored(peer.name, entry, peer.is_disabled, expiry)
 
     def _without_refused_parts(self, peer: ServerPeer, own: Iterable[Network]) -> ServerPeer:
         """Leave out the AllowedIPs and the endpoint that no client can have. It has those in `own` already.
@@ -297,10 +324,20 @@ class _Planner:
         if different := " and ".join(name for name, same in is_same.items() if not same):
             problem = f"the client {client.name} has this key, but differs in {different}"
             raise InvalidArgument("peer", f"{problem}; to replace it, remove it and import again")
+        if client.is_disabled == peer.is_disabled and peer.expires_at and peer.expires_at != client.expires_at:
+            raise InvalidArgument("peer", _about_other_date(client.name, peer.expires_at))
         if client.is_disabled != peer.is_disabled:
             state, command = ("disabled", "enable") if client.is_disabled else ("enabled", "disable")
             problem = f"the client {client.name} is {state} in the cluster, and stays so"
             raise InvalidArgument("peer", f"{problem}; `raftstore wireguard {command} {client.name}` changes that")
+
+
+def _about_other_date(name: str, at_s: int) -> str:
+    """An earlier release imported a client without its date."""
+    problem = f"the client {name} does not have this expiry date in the cluster, and stays so"
+    if at_s <= time.time():
+        return problem
+    return f"{problem}; `raftstore wireguard set {shlex.quote(name)} --expires {written_date(at_s)}` changes that"
 
 
 class _Writer:
@@ -351,10 +388,13 @@ class _Writer:
         table = await self._client.read_table()
         cluster_map = await self._client.cluster_map()
         if self._plan is None or not self._fits_plan(table.entries):
-            plan = _Planner(Roster(table.entries, config, self._hosts), private_key, table.entries).plan(server)
+            roster = Roster(table.entries, config, self._hosts)
+            plan = _Planner(roster, private_key, table.entries, room_left(table.entries, cluster_map)).plan(server)
             for new in plan.new.values():
                 if not new.is_disabled:
                     check_level(cluster_map, new.name, new.entry)
+                if new.expiry and (refusal := why_level_too_low(cluster_map, EXPIRY_LEVEL, f"the date of {new.name}")):
+                    raise refusal
             self._plan = plan
             self._foreseen = dict(table.entries)
             self._total = len(self.added) + len(plan.new)
@@ -368,12 +408,18 @@ class _Writer:
         return all(value == self._foreseen[place] or place.startswith(GATEWAYS) for place, value in entries.items())
 
     async def _write(self, plan: _ImportPlan, version: int, bounds: TableChanges) -> None:
-        unwritten = {new.place: new for new in plan.new.values() if new.place not in self._foreseen}
-        for changes in batches({place: new.entry.pack() for place, new in unwritten.items()}, bounds):
+        unwritten = [
+            (name, new.adding(self._foreseen)) for name, new in plan.new.items() if new.place not in self._foreseen
+        ]
+        for names, changes in batches(unwritten, bounds):
             version = await self._client.change_table(version, changes)
-            self._foreseen |= changes
-            self.added += [unwritten[place].name for place in changes]
-            if len(self.added) % REPORT_EVERY_CLIENTS < len(changes) < len(self.added):
+            for place, value in changes.items():
+                if value is None:
+                    del self._foreseen[place]
+                else:
+                    self._foreseen[place] = value
+            self.added += names
+            if len(self.added) % REPORT_EVERY_CLIENTS < len(names) < len(self.added):
                 self._progress(await self._tell())
 
     async def _tell(self) -> str:
@@ -382,7 +428,8 @@ class _Writer:
 
 def _stored_in(entries: Mapping[str, bytes]) -> Iterator[_Stored]:
     for prefix in (CLIENTS, DISABLED):
-        yield from (_Stored(name, entry, prefix == DISABLED) for name, entry in clients_in(entries, prefix).items())
+        for name, entry in clients_in(entries, prefix).items():
+            yield _Stored(name, entry, prefix == DISABLED, expiry_of(entries, name))
 
 
 def _as_peer(stored: _Stored, seal: PresharedKeySeal) -> ServerPeer:
@@ -403,6 +450,8 @@ def _as_peer(stored: _Stored, seal: PresharedKeySeal) -> ServerPeer:
         endpoint=entry.endpoint,
         keepalive=entry.keepalive,
         is_disabled=stored.is_disabled,
+        expires_at=None if stored.expiry is None else stored.expiry.at_s,
+        has_expired=stored.expiry is not None and stored.expiry.has_disabled,
     )
 
 

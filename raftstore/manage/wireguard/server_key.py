@@ -5,16 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from raftstore.config import WireguardTable
+from raftstore.gateway_names import ROTATED_KEY
 from raftstore.manage.errors import RefusedError
 from raftstore.status import Status
 from raftstore.store.ownership.gateway_reports import GatewayReport
 from raftstore.types import Table
 from raftstore.wireguard.clients.entry import CLIENTS
 from raftstore.wireguard.terms import PUBLIC_KEY, ExpectedKeys, digest, unpack
-
-# The entry of the shared table with the public key that `rotate-key` has made last. No gateway reads it. While the
-# gateways have another key than the clients expect, only this tells which of the two is the newer one.
-ROTATED_KEY = "wireguard-key"
 
 
 def check_server_key(gateways: WireguardTable, public_key: str, statuses: Mapping[str, Status], table: Table) -> None:

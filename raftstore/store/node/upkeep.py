@@ -5,6 +5,7 @@ there although healthy nodes are ready. So an overloaded node makes two exceptio
 
 - **Its disk is short of space, or slow.** It takes every operation on a session that it has already, and a drain. They
   need little space, and the node stores the entries of all other nodes anyway. It takes no new sessions from callers.
+  It takes a change of the shared table that adds no entry, so that a client can still be disabled or removed.
 - **Callers have filled its queue.** What a gateway, a drain or a takeover asks for (`Request.is_upkeep`) has a reserve
   beyond `limits.pending_ops_max`, which callers cannot use. Such requests pass a short disk too. A gateway with a
   short disk reports that it is unhealthy, so it is given clients only if no other gateway is fitter.
@@ -18,6 +19,7 @@ from typing import TYPE_CHECKING
 
 from raftstore import ops
 from raftstore.errors import Unavailable
+from raftstore.store.ownership.table_room import room_needed
 from raftstore.types import Reason
 
 if TYPE_CHECKING:
@@ -50,4 +52,11 @@ def passes_overload(core: Core, request: Request | None) -> bool:
     """Return whether a node that holds its lease takes this request although it is overloaded."""
     if request is None or request.is_upkeep:
         return core.proposals.has_reserve
-    return request.op in DESPITE_THE_DISK and not core.proposals.is_full
+    return not core.proposals.is_full and (request.op in DESPITE_THE_DISK or _adds_no_entry(core, request))
+
+
+def _adds_no_entry(core: Core, request: Request) -> bool:
+    if request.op not in (ops.change_table, ops.change_table_in_bulk):
+        return False
+    _, changes = request.fields
+    return room_needed(core.replica.machine.table.entries, dict(changes)) <= 0

@@ -31,10 +31,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftstore.members import ClusterMap
-from raftstore.ops import NUMBER_AT, SEQ_AT, TABLE_ENTRIES_MAX
+from raftstore.ops import NUMBER_AT, SEQ_AT, TABLE_ENTRIES_MAX, TABLE_RESERVE
 from raftstore.store.frozen_map import with_changes
 from raftstore.store.ownership.batches import INCARNATION_MAX
 from raftstore.store.ownership.records import NodeRecord, Op, Result, is_lost, lease_length_ms, params_of
+from raftstore.store.ownership.table_room import has_reserve, room_needed
 from raftstore.types import Reason, Table
 
 if TYPE_CHECKING:
@@ -202,8 +203,10 @@ def change_table(step: Step, _actor: NodeRecord, op: Op) -> Result:
     if expected_version != machine.table.version:
         return step.refuse(op, Reason.VERSION_MISMATCH)
     former = machine.table
-    entries = with_changes(former.entries, [(name, value) for name, value in changes])
-    if len(entries) > TABLE_ENTRIES_MAX:
+    pairs = [(name, value) for name, value in changes]
+    entries = with_changes(former.entries, pairs)
+    may_use_reserve = has_reserve(machine.cluster_map) and room_needed(former.entries, dict(pairs)) <= 0
+    if len(entries) > TABLE_ENTRIES_MAX + (TABLE_RESERVE if may_use_reserve else 0):
         return step.refuse(op, Reason.LIMIT_EXCEEDED)
     machine.table = Table(expected_version + 1, entries)
     touched = [name for name, _ in changes]

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping
 from typing import NamedTuple
 
 import orjson
 
+from raftstore.system.wording import counted
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
 
 EXPIRES = "wireguard-until/"  # With the longest name of a client, 16 characters are all that fit.
@@ -38,6 +40,33 @@ def expiry_of(entries: Mapping[str, bytes], name: str) -> Expiry | None:
     return (
         Expiry(fields["key"], int(fields["at"]), has_disabled and CLIENTS + name not in entries) if is_valid else None
     )
+
+
+class ExpiredClients(NamedTuple):
+    """The names of the clients that their dates have disabled, sorted."""
+
+    on_time: list[str]
+    early: list[str]  # Their dates lie ahead by this machine's clock, so some clock is or was wrong.
+
+
+def expired_in(entries: Mapping[str, bytes]) -> ExpiredClients:
+    """Return the clients that are disabled for no other reason than their dates."""
+    found = ExpiredClients([], [])
+    now_s = time.time()
+    for name in sorted(place.removeprefix(EXPIRED) for place in entries if place.startswith(EXPIRED)):
+        expiry = expiry_of(entries, name)
+        if expiry is not None and expiry.has_disabled:
+            (found.on_time if expiry.at_s <= now_s else found.early).append(name)
+    return found
+
+
+def with_expired(problem: str, entries: Mapping[str, bytes]) -> str:
+    """Add to a refusal for lack of room how many expired clients could make some."""
+    count = len(expired_in(entries).on_time)
+    if not count:
+        return problem
+    expired = counted(count, "client has", "clients have")
+    return f"{problem}. {expired} expired, so `raftstore wireguard remove --expired` makes room"
 
 
 def storing(entries: Mapping[str, bytes], name: str, expiry: Expiry | None) -> dict[str, bytes | None]:

@@ -12,7 +12,7 @@ from raftstore.config.pasted_addresses import read_endpoint, read_network
 from raftstore.config.typed_values import reading
 from raftstore.errors import InvalidArgument
 from raftstore.members import ClusterMap, why_level_too_low
-from raftstore.ops import TABLE_ENTRIES_MAX, TABLE_VALUE_BYTES_MAX
+from raftstore.ops import TABLE_VALUE_BYTES_MAX
 from raftstore.wireguard.clients.entry import (
     DISABLED,
     KEEPALIVE_S_MAX,
@@ -24,6 +24,7 @@ from raftstore.wireguard.clients.entry import (
     one_address,
     unreadable,
 )
+from raftstore.wireguard.clients.expiry import with_expired
 from raftstore.wireguard.clients.hosts import HostsInUse, named_in, sites_of
 from raftstore.wireguard.clients.keys import check_key
 from raftstore.wireguard.kernel.client_networks import why_not_routable
@@ -60,7 +61,7 @@ class Roster:
         self._ranges = () if gateways is None else gateways.clients
         self._networks_of_ranges = [ip_network(text) for text in self._ranges]
         self._hosts = hosts or HostsInUse({} if config is None else _written_in(config))
-        self._room = TABLE_ENTRIES_MAX - len(entries)
+        self._entries = entries
         self._names: dict[str, str] = {}  # The values say whose it is, in words for a message.
         self._keys: dict[str, str] = {}
         self._allowed: dict[Network, str] = {}  # A single address counts as a network of one.
@@ -81,7 +82,7 @@ class Roster:
         """Count the client in, and return its entry with each value in its usual form.
 
         Raises InvalidArgument if it may not join, and then nothing has changed. That is a ClashError if only somebody
-        else is in the way. The protocol level is for `check_level`.
+        else is in the way. The protocol level is for `check_level`, and the room in the table for whoever writes.
         """
         check_name(name)
         entry = in_usual_form(entry)
@@ -93,9 +94,6 @@ class Roster:
             self._check_is_free("address", address, in_use)
         for network in entry.networks:
             self._check_is_free("network", network, in_use)
-        if self._room <= 0:
-            raise InvalidArgument("clients", f"the shared table is full with {TABLE_ENTRIES_MAX} entries; remove some")
-        self._room -= 1
         self._note(name, entry, disabled=disabled)
         return entry
 
@@ -140,7 +138,10 @@ class Roster:
             if not any(other.version == clients.version for other in usable):
                 problem = f"the network {cover} covers the range {clients}, and that client may use any address in it"
                 raise InvalidArgument("address", f"{problem}; name a free one with --address, or add a range")
-        return free_addresses(map(str, usable), map(str, (*self._allowed, *self._hosts.owners(self._sites))))
+        try:
+            return free_addresses(map(str, usable), map(str, (*self._allowed, *self._hosts.owners(self._sites))))
+        except InvalidArgument as refusal:
+            raise InvalidArgument("clients", with_expired(refusal.problem, self._entries)) from None
 
     def is_free(self, address: Host) -> bool:
         """Return whether a new client could have this address."""

@@ -75,6 +75,8 @@ class ServerPeer:
     endpoint: str | None = None
     keepalive: int | None = None
     is_disabled: bool = False
+    expires_at: int | None = None  # Unix time in seconds
+    has_expired: bool = False  # whether it is disabled for no other reason
     problem: str | None = None  # what the file lacks, so that nobody could serve the peer from it
     # What stands before the length of a network, such as 10.8.0.2 in 10.8.0.2/24. The peer probably has that address.
     written_addresses: list[IPv4Address | IPv6Address] = field(default_factory=list, compare=False)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 
 from raftstore.wireguard.clients.keys import public_key
 from raftstore.wireguard.server_files import values
+from raftstore.wireguard.server_files.dates import read_date_comment
 from raftstore.wireguard.server_files.hiding import holds_key
 from raftstore.wireguard.server_files.model import LineError, Network, Note, Server, ServerPeer
 from raftstore.wireguard.server_files.peer_names import read_comments
@@ -33,7 +35,9 @@ class Draft:
     def of(cls, section: Section) -> Draft:
         """Begin with what the comments of the section say."""
         name, label = read_comments(section.comments)
-        return cls(ServerPeer("", section.line, name, label, is_disabled=section.is_disabled))
+        peer = ServerPeer("", section.line, name, label, is_disabled=section.is_disabled)
+        read_date_comment(peer, section.comments.first)
+        return cls(peer)
 
     def set(self, server: Server, setting: Setting) -> None:
         """Take one of PEER_KEYS other than AllowedIPs."""
@@ -104,6 +108,9 @@ def resolve(server: Server, drafts: Sequence[Draft]) -> list[ServerPeer]:
     disabled: dict[str, ServerPeer] = {}
     for draft in drafts:
         peer = draft.peer
+        if not peer.is_disabled and peer.expires_at is not None and peer.expires_at <= time.time():
+            peer.is_disabled = peer.has_expired = True
+            server.note(peer.line, "the expiry date of this peer has passed, so it counts as expired.")
         if peer.public_key == own_key:
             server.note(
                 peer.line, "this peer has the server's own key. WireGuard leaves it out, and so does raftstore."
@@ -160,6 +167,7 @@ class _Device:
         peer.name = peer.name or later.name
         peer.label = peer.label or later.label
         peer.problem = peer.problem or later.problem
+        peer.expires_at = peer.expires_at or later.expires_at
         if "PresharedKey" in draft.given:
             peer.preshared_key = later.preshared_key
         if "Endpoint" in draft.given:

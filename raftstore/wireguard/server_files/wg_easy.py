@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 import re
+import time
 from ipaddress import ip_interface
 from typing import Any
 
 from raftstore.system.text_files import character_name
 from raftstore.wireguard.server_files import values
+from raftstore.wireguard.server_files.dates import DATE_ADVICE, read_date
 from raftstore.wireguard.server_files.hiding import shown
 from raftstore.wireguard.server_files.model import SERVER_SECTIONS_MAX, LineError, Server, ServerPeer, too_many
 from raftstore.wireguard.server_files.peer_names import as_label
@@ -18,7 +20,7 @@ from raftstore.wireguard.server_files.values import Setting
 PREFIX_LENGTH = 24  # wg-easy gives it to the server's address, and does not store it.
 JSON_DEPTH_MAX = 16  # JSON with more levels is refused. wg-easy needs 3.
 
-_TAKEN = ("name", "address", "publicKey", "preSharedKey", "enabled")
+_TAKEN = ("name", "address", "publicKey", "preSharedKey", "enabled", "expiredAt")
 _UNIMPORTANT = ("id", "privateKey", "createdAt", "updatedAt", "oneTimeLink", "oneTimeLinkExpiresAt")
 _TOKEN = re.compile(r'"[^"]*"|[{}\[\]:\n]')
 _TOO_DEEP = f"this JSON is nested more than {JSON_DEPTH_MAX} deep. Is it wg-easy's?"
@@ -83,13 +85,22 @@ def _read_client(server: Server, client: _Object) -> Draft:
         draft.peer.label = as_label(client.setting("name").value.strip())
     if client.fields.get("preSharedKey"):
         draft.set(server, client.setting("preSharedKey")._replace(name="PresharedKey"))
+    if client.fields.get("expiredAt"):
+        _read_expiry(draft.peer, client.setting("expiredAt"))
     address = client.setting("address")
     draft.allow(server, address, values.words(address))
     for name, value in client.fields.items():
         if value and name not in _TAKEN + _UNIMPORTANT:
-            advice = " Give the date to `raftstore wireguard set NAME --expires`." if name == "expiredAt" else ""
-            server.note(client.line_of(name), f"{shown(name)} is not taken over.{advice}")
+            server.note(client.line_of(name), f"{shown(name)} is not taken over.")
     return draft
+
+
+def _read_expiry(peer: ServerPeer, setting: Setting) -> None:
+    """wg-easy disables a client when its date has come, and does not record that this was the reason."""
+    peer.expires_at = read_date(setting.value)
+    if peer.expires_at is None:
+        raise LineError(setting.line, f"{setting.name}: this is no date; {DATE_ADVICE}.")
+    peer.has_expired = peer.is_disabled and peer.expires_at <= time.time()
 
 
 def _parse(text: str) -> dict[str, Any]:

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from ipaddress import ip_address, ip_network
 
 from raftstore.config import Address, WireguardTable
+from raftstore.wireguard.server_files.dates import date_comments
 from raftstore.wireguard.server_files.model import ServerPeer
 from raftstore.wireguard.server_files.peer_names import own_comment
 from raftstore.wireguard.server_files.sections import DISABLED_MARK
@@ -97,5 +98,10 @@ def _peer(peer: ServerPeer) -> list[str]:
         "Endpoint": peer.endpoint,
         "PersistentKeepalive": peer.keepalive,
     }
-    lines = ["[Peer]", own_comment(peer), *(f"{name} = {value}" for name, value in settings.items() if value)]
+    lines = [
+        "[Peer]",
+        own_comment(peer),
+        *date_comments(peer),
+        *(f"{name} = {value}" for name, value in settings.items() if value),
+    ]
     return [f"{DISABLED_MARK} {line}" for line in lines] if peer.is_disabled else lines

@@ -142,3 +142,29 @@ def test_level_2_has_larger_changes(driver):
     assert driver.do("a", ops.change_table_in_bulk, 0, many)[0] == "OK"
     assert driver.do("a", ops.change_table_in_bulk, 0, many)[0] == "VERSION_MISMATCH"
     assert driver.machine.table == Table(1, dict(many))
+
+
+OWN_ENTRIES = {"gateway/a": b"{}", "wireguard-key": b"key"}
+
+
+@pytest.mark.parametrize(("level", "answer"), [(3, "LIMIT_EXCEEDED"), (4, "OK")])
+@pytest.mark.parametrize("name", OWN_ENTRIES)
+def test_from_level_4_on_a_full_table_takes_the_entries_of_the_cluster(driver, monkeypatch, name, level, answer):
+    """Below that level, a replica of an earlier release refuses the same operation."""
+    monkeypatch.setattr(nodes, "TABLE_ENTRIES_MAX", 2)
+    assert change(driver, 0, a=b"", b=b"") == "OK"
+    driver.change_map(level=level)
+    assert change(driver, 1, **{name: OWN_ENTRIES[name]}) == answer
+
+
+def test_a_table_beyond_its_limit_takes_all_that_needs_no_room_and_the_reserve_is_bounded(driver, monkeypatch):
+    monkeypatch.setattr(nodes, "TABLE_ENTRIES_MAX", 2)
+    monkeypatch.setattr(nodes, "TABLE_RESERVE", 2)
+    driver.change_map(level=4)
+    assert change(driver, 0, a=b"", b=b"") == "OK"
+    assert change(driver, 1, c=b"", **{"wireguard-key": b""}) == "LIMIT_EXCEEDED"
+    assert change(driver, 1, **OWN_ENTRIES) == "OK"
+    assert change(driver, 2, **{"gateway/b": b"{}"}) == "LIMIT_EXCEEDED"
+    assert change(driver, 2, a=None, disabled=b"", b=b"new") == "OK"
+    assert change(driver, 3, b=None) == "OK"
+    assert change(driver, 4, c=b"") == "LIMIT_EXCEEDED"

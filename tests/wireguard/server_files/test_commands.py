@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from raftstore import Table
+from raftstore import Table, ops
 from raftstore.cli.main import main
 from raftstore.config import ClusterConfig
 from raftstore.errors import Unavailable
@@ -285,7 +285,7 @@ def test_room_that_is_taken_meanwhile_leaves_peers_out(gateways, monkeypatch):
         return await change(version, changes)
 
     monkeypatch.setattr(gateways.node, "change_table", overtaken)
-    monkeypatch.setattr("raftstore.wireguard.clients.roster.TABLE_ENTRIES_MAX", 30)
+    monkeypatch.setattr("raftstore.store.ownership.table_room.TABLE_ENTRIES_MAX", 30 + ops.TABLE_RESERVE)
     result = gateways.import_(many(30))
     assert (result.exit_code, result.stdout) == (6, "30 peers: 29 added, 0 there already, 1 left out.\n")
     assert "the shared table is full" in result.stderr

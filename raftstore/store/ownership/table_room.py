@@ -1,0 +1,37 @@
+"""Room in the shared table, which users' entries share with the cluster's own: gateways' reports and the rotated key.
+
+A gateway that cannot report serves nobody, so users' entries must not crowd those out. From `RESERVE_LEVEL` on, the
+cluster's entries may exceed `TABLE_ENTRIES_MAX` by `TABLE_RESERVE`, which also helps a table that is already full.
+Below that level all replicas must refuse what earlier releases refuse, so the commands leave the reserve free instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from raftstore.gateway_names import ROTATED_KEY
+from raftstore.members import ClusterMap
+from raftstore.ops import TABLE_ENTRIES_MAX, TABLE_RESERVE
+from raftstore.store.ownership.gateway_reports import GATEWAYS
+
+RESERVE_LEVEL = 4  # the first protocol level at which a full table still takes the cluster's own entries
+
+
+def room_needed(entries: Mapping[str, bytes], changes: Mapping[str, bytes | None]) -> int:
+    """Return how many more entries of users the table has after these changes. It is negative if there are fewer."""
+    return sum(
+        int(value is not None) - int(name in entries)
+        for name, value in changes.items()
+        if name != ROTATED_KEY and not name.startswith(GATEWAYS)
+    )
+
+
+def has_reserve(cluster_map: ClusterMap | None) -> bool:
+    """Return whether the cluster's own entries may exceed `TABLE_ENTRIES_MAX`."""
+    return cluster_map is not None and cluster_map.level >= RESERVE_LEVEL
+
+
+def room_left(entries: Mapping[str, bytes], cluster_map: ClusterMap | None) -> int:
+    """Return how many entries a command may still add for users."""
+    kept_free = 0 if has_reserve(cluster_map) else TABLE_RESERVE
+    return max(0, TABLE_ENTRIES_MAX - kept_free - len(entries))

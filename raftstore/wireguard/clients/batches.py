@@ -1,0 +1,38 @@
+"""Splits a change of many clients into operations that the cluster takes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import NamedTuple
+
+from raftstore.ops import TableChanges
+
+Changes = Mapping[str, bytes | None]
+
+
+class Batch(NamedTuple):
+    """One change of the shared table."""
+
+    names: list[str]  # of the clients that it changes
+    changes: dict[str, bytes | None]
+
+
+def batches(clients: Iterable[tuple[str, Changes]], bounds: TableChanges) -> Iterator[Batch]:
+    """Yield the clients' changes in their order, in as few operations as possible.
+
+    The changes of one client always fit into one operation and stay together, so none ever lacks its expiry date.
+    """
+    batch = Batch([], {})
+    batch_bytes = 0
+    for name, changes in clients:
+        size = sum(len(place) + len(value or b"") for place, value in changes.items())
+        is_full = len(batch.changes) + len(changes) > bounds.changes_max or batch_bytes + size > bounds.bytes_max
+        if is_full and batch.names:
+            yield batch
+            batch = Batch([], {})
+            batch_bytes = 0
+        batch.names.append(name)
+        batch.changes.update(changes)
+        batch_bytes += size
+    if batch.names:
+        yield batch
