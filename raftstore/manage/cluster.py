@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, NamedTuple, Self
 from raftstore.client import CertificateEnded, Forbidden, Unreachable
 from raftstore.compat.config import PLAIN_TCP
 from raftstore.config import ClusterConfig, NodeConfig
+from raftstore.config.typed_values import refuse_empty
 from raftstore.errors import RaftstoreError
 from raftstore.manage.errors import RENEW, NoNodeAnswersError, ProcedureError
 from raftstore.manage.views import (
@@ -103,6 +104,9 @@ class Cluster:
     """
     key_path: Path | None = None
     """Its key. The default is RAFTSTORE_KEY, or else the operator's."""
+
+    def __post_init__(self) -> None:
+        refuse_empty(cert_path=self.cert_path, key_path=self.key_path)
 
     @functools.cached_property
     def config(self) -> ClusterConfig:

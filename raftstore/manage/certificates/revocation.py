@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from raftstore.client import Forbidden
 from raftstore.config import NodeConfig
+from raftstore.config.typed_values import refuse_empty
 from raftstore.errors import ChangeUnknown, RaftstoreError, Unavailable
 from raftstore.manage.cluster import PROBE_TIMEOUT_S, Cluster
 from raftstore.manage.cluster_map import change_map
@@ -57,7 +58,7 @@ async def revoke_certificates(cluster: Cluster, names: Iterable[str], *, progres
     because it raises nothing if only the second step fails.
     """
     config = cluster.config
-    names = list(dict.fromkeys(names))
+    names = _listed(names)
     for name in names:
         certs.client_uri(config.cluster, name, certs.READ)  # This raises TransportError if nobody can have that name.
     in_file = certs.read_revoked(config.ca_path)
@@ -75,13 +76,14 @@ async def share_revocations(cluster: Cluster, names: Iterable[str] = (), *, prog
     without a time stays a matter of the file, because no new certificate could undo it. Raises ProcedureError if the
     file has an unclear line, or no such line for one of `names`.
     """
+    names = _listed(names)
     ca_path = cluster.config.ca_path
     found = read_revocations(ca_path)
     if found.problems:
         raise ProcedureError(f"{found.problems[0]}. Mend that first.")
     now_s = time.time()
     dated = {name: math.ceil(before) for name, before in found.before.items() if 0 < before <= now_s}
-    chosen = list(names) or sorted(dated)
+    chosen = names or sorted(dated)
     lacking = [name for name in chosen if name not in dated]
     if lacking or not chosen:
         whom = ", ".join(lacking) or "anybody"
@@ -96,7 +98,7 @@ async def forget_revocations(cluster: Cluster, names: Iterable[str], *, progress
 
     Do this when those certificates have expired, or their CA is gone. With the sticky strategy it asks each node.
     """
-    forgotten = set(names)
+    forgotten = set(_listed(names))
 
     def edit(now: ClusterMap) -> ClusterMap | None:
         kept = {name: before for name, before in now.revoked.items() if name not in forgotten}
@@ -122,6 +124,14 @@ async def revoked_for_issuing(cluster: Cluster, names: Iterable[str]) -> dict[st
             elif isinstance(answer, Forbidden):  # The caller is revoked, and so it cannot learn who else is.
                 earliest[name] = max(known, now_s)
     return earliest
+
+
+def _listed(names: Iterable[str]) -> list[str]:
+    """A text is one name. It is not split like a list, because "Alice Smith" must not revoke two other people."""
+    listed = [names] if isinstance(names, str) else list(dict.fromkeys(names))
+    for name in listed:
+        refuse_empty(names=name)
+    return listed
 
 
 async def _share(cluster: Cluster, before: dict[str, int], progress: Progress) -> Revoked:
