@@ -13,7 +13,6 @@ from typing import Any, TypeVar
 import click
 from rich.table import Table
 
-from raftstore.cli.empty_values import MayBeEmpty
 from raftstore.cli.exits import USAGE, Failure
 from raftstore.cli.output import (
     SESSION_HEADINGS,
@@ -187,7 +186,7 @@ def _show(target: Target, found: Placed, now_ms: int) -> None:
     "--state", type=click.Choice(SessionState, case_sensitive=False), help="List only the sessions in this state."
 )
 @click.option("--limit", type=click.IntRange(1, 1000), default=100, help="List at most so many.")
-@click.option("--after", cls=MayBeEmpty, metavar="ID", help="Begin after this id, to see the next page.")
+@click.option("--after", metavar="ID", help="Begin after this id, to see the next page.")
 @api_command
 def list_(target: Target, owner: str | None, state: SessionState | None, limit: int, after: str | None) -> None:
     """List sessions in the order of their ids.

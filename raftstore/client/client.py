@@ -82,7 +82,6 @@ QUERY_CHARS_MAX = 1_024  # of one parameter. No right one is as long, and the no
 # The fields by the name of the operation. `create` stands for all its forms.
 _FIELDS = {name: op.fields for name, op in SESSION_OPS.items()} | {"create": revive_with_value.fields}
 _BINDING_PARTS = [Text(f"binding.{name}") for name in Binding._fields]
-_CHOSEN_BY_NODE = ("session_id", "ttl_ms")  # if they are None
 _TIMEOUT_MS = Number("timeout_ms", 1)  # Only the node knows its limit.
 
 _Query = Mapping[str, str | int | None]  # None leaves the parameter out.
@@ -144,9 +143,6 @@ class Client(SessionOps):
 
     async def _do(self, op: Operation, fields: tuple[Any, ...], timeout_ms: int | None) -> Session:
         arguments = {field.name: value for field, value in zip(op.fields, fields, strict=True)}
-        for field in op.fields:
-            if arguments[field.name] is None and field.name not in _CHOSEN_BY_NODE:
-                field.validate(None)  # To `op`, None means that an argument is left out.
         name = "create" if op in (*CREATES, *REVIVES) else op.name
         return (await self.op(name, **arguments, timeout_ms=timeout_ms)).session
 
@@ -500,9 +496,8 @@ class Client(SessionOps):
 
     def _url(self, path: str, query: _Query | None = None) -> URL:
         url = URL(self._base + path, encoded=True)  # yarl must not touch "/" and ".." in ids, which are quoted already
-        return url.update_query(
-            {key: _parameter(key, value) for key, value in (query or {}).items() if value is not None}
-        )
+        given = {key: _parameter(key, value) for key, value in (query or {}).items() if value is not None}
+        return url.update_query(given)
 
     def _problem(self, problem: Exception, *, changes: bool = False) -> Exception:
         """What to raise for a problem of the connection. It matters whether the request can have reached the node."""

@@ -6,6 +6,8 @@ check reads that file and no other. It opens no socket, no certificate and no da
 
 Begin at `tables.py`, which has the keys, and at `reading.py`, which checks them.
 
+`pasted_addresses.py` and `typed_values.py` read what people type into commands and pass to procedures.
+
 `placement.py` computes from the nodes and weights of that file where a session belongs.
 """
 

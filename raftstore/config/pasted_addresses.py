@@ -23,6 +23,7 @@ _NAME = re.compile(r"(?:[a-z0-9_-]{1,63}\.)*[a-z0-9_-]{1,63}\.?")
 _ZONE = re.compile(r"([a-z0-9_-]{1,15}(\.[0-9]{1,4}){0,2})?")  # a device, which may be one of a VLAN
 _DOMAIN = re.compile(r"[A-Za-z0-9._-]{0,252}[A-Za-z.]")
 _MISTYPED_ADDRESS = re.compile(r"(?=[0-9])([0-9lIoO]{1,3}\.){2,}[0-9]*[A-Za-z]?[0-9]*\.?")  # such as 10.8.0.l
+_NUMBERED_HOST = re.compile(r"[a-z][a-z0-9_-]*\.[0-9]{1,3}")
 _BROADCAST = IPv4Address("255.255.255.255")
 
 
@@ -67,8 +68,8 @@ def _endpoint(text: str, default_port: int | None, *, allows_zone: bool, is_stor
     bare = _unwrapped(text)
     try:
         address = _address(bare if default_port is None else _with_port(bare, default_port))
-        if address.ip is not None and (address.ip.is_unspecified or address.ip.is_multicast):
-            raise ValueError("no host can have this address")
+        if address.ip is not None and not (is_stored and address.ip == _BROADCAST):
+            read_host_address(address.host)
         if "%" in address.host and not allows_zone:
             raise ValueError("the device after the % means nothing on another machine")
         if not is_stored:
@@ -147,18 +148,14 @@ def _with_port(text: str, port: int) -> str:
 
 
 def _check_no_typo(address: Address) -> None:
-    if address.ip is not None:
-        if address.ip == _BROADCAST:
-            raise ValueError("no host can have this address")
-    elif _is_mistyped(address.host):
+    if address.ip is None and _is_mistyped(address.host):
         raise ValueError(f"{address.host!r} is neither an IP address nor a host name")
 
 
 def _is_mistyped(name: str) -> bool:
-    """A name such as gw.1 may stand in /etc/hosts. One that ends in a number and has another is meant as an address."""
-    *labels, last = name.split(".")
-    has_numbers = last.isdigit() and any(label.isdigit() for label in labels)
-    return has_numbers or ".." in name or _MISTYPED_ADDRESS.fullmatch(name) is not None
+    """No name in DNS ends in a number, but one such as gw.1 may stand in /etc/hosts."""
+    ends_in_number = name.rpartition(".")[2].isdigit() and not _NUMBERED_HOST.fullmatch(name)
+    return ends_in_number or ".." in name or _MISTYPED_ADDRESS.fullmatch(name) is not None
 
 
 def _address(text: str) -> Address:

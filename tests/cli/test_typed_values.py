@@ -10,6 +10,8 @@ from raftstore import manage
 from raftstore.cli.main import COMMANDS
 from raftstore.config import ClusterConfig
 from raftstore.errors import InvalidArgument
+from raftstore.manage.certificates import revocation
+from raftstore.store.transport.certs import read_revoked
 from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry, clients_in
 from raftstore.wireguard.clients.expiry import expiry_of
 from raftstore.wireguard.clients.file_settings import FILE_SETTINGS
@@ -19,7 +21,17 @@ from tests.support.fake_node import first_map
 
 SERVER_KEY = new_key()
 GATEWAYS = ("--wireguard", "--address", "198.51.100.10", "--clients", "10.8.0.0/24")
-TYPOS = ("203.0.113.256", "010.0.0.1", "10.0.1", "0.0.0.0", "203.0.113.l", "l0.0.0.1", "255.255.255.255", "a..example")
+TYPOS = (
+    "203.0.113.256",
+    "010.0.0.1",
+    "10.0.1",
+    "0.0.0.0",
+    "203.0.113.l",
+    "l0.0.0.1",
+    "255.255.255.255",
+    "a..example",
+    "vpn.example.51820",
+)
 
 
 @pytest.fixture
@@ -138,6 +150,14 @@ def test_all_commands_take_the_same_lists_of_networks(gateways, tmp_path, typed)
     assert ClusterConfig.load(tmp_path / "new" / "cluster.conf").wireguard.networks == usual
 
 
+def test_a_single_name_is_not_revoked_letter_by_letter(tmp_path, monkeypatch):
+    monkeypatch.setattr(revocation, "REVOKE_RETRY_MAX_S", 0)  # No node runs, so only the file is written.
+    assert cli("init", str(tmp_path / "new"), "--nodes", "1").exit_code == 0
+    cluster = manage.Cluster(tmp_path / "new" / "cluster.conf")
+    asyncio.run(manage.revoke_certificates(cluster, "alice"))
+    assert list(read_revoked(cluster.config.ca_path)) == ["alice"]
+
+
 # ---- empty values
 
 
@@ -154,7 +174,6 @@ def every_parameter(command, words):
 
 
 MAY_BE_EMPTY = {
-    "session list --after",
     "wireguard add --label",
     *(f"wireguard set --{name}" for name in ("label", "address", "network", "endpoint", "keepalive", "expires")),
     *(f"wireguard client-settings --{name}" for name in ("endpoint", "dns", "network", "mtu")),
@@ -208,6 +227,18 @@ def test_other_procedures_refuse_one_too(gateways):
         asyncio.run(manage.set_wireguard_client(cluster, "guest", public_key="", label="x"))
     with pytest.raises(InvalidArgument, match="is empty"):
         asyncio.run(manage.add_member(cluster, "vpn-4", "127.0.0.4:7400", public_address=""))
+
+
+@pytest.mark.parametrize("procedure", [manage.revoke_certificates, manage.share_revocations, manage.forget_revocations])
+def test_an_empty_name_is_neither_nobody_nor_everybody(gateways, procedure):
+    with pytest.raises(InvalidArgument, match="names: is empty"):
+        asyncio.run(procedure(manage.Cluster(gateways.path), ""))
+
+
+@pytest.mark.parametrize("field", ["cert_path", "key_path"])
+def test_an_empty_path_does_not_choose_the_certificate_of_the_operator(tmp_path, field):
+    with pytest.raises(InvalidArgument, match=f"{field}: is empty"):
+        manage.Cluster(tmp_path / "cluster.conf", **{field: ""})
 
 
 def test_an_empty_value_takes_a_setting_away(gateways):

@@ -83,7 +83,6 @@ WRONG_CALLS: dict[str, tuple[str, Callable[[Any], Awaitable[object]]]] = {
     "a timedelta to wait": ("timeout_ms", lambda client: client.get("alice", timeout_ms=timedelta(seconds=1))),
     "a huge timeout": ("timeout_ms", lambda client: client.create("alice", timeout_ms=10**400)),
     "a timedelta to drain": ("end_in_ms", lambda client: client.drain(end_in_ms=timedelta(hours=1))),
-    "no reason": ("reason", lambda client: client.detach("alice", expected_version=1, reason=None)),
     "a long reason": ("reason", lambda client: client.detach("alice", expected_version=1, reason="x" * 99_000)),
     "bytes in a binding": (
         "binding.proto",
@@ -115,7 +114,8 @@ def test_what_json_turns_into_a_right_argument_is_still_accepted(tmp_path: Path)
             made = await client.op("create", "alice", binding=BINDING._asdict())
             assert made.session.binding == BINDING
             await client.detach("alice", expected_version=1, reason=Reason.LEASE_LOST)
-            assert node.sessions["alice"].state_version == 2
+            await client.terminate("alice", expected_version=2, reason=None)  # JSON leaves it out.
+            assert node.sessions["alice"].state_version == 3
 
     asyncio.run(main())
 
