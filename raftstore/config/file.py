@@ -7,10 +7,11 @@ import re
 import tomllib
 from collections.abc import Iterator, Mapping
 from functools import cached_property
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, Self
 
-from raftstore.config.toml_text import plain_toml
+from raftstore.config.toml_text import Statement, plain_toml
 from raftstore.errors import ConfigError
 from raftstore.system.file_kinds import CLUSTER_CONF, other_kind
 from raftstore.system.saved_text import SavedText
@@ -68,18 +69,34 @@ class ConfigFile:
     def without_node(self, node_id: str) -> bytes | None:
         """Return the file without the node's [[node]] table, or None if it has none of that form.
 
-        Comments above the next table stay, because they most likely belong to that one.
+        A table with comments is commented out instead. So no text is lost, and none seems to be about the next table.
         """
-        first = self.line_of(f"node {node_id}")
-        if first is None:
+        table = self._table_of(node_id)
+        if not table:
             return None
-        last = first
-        for statement in (each for each in self._statements if each.first_line > first):
-            if statement.is_heading:
-                break
-            last = statement.last_line
+        first, last = table[0].first_line, table[-1].last_line
+        if self.has_comments_on(node_id):
+            return self.saved.commented_out(first, last)
         is_blank_below = not self._plain.split("\n")[last].strip()
         return self.saved.without_lines(first, last + is_blank_below)
+
+    def has_comments_on(self, node_id: str) -> bool:
+        """Return whether a comment stands in the node's [[node]] table, or directly above or below it."""
+        table = self._table_of(node_id)
+        if not table:
+            return False
+        lines = ["", *self._plain.split("\n")]  # so that they count from 1
+        first, last = table[0].first_line, table[-1].last_line
+        signs_in_values = sum(statement.text.count("#") for statement in table)
+        is_inside = "".join(lines[first : last + 1]).count("#") > signs_in_values
+        return is_inside or any(lines[number].lstrip().startswith("#") for number in (first - 1, last + 1))
+
+    def _table_of(self, node_id: str) -> list[Statement]:
+        first = self.line_of(f"node {node_id}")
+        if first is None:
+            return []
+        heading, *below = (each for each in self._statements if each.first_line >= first)
+        return [heading, *takewhile(lambda each: not each.is_heading, below)]
 
     def with_node_keys(self, node_id: str, keys: Mapping[str, str | int | None]) -> bytes | None:
         """Return the file with these values in the node's [[node]] table, or None if it has none of that form.

@@ -60,6 +60,12 @@ class SavedText:
         """Return the file without these lines and those between them."""
         return self._encoded(self._separator.join(self._lines[: first - 1] + (self._lines[last:] or [""])))
 
+    def commented_out(self, first: int, last: int) -> bytes:
+        """Return the file with "# " before these lines and those between them."""
+        lines = self._lines.copy()
+        lines[first - 1 : last] = [f"# {line}" if line.strip() else line for line in lines[first - 1 : last]]
+        return self._encoded(self._separator.join(lines))
+
     def overwrite(self, path: Path, data: bytes) -> None:
         """Put the changed bytes into the file. If that raises OSError, as on a full disk, it has its former ones.
 

@@ -142,12 +142,33 @@ def test_a_removed_member_leaves_cluster_conf(tmp_path: Path) -> None:
     tables = [f'# about {i}\n[[node]]\nid = "vpn-{i}"\n# its host\npeer = "h{i}:1"\n\n' for i in (1, 2, 3)]
     file.write_text("".join(['cluster = "c"\n\n', *tables, "[timing]\nlease_ttl_ms = 2000\n"]))
     assert "does not name vpn-2 any more" in forget(Target(file), "vpn-2")
-    kept = [tables[0], "# about 2\n", tables[2]]
+    kept = [tables[0], '# about 2\n# [[node]]\n# id = "vpn-2"\n# # its host\n# peer = "h2:1"\n\n', tables[2]]
     assert file.read_text() == "".join(['cluster = "c"\n\n', *kept, "[timing]\nlease_ttl_ms = 2000\n"])
     inline = 'cluster = "c"\nnode = [{id = "vpn-1", peer = "a:1"}, {id = "vpn-2", peer = "b:1"}]\n'
     file.write_text(inline)
     assert "Delete its [[node]] table" in forget(Target(file), "vpn-2")
     assert file.read_text() == inline
+
+
+@pytest.mark.parametrize(
+    ("table", "left"),
+    [
+        ('[[node]]\nid = "b"\npeer = "b:1"\ndata_dir = "#2"\n\n', ""),
+        ('# rack 7\n[[node]]\nid = "b"\npeer = "b:1"\n', '# rack 7\n# [[node]]\n# id = "b"\n# peer = "b:1"\n'),
+        ('[[node]]\nid = "b"\npeer = "b:1"  # rack 7\n\n', '# [[node]]\n# id = "b"\n# peer = "b:1"  # rack 7\n\n'),
+        ('[[node]]\nid = "b"\npeer = "b:1"\n# rack 7\n\n', '# [[node]]\n# id = "b"\n# peer = "b:1"\n# rack 7\n\n'),
+        ('[[node]]\nid = "b"\npeer = "b:1"\n\n# about c\n', "# about c\n"),
+    ],
+)
+@pytest.mark.parametrize("newline", ["\n", "\r\n"])
+def test_a_table_with_comments_is_commented_out(tmp_path: Path, table: str, left: str, newline: str) -> None:
+    """So no text of the user is lost, and none seems to be about the next node."""
+    file = tmp_path / "cluster.conf"
+    around = 'cluster = "c"\n[[node]]\nid = "a"\npeer = "a:1"\n\n{}[[node]]\nid = "c"\npeer = "c:1"\n'
+    file.write_text(around.format(table), newline=newline)
+    said = forget(Target(file), "b")
+    assert file.read_bytes().decode() == around.format(left).replace("\n", newline)
+    assert ("commented out" in said) == ("rack 7" in table)
 
 
 def test_a_file_that_cannot_be_written_becomes_a_step(tmp_path: Path) -> None:
