@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import click
+import msgpack
 
 from raftstore.cli.exits import Failure
 from raftstore.cli.output import show
@@ -14,7 +16,7 @@ from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import output_option
 from raftstore.members import read_map_entry
 from raftstore.ops import OP_NAMES
-from raftstore.store.ownership.batches import decode_batch, who_asked
+from raftstore.store.ownership.batches import BATCH_FORMAT, decode_batch, who_asked
 from raftstore.store.raft.entries import check_entries, unknown_entry_format
 from raftstore.store.raft.journal import NEW_MAP, NO_OP, REGULAR
 from raftstore.store.storage import inspect
@@ -56,21 +58,42 @@ def verify(directory: Path, output: str) -> None:
 @_directory
 @click.option("--first", type=click.IntRange(0), default=0, metavar="INDEX", help="Begin with this log index.")
 @click.option("--last", type=click.IntRange(0), metavar="INDEX", help="End with this log index.")
+@click.option("--values", is_flag=True, help="With -o json, show the values of sessions too. They may be keys.")
 @output_option
-def dump(directory: Path, first: int, last: int | None, output: str) -> None:
+def dump(directory: Path, first: int, last: int | None, values: bool, output: str) -> None:
     """Show the records of a node's log in the order in which the node wrote them.
 
-    With `-o json` each line is one object, with the content in hexadecimal digits.
+    With `-o json` each line is one object, with the content in hexadecimal digits. Without --values, zeros stand in
+    place of the values and token digests of sessions, and `redacted` is true in such a line.
 
     \b
       raftstore wal dump data/vpn-1 --first 100 --last 120
     """
     for record in inspect.dump(OsDisk(), str(directory), first=first, last=last):
-        click.echo(json.dumps(_as_dict(record)) if output == "json" else _line(record))
+        click.echo(json.dumps(_as_dict(record, values)) if output == "json" else _line(record))
 
 
-def _as_dict(record: RecordView) -> dict[str, Any]:
-    return record._asdict() | {"payload": record.payload.hex()}
+def _as_dict(record: RecordView, with_values: bool) -> dict[str, Any]:
+    payload = record.payload if with_values else redacted(record.payload)
+    return record._asdict() | {"payload": payload.hex(), "redacted": payload != record.payload}
+
+
+def redacted(payload: bytes) -> bytes:
+    """Return a log entry with zeros in place of each field of an operation that consists of bytes.
+
+    That covers the operations of later releases too. Of an entry that cannot be decoded, only the beginning stays.
+    """
+    if payload.startswith(NEW_MAP):
+        return payload
+    batch = decode_batch(payload[len(REGULAR) :]) if payload.startswith(REGULAR) else None
+    if batch is not None:
+        for group in batch[-1]:
+            for _, op in map(who_asked, group[-1]):
+                if type(op) is list:
+                    op[:] = [bytes(len(field)) if type(field) is bytes else field for field in op]
+        with suppress(TypeError, ValueError):  # A malformed operation may hold what cannot be packed again.
+            return REGULAR + bytes(msgpack.packb([BATCH_FORMAT, *batch]))
+    return payload[:BYTES_SHOWN].ljust(len(payload), b"\0")
 
 
 def _line(record: RecordView) -> str:

@@ -36,6 +36,7 @@ from tests.support.effort import SMALL_LOG
 from tests.support.fake_cluster import cli
 
 WAIT_S = 30.0  # The longest that a test waits. It is generous, because machines are shared.
+VALUE = b"the key of a session"
 
 
 # ---- help
@@ -230,8 +231,8 @@ async def run_for_a_while(config: ClusterConfig) -> list[str]:
             async with Client(f"unix:{config.node('vpn-1').api.path}") as client:
                 await begin(client)
                 told = [(await loop.sock_recv(manager, 100)).decode() for _ in range(2)]
-                for name in ("a", "b"):
-                    await client.create(name)
+                await client.create("a")
+                await client.create("b", value=VALUE)
                 assert (await client.status())["sessions_total"] == 2
             os.kill(os.getpid(), signal.SIGTERM)
             # The second signal comes if the whole process group and the process itself are signalled. It must not
@@ -353,6 +354,17 @@ def test_wal_commands_show_a_whole_log(ran: ClusterConfig) -> None:
     assert "vpn-1 create a" in dumped
     lines = cli("wal", "dump", directory, "--first", "2", "--last", "3", "-o", "json").stdout.splitlines()
     assert [json.loads(line)["at"] for line in lines] == [2, 3]
+
+
+def test_wal_dump_shows_values_only_when_asked(ran: ClusterConfig) -> None:
+    """Without --values they are zeros, and all other bytes are those of the log."""
+    dump = ("wal", "dump", str(ran.node("vpn-1").data_dir), "-o", "json")
+    hidden = [json.loads(line) for line in cli(*dump).stdout.splitlines()]
+    assert not any(VALUE.hex() in record["payload"] for record in hidden)
+    whole = [json.loads(line)["payload"] for line in cli(*dump, "--values").stdout.splitlines()]
+    assert [each["payload"] for each in hidden] == [each.replace(VALUE.hex(), "00" * len(VALUE)) for each in whole]
+    assert [each["redacted"] for each in hidden] == [VALUE.hex() in each for each in whole]
+    assert any(each["redacted"] for each in hidden)
 
 
 def test_wal_verify_finds_a_changed_byte(ran: ClusterConfig, tmp_path: Path) -> None:

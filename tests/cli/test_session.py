@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+from base64 import b64encode
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -13,7 +14,7 @@ import pytest
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
 from raftstore.routing import Placement
 from raftstore.store.core.proposals import BEFORE_PROPOSAL
-from raftstore.types import Binding, OpId, Reason, SessionState
+from raftstore.types import Binding, OpId, Reason, SessionState, with_value
 
 if TYPE_CHECKING:
     from tests.support.fake_cluster import FakeCluster
@@ -308,3 +309,16 @@ def test_a_refused_id_or_nonce_comes_with_a_form_that_works(cluster: FakeCluster
     ):
         refused = cluster.run("session", *arguments)
         assert (refused.exit_code, offer in refused.stderr) == (2, True)
+
+
+@pytest.mark.parametrize("output", ["table", "json"])
+@pytest.mark.parametrize("words", ["get s", "get s --local", "list", "explain s", "renew s -e 1 --ttl 1h", "create s"])
+def test_no_command_prints_a_value(cluster: FakeCluster, words: str, output: str) -> None:
+    """The HTTP API gives it to an operator, so the commands have to drop it."""
+    value = b"the key of a session"
+    cluster.run("session", "create", "s")
+    sessions = cluster.nodes["vpn-1"].sessions
+    sessions["s"] = with_value(sessions["s"], value)
+    printed = cluster.run("session", *words.split(), "-o", output).output
+    assert "vpn-1" in printed
+    assert not any(form in printed for form in (value.decode(), value.hex(), b64encode(value).decode()))
