@@ -26,6 +26,7 @@ from raftstore.manage.bundles.file_format import (
 from raftstore.manage.wireguard.key_files import KeyFiles
 from raftstore.store.transport.revocations import REVOKED_BYTES_MAX, with_lines
 from raftstore.system.atomic_files import write_atomically
+from raftstore.system.reprs import repr_without
 from raftstore.system.steps import PlannedStep
 from raftstore.system.text_files import decode, read_bytes
 from raftstore.wireguard.clients.keys import read_key
@@ -40,6 +41,9 @@ class WantedFile(NamedTuple):
     path: Path
     data: bytes
     mode: int = PUBLIC
+
+    def __repr__(self) -> str:
+        return repr_without(self, "data")
 
     def write(self) -> None:
         """Put the file in its place."""

@@ -28,6 +28,7 @@ from raftstore.manage.wireguard.clients import (
 )
 from raftstore.manage.wireguard.hosts import hosts_in_use, statuses_in_reach
 from raftstore.manage.wireguard.server_key import check_server_key
+from raftstore.system.reprs import repr_without
 from raftstore.wireguard.clients import keys
 from raftstore.wireguard.clients.client_file import client_file
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, LABELS, ClientEntry, all_clients_in, pack_label
@@ -48,6 +49,9 @@ class ChangedWireguardClient(NamedTuple):
     """Its public key."""
     configuration: str | None
     """The file for its WireGuard program, with the private key if that is new. None after only a label or a date."""
+
+    def __repr__(self) -> str:
+        return repr_without(self, "configuration")
 
 
 async def set_wireguard_client(

@@ -83,7 +83,7 @@ class Issued:
     """A certificate and its private key, both in PEM. A CA also knows what is revoked, see `read_revoked`."""
 
     cert_pem: bytes
-    key_pem: bytes
+    key_pem: bytes = field(repr=False)
     revoked: Mapping[str, float] = field(default_factory=dict)
 
     def write(self, cert_path: str | Path, key_path: str | Path, *, overwrite: bool = False) -> None:

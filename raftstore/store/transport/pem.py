@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives import serialization
 from raftstore.errors import ConfigError, TransportError
 from raftstore.store.transport.signatures import SigningKey
 from raftstore.system.file_kinds import PEM, other_kind, refuse_binary
+from raftstore.system.reprs import repr_without
 from raftstore.system.text_files import decode, expanded, with_plain_spaces
 
 # A larger file of certificates or keys is refused. A running node keeps the files that it had.
@@ -51,6 +52,9 @@ class Block(NamedTuple):
     place: str  # the file and the line, for messages
     label: str
     der: bytes
+
+    def __repr__(self) -> str:
+        return repr_without(self, "der")
 
     def pem(self) -> bytes:
         """Return the block in the strict form, which every program reads."""
@@ -171,6 +175,9 @@ class _Piece(NamedTuple):
 
     place: str
     text: str
+
+    def __repr__(self) -> str:
+        return repr_without(self, "text")
 
     def is_marker(self, word: str) -> bool:
         return self.text.startswith(f"-----{word} ")

@@ -6,6 +6,8 @@ from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Interface, IPv6Network
 from typing import NamedTuple
 
+from raftstore.system.reprs import repr_without
+
 SERVER_SECTIONS_MAX = 65_536  # A file with more sections or clients is refused. The shared table holds 16,384 clients.
 SERVER_ADDRESSES_MAX = 131_072  # So is one with more addresses.
 SERVER_NOTES_MAX = 65_536  # So is one that causes more warnings.
@@ -50,6 +52,9 @@ class Command(NamedTuple):
     text: str
     is_nat: bool = False  # whether `masquerade` takes its place
     nat_device: str | None = None  # if it translates only what leaves by this device
+
+    def __repr__(self) -> str:
+        return repr_without(self, "text")
 
 
 class Note(NamedTuple):

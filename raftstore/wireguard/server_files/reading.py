@@ -47,7 +47,7 @@ def read_server_file(file: File) -> Server:
         elif is_netdev(text):
             server = read_netdev(text, _read_drop_ins(file, text) if isinstance(file, (str, Path)) else {})
         else:
-            server = read_wg_quick(text)
+            server = read_wg_quick(text, Path(source).stem)
     except LineError as problem:
         raise ConfigError(other_kind(text, source, WIREGUARD_CONF) or f"{source}: {problem}") from None
     server.source = source

@@ -12,9 +12,9 @@ from ipaddress import ip_network
 
 from raftstore.wireguard.server_files.hiding import shown
 from raftstore.wireguard.server_files.model import COMMAND_CHARS_MAX, Command, Network, Note, Server
+from raftstore.wireguard.server_files.nat import DELETES, adds_source_nat
 
 _FIREWALL = re.compile(r"\b(ip6?tables|nft|ufw|firewall-cmd)\b")
-_DELETES = re.compile(r" (-D|--delete|delete) ")
 _OTHER_FILE = re.compile(r"\bnft (-f|--file)\b|tables-restore\b|^((ba)?sh|source) |^\S+\.(sh|bash|py)( |$)")
 _EFFECTS = {
     re.compile(r"\b(drop|reject|deny)\b", re.IGNORECASE): (
@@ -30,6 +30,10 @@ _EFFECTS = {
         "may spare packets from NAT. With `masquerade`, the gateways translate those too"
     ),
 }
+_OTHER_NAT = (
+    "translates nothing that clients send out of the tunnel, so `masquerade` does not replace it. That NAT ends, until "
+    "you put this rule into the firewall of each gateway"
+)
 _FIXED_SOURCE = re.compile(r"(?:--to-source|--to|\bsnat(?: ip6?)? to)[ =]([0-9A-Fa-f.:-]{2,91})")
 _SOME_PACKETS = re.compile(r" (-d|--destination|--dst|daddr|-p|--protocol|[sd]port|--mark|mark|--match-set) |! -[so] ")
 _SOURCE = re.compile(r" (?:-s|--source|--src|saddr) ([0-9A-Fa-f.:/,]{2,400})")
@@ -63,9 +67,11 @@ def _effect(command: Command) -> str | None:
         return "is too long to be examined. If it denies or forwards packets, give its rules to each gateway"
     if _OTHER_FILE.search(text):
         return "runs another file. Look there for rules that deny or forward packets, and give them to each gateway"
-    if not _FIREWALL.search(text) or _DELETES.search(text):
+    if not _FIREWALL.search(text) or DELETES.search(text):
         return None
     if not command.is_nat:
+        if adds_source_nat(text):
+            return _OTHER_NAT
         return next((effect for sign, effect in _EFFECTS.items() if sign.search(text)), None)
     effects = []
     if source := _FIXED_SOURCE.search(text):

@@ -19,7 +19,7 @@ _ESCAPE = "\x1b"
 _DISABLED = re.compile(r"#\s*\[disabled\]\s*", re.IGNORECASE)
 
 
-@dataclass
+@dataclass(repr=False)  # A comment may hold a key.
 class Comments:
     """The comments that may say something about a section, each with its "#"."""
 
@@ -36,7 +36,7 @@ class Section:
     line: int
     title: str
     is_disabled: bool
-    lines: list[Line] = field(default_factory=list)  # without comments
+    lines: list[Line] = field(default_factory=list, repr=False)  # without comments
     comments: Comments = field(default_factory=Comments)
 
     def settings(self, known: Collection[str]) -> Iterator[Setting]:

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from raftstore.config.pasted_addresses import read_endpoint
 from raftstore.config.typed_values import split_list
 from raftstore.errors import InvalidArgument
+from raftstore.system.reprs import repr_without
 from raftstore.system.text_files import QUOTES
 from raftstore.wireguard.clients.keys import check_key, why_no_key
 from raftstore.wireguard.server_files.hiding import holds_key, shown_value
@@ -28,6 +29,9 @@ class Setting(NamedTuple):
     line: int
     name: str
     value: str
+
+    def __repr__(self) -> str:
+        return repr_without(self, "name", "value")  # A line with only a key has it in place of the name.
 
     @property
     def compact(self) -> str:

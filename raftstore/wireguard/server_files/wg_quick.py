@@ -6,16 +6,19 @@ It tells what the commands in PostUp and its like are for, and what replaces the
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 
 from raftstore.wireguard.server_files import values
 from raftstore.wireguard.server_files.hiding import holds_key, shown, shown_value
 from raftstore.wireguard.server_files.model import COMMAND_CHARS_MAX, Command, LineError, Server
+from raftstore.wireguard.server_files.nat import Tunnel, adds_source_nat, way_out
 from raftstore.wireguard.server_files.peers import PEER_KEYS, Draft, note_repetition, resolve
 from raftstore.wireguard.server_files.sections import Section, guess, numbered, split_sections, title_of
 from raftstore.wireguard.server_files.values import Setting
 
 HOOKS = ("PreUp", "PostUp", "PreDown", "PostDown")
 INTERFACE_KEYS = ("PrivateKey", "ListenPort", "FwMark", "Address", "MTU", "DNS", "Table", "SaveConfig", *HOOKS)
+ANDROID_KEYS = ("ExcludedApplications", "IncludedApplications")  # The app writes them into [Interface].
 
 _ENDPOINT = re.compile(r"#\s*ENDPOINT\s+([\w.:\[\]-]{1,260})", re.ASCII)  # as Nyr/wireguard-install writes it
 _NOT_TAKEN_OVER = {  # the values that mean the default, and what replaces the others
@@ -27,13 +30,9 @@ _NOT_TAKEN_OVER = {  # the values that mean the default, and what replaces the o
 
 
 _BETWEEN_COMMANDS = re.compile(r"(?<!\\);|&&|\|\|")
-_NAT = re.compile(
-    r"(-j|--jump) (MASQUERADE|SNAT)\b|\bnft\b.*\b(masquerade|snat)\b|\brule\b.* masquerade|--add-masquerade"
-)
-_DELETES = re.compile(r" (-D|--delete|delete) ")
-_WAY_OUT = re.compile(r"""(?<!! )(?:-o|--out-interface|\boifname|\boif) [\\"']*([^\s\\"']+)""")
 _DEVICE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,14}")
-_TUNNEL = re.compile(r"%i|wg\d*")
+_WORDS = re.compile(r"(?:[A-Z][a-z]{2,11}){1,4}")  # such as ListenPort, and unlike a piece of a key
+_OWN_PROXY_HOOK = re.compile(r"printf 'neigh \w+ proxy %s dev \S+' [0-9a-f:. ]+\| ip -force -batch - \|\| true")
 _KEY_FILE = re.compile(r"\bwg set .*\bprivate-key (/[\w%./-]+)")
 _PRESHARED_KEY = re.compile(r"\bpeer (\S+)(?= )(?:(?!\bpeer ).)* preshared-key ")
 
@@ -51,10 +50,15 @@ _REPLACEMENTS = {
 }
 
 
-def read_wg_quick(text: str) -> Server:
-    """Return what a server's file says. Raises LineError where `wg-quick up` would fail, and for a client's file."""
+def read_wg_quick(text: str, device: str | None = None) -> Server:
+    """Return what a server's file says. Raises LineError where `wg-quick up` would fail, and for a client's file.
+
+    `device` is the name of the file without its ending, which `wg-quick` gives to the device.
+    """
     reader = _read(text)
-    server = reader.finish()
+    server = reader.finish(device)
+    if setting := reader.android_setting:
+        raise setting.wrong("only the Android app knows this key, so this is the file of a client. Name the server's.")
     if reader.is_of_a_client():
         raise LineError(
             server.peers[0].line,
@@ -86,6 +90,8 @@ class _WgQuickReader:
         self._drafts: list[Draft] = []
         self._given: dict[str, int] = {}  # the line of each setting of [Interface]
         self._loaded_keys: dict[str, int] = {}  # the line that loads a peer's preshared key, by its public key
+        self._hooks: list[Setting] = []
+        self.android_setting: Setting | None = None
 
     def read_comments(self, text: str) -> None:
         for number, line in numbered(text):
@@ -100,15 +106,16 @@ class _WgQuickReader:
         elif section.title == "peer":
             self._read_peer(section)
         elif section.title == "interface":
-            for setting in section.settings(INTERFACE_KEYS + PEER_KEYS):
+            for setting in section.settings(INTERFACE_KEYS + ANDROID_KEYS + PEER_KEYS):
                 self._set(setting)
         else:
             question = guess(f"[{section.title}]", ("[Interface]", "[Peer]"))
             raise LineError(section.line, f"WireGuard knows no such section.{question}")
 
-    def finish(self) -> Server:
+    def finish(self, device: str | None = None) -> Server:
         server = self._server
         server.peers = resolve(server, self._drafts)
+        self._read_hooks(Tunnel(server, device))
         for peer in server.peers:
             if line := self._loaded_keys.get(peer.public_key):
                 peer.problem = f"line {line} loads its preshared key; write it as PresharedKey, and remove that command"
@@ -119,6 +126,16 @@ class _WgQuickReader:
             elif server.port and not server.addresses:
                 server.note(dialled.line, f"if `wg showconf` has printed this file, {text}")
         return server
+
+    def _read_hooks(self, tunnel: Tunnel) -> None:
+        """They are read last, because the direction of a NAT rule depends on the addresses of the peers."""
+        with_proxy = set()
+        for setting in self._hooks:
+            if _OWN_PROXY_HOOK.fullmatch(setting.value):  # An export has thousands, and one warning says it all.
+                if setting.name in with_proxy:
+                    continue
+                with_proxy.add(setting.name)
+            _read_hook(self._server, setting, tunnel)
 
     def is_of_a_client(self) -> bool:
         """Some generators give clients a ListenPort too. Those have a full tunnel and a DNS server."""
@@ -147,14 +164,16 @@ class _WgQuickReader:
                 server.count_addresses(setting.line, len(words))
                 server.addresses += [values.address(setting, word) for word in words]
             case name if name in HOOKS:
-                read_hook(server, setting)
+                self._hooks.append(setting)
                 self._loaded_keys |= dict.fromkeys(peers_with_loaded_keys(setting), setting.line)
             case name if name in _NOT_TAKEN_OVER:
                 self._leave_out(setting)
+            case name if name in ANDROID_KEYS:
+                self.android_setting = setting
             case name if name in PEER_KEYS:
                 raise setting.wrong("this belongs to a peer. Is the line [Peer] missing above it?")
             case _:
-                raise LineError(setting.line, f"[Interface] has no such key.{guess(setting.name, INTERFACE_KEYS)}")
+                raise _unknown_key("[Interface]", setting, INTERFACE_KEYS)
 
     def _leave_out(self, setting: Setting) -> None:
         value = setting.compact.lower()
@@ -186,11 +205,17 @@ class _WgQuickReader:
             elif setting.name in INTERFACE_KEYS:
                 raise setting.wrong("this belongs into [Interface], and stands in [Peer].")
             else:
-                raise LineError(setting.line, f"[Peer] has no such key.{guess(setting.name, PEER_KEYS)}")
+                raise _unknown_key("[Peer]", setting, PEER_KEYS)
         self._drafts.append(draft.finished())
 
 
-def read_hook(server: Server, setting: Setting) -> None:
+def _unknown_key(heading: str, setting: Setting, known: Collection[str]) -> LineError:
+    """Name the key only if it looks like words, because what stands before a "=" may be the end of a private key."""
+    name = f": {setting.name}" if setting.value and _WORDS.fullmatch(setting.name) else ""
+    return LineError(setting.line, f"{heading} has no such key{name}.{guess(setting.name, known)}")
+
+
+def _read_hook(server: Server, setting: Setting, tunnel: Tunnel) -> None:
     """Note that this line is not taken over, and learn from it what `init` needs."""
     if not setting.value:
         return
@@ -198,9 +223,11 @@ def read_hook(server: Server, setting: Setting) -> None:
         server.stop_commands += [Command(setting.line, text) for text in _commands(setting)]
         advice = ["The gateways remove what they have set up by themselves."]
     else:
-        replaced = {command: _replacement(server, command[:COMMAND_CHARS_MAX]) for command in _commands(setting)}
+        replaced = {
+            command: _replacement(server, command[:COMMAND_CHARS_MAX], tunnel) for command in _commands(setting)
+        }
         server.commands += [
-            Command(setting.line, text, True, _way_out(text)) if how is _FOR_NAT else Command(setting.line, text)
+            Command(setting.line, text, True, way_out(text)) if how is _FOR_NAT else Command(setting.line, text)
             for text, how in replaced.items()
         ]
         advice = list(replaced.values())
@@ -218,19 +245,12 @@ def _commands(setting: Setting) -> list[str]:
     return [command for command in commands if any(map(str.isalnum, command))]
 
 
-def _way_out(command: str) -> str | None:
-    found = _WAY_OUT.search(command)
-    return found[1] if found else None
-
-
-def _replacement(server: Server, command: str) -> str:
+def _replacement(server: Server, command: str, tunnel: Tunnel) -> str:
     if key_file := _KEY_FILE.search(command):
         server.key_file = shown(key_file[1])
-    if _NAT.search(command) and not _DELETES.search(command):
-        device = _way_out(command) or ""
-        if not _TUNNEL.fullmatch(device):  # NAT into the tunnel is another thing than `masquerade`.
-            server.has_nat = True
-            if server.nat_device is None and _DEVICE.fullmatch(device):
-                server.nat_device = device
-            return _FOR_NAT
+    if adds_source_nat(command) and tunnel.is_left_through(command):
+        server.has_nat = True
+        if server.nat_device is None and _DEVICE.fullmatch(device := way_out(command) or ""):
+            server.nat_device = device
+        return _FOR_NAT
     return next((advice for sign, advice in _REPLACEMENTS.items() if sign.search(command)), _FOR_OTHERS)

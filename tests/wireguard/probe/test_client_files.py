@@ -101,3 +101,15 @@ def test_a_mistake_in_an_option_is_named(refusal, options, problem):
 
 def test_a_missing_file_is_not_taken_for_a_failed_gateway(refusal, tmp_path):
     assert "missing.conf: the file cannot be read" in refusal("", str(tmp_path / "missing.conf")).stderr
+
+
+@pytest.mark.parametrize("line", ["ExcludedApplications = com.example.bank, org.example", "IncludedApplications = a.b"])
+def test_the_keys_of_the_android_app_are_ignored(line):
+    from_the_app = FILE.replace("[Interface]\n", f"[Interface]\n{line}\n")
+    assert read_client_file(io.BytesIO(from_the_app.encode())) == read_client_file(io.BytesIO(FILE.encode()))
+
+
+@pytest.mark.parametrize("section", ["[Interface]", "[Peer]"])
+def test_an_unknown_key_is_named(refusal, section):
+    text = FILE.replace(f"{section}\n", f"{section}\nBlockUntunneled = true\n")
+    assert f"{section} has no such key: BlockUntunneled." in refusal(text, "-").output

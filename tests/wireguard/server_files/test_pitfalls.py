@@ -136,3 +136,14 @@ def test_clients_that_nat_left_out_are_named():
 def test_a_quoted_rule_shows_no_key():
     (said,) = changes(f"iptables -A FORWARD -m comment --comment {SECRET} -j DROP")
     assert SECRET not in said and "-j DROP" in said
+
+
+def test_nat_into_the_tunnel_does_not_switch_masquerade_on(tmp_path):
+    said = init(tmp_path, "nat-into-the-tunnel.conf")
+    assert not ClusterConfig.load(tmp_path / "gw" / "cluster.conf").wireguard.masquerade
+    assert "--to-source 10.8.0.1` translates nothing that clients send out of the tunnel" in said
+
+
+def test_a_wrong_value_shows_its_invisible_character():
+    with pytest.raises(ConfigError, match=r"51\\ue000820"):
+        read(INTERFACE.replace("51820", "51\ue000820"))
