@@ -43,6 +43,7 @@ from raftstore.system.bpf import BpfDeniedError, GateError
 from raftstore.system.clock import SystemClock
 from raftstore.system.disk import OsFile
 from raftstore.system.programs import HARDWARE_ADDRESS, NotReadyYet, ask_device, run
+from raftstore.system.shell import quoted
 
 __all__ = [
     "FOR_GOOD",
@@ -326,13 +327,14 @@ def find_obstacle(device: str, directions: Iterable[str]) -> tuple[str, str] | N
     """
     if re.search(r"^qdisc ingress ", run("tc", "qdisc", "show", "dev", device), re.MULTILINE):
         problem = f"{device} needs a qdisc `clsact`, which takes the place of `ingress`"
-        return problem, f"let the program that has added it use `clsact`, and run `tc qdisc del dev {device} ingress`"
+        removal = f"tc qdisc del dev {quoted(device)} ingress"
+        return problem, f"let the program that has added it use `clsact`, and run `{removal}`"
     for direction in directions:
         shown = run("tc", "filter", "show", "dev", device, direction)
         for protocol, kind in re.findall(r"^filter protocol (\S+) pref 1 (\S+) (?!chain [1-9])", shown, re.MULTILINE):
             if (protocol, kind) != ("all", "bpf"):
                 problem = f"the gate needs priority 1 on {device} ({direction}), where a {kind} filter is already"
-                return problem, f"give it a higher number; `tc filter show dev {device} {direction}` shows it"
+                return problem, f"give it a higher number; `tc filter show dev {quoted(device)} {direction}` shows it"
     return None
 
 

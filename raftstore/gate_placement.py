@@ -25,6 +25,7 @@ from raftstore.system import bpf
 from raftstore.system.bpf import GateError
 from raftstore.system.clock import SystemClock
 from raftstore.system.programs import CommandError, run
+from raftstore.system.shell import quoted
 
 log = logging.getLogger("raftstore.gateway")
 
@@ -127,7 +128,8 @@ class Placement:
     def _refuse_rivals(self, place: Place, filters: str) -> None:
         for other in gates_with(self._bpffs, place.use, *place.hook, filters) - {self._gate}:
             found = f"{place.device} has the gate of {other}, which drops everything when {other} has no lease"
-            commands = f"`tc qdisc del dev {place.device} clsact` and `rm -f {self._bpffs}/raftstore-{other}-_*`"
+            pins = quoted(f"{self._bpffs}/raftstore-{other}-_")
+            commands = f"`tc qdisc del dev {quoted(place.device)} clsact` and `rm -f {pins}*`"
             raise GateError(f"{found}; if {other} is gone for good, run {commands}")
 
     # --- the order ----------------------------------------------------------------------------------------------------

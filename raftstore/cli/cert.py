@@ -29,6 +29,7 @@ from raftstore.manage.certificates.revocation import (
 from raftstore.manage.certificates.rotation import rotate
 from raftstore.manage.cluster import OPERATOR
 from raftstore.store.transport.certs import GATEWAY, READ, ROLES, Issued, client_uri, issue_client, revoked_path
+from raftstore.system.shell import shell_command
 
 
 @click.group()
@@ -69,7 +70,8 @@ def _check_renewable(config: ClusterConfig, name: str) -> None:
     try:
         config.node(name)
     except ConfigError as problem:
-        other = f"A person or a program gets a new certificate with: raftstore cert client {name} DIR --role ROLE"
+        command = shell_command("raftstore cert client", name, "DIR", options="--role ROLE")
+        other = f"A person or a program gets a new certificate with: {command}"
         raise Failure(f"{problem}, {OPERATOR}. {other}", USAGE) from None
 
 
@@ -172,7 +174,8 @@ def _report(config: ClusterConfig, done: Revoked) -> Iterator[str]:
     else:
         yield f"The cluster has NOT confirmed the revocation: {done.problem}."
         yield f"{path} names {names}. Copy it to all nodes, into the directory of their ca.pem."
-        yield f"To commit it later, type: raftstore cert revoke --from-file {' '.join(done.before)}"
+        revocation = shell_command("raftstore cert revoke --from-file", *done.before)
+        yield f"To commit it later, type: {revocation}"
     if done.confirmed:
         yield f"Confirmed by {', '.join(done.confirmed)}."
     if done.unconfirmed and done.problem is None:
@@ -186,7 +189,8 @@ def _report(config: ClusterConfig, done: Revoked) -> Iterator[str]:
             f"{' or '.join(nodes)}."
         )
     if renewable := [name for name in done.before if name == OPERATOR or name in config.node_ids]:
-        yield f"If there is no new certificate yet, type where ca.key is: raftstore cert renew {' '.join(renewable)}"
+        renewal = shell_command("raftstore cert renew", *renewable)
+        yield f"If there is no new certificate yet, type where ca.key is: {renewal}"
 
 
 @cert.command("forget")

@@ -32,6 +32,7 @@ from raftstore.manage.cluster_map import change_settings, read_cluster_map, sett
 from raftstore.members.revoked_names import beyond, time_text
 from raftstore.store.transport.revocations import read_revocations, revoked_path, told_names
 from raftstore.store.transport.tls import TlsFiles, check_files
+from raftstore.system.shell import shell_command
 from raftstore.system.text_files import QUOTES, with_plain_spaces
 from raftstore.system.time_options import MILLISECONDS
 
@@ -77,13 +78,15 @@ def check(target: Target, file: Path | None) -> None:
         click.echo(f"{found.source}: {difference}. The cluster map counts.", err=True)
     for node in found.nodes:
         if certificates[node.id] == "good" and (missing := missing_hosts(node)):
+            renewal = shell_command("raftstore cert renew", node.id)
             click.echo(
                 f"{node.cert} does not name {' or '.join(missing)}, so curl and Prometheus would refuse the node "
-                f"there. Type: raftstore cert renew {node.id}",
+                f"there. Type: {renewal}",
                 err=True,
             )
     for node_id in stale_bundles(found):
-        remedy = f"Type: raftstore bundle {node_id}" if node_id in found.node_ids else "Delete it."
+        bundling = shell_command("raftstore bundle", node_id)
+        remedy = f"Type: {bundling}" if node_id in found.node_ids else "Delete it."
         click.echo(f"{bundle_path(found, node_id)} does not hold the files as they are now. {remedy}", err=True)
     bad = [problem for problem in certificates.values() if problem not in ("good", "not here")]
     for unclear in revocations.told_problems():

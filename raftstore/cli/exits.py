@@ -26,6 +26,7 @@ from raftstore.errors import (
     Unavailable,
 )
 from raftstore.manage.errors import RENEW, DamagedBackupError, NoNodeAnswersError, ProcedureError, RefusedError
+from raftstore.system.shell import shell_command
 from raftstore.types import Reason
 
 OUTPUT = "raftstore.output"  # where click keeps what the option --output says, until the command has ended
@@ -64,7 +65,8 @@ class Failure(click.ClickException):
     """Ends a command with one line on stderr and an exit status. `body` is printed on stdout, for `-o json`."""
 
     def __init__(self, message: str, exit_code: int = ERROR, body: Mapping[str, object] | None = None) -> None:
-        super().__init__(" ".join(message.split()))
+        lines = filter(None, map(str.strip, message.splitlines()))
+        super().__init__(" ".join(lines))  # Other white space stays, because it may belong to a path or a label.
         self.exit_code = exit_code  # type: ignore[misc]  # click declares it for the class and reads it here
         self.body = body
 
@@ -122,10 +124,7 @@ def _failure_of(problem: Failure | RaftstoreError | OSError) -> Failure:
             text = _sentences(f"unavailable: {problem}", *effect, _ADVICE.get(problem.reason))
             return Failure(text, code, problem.as_dict())
         case OutcomeUnknown():
-            look = "" if problem.session_id is None else f" or `raftstore session get {problem.session_id}`"
-            ask = f"Ask a little later with `raftstore outcome {problem.op_id}`{look}"
-            if not problem.op_id.seq and problem.session_id is not None:  # It took several operations.
-                ask = f"Look with `raftstore session get {problem.session_id}`, or run this again"
+            ask = _how_to_find_out(problem)
             text = _sentences(f"outcome unknown: {problem.reason}", "The operation may have happened", ask)
             return Failure(text, UNKNOWN, problem.as_dict())
         case ChangeUnknown():
@@ -143,6 +142,15 @@ def _failure_of(problem: Failure | RaftstoreError | OSError) -> Failure:
         case _:
             outcome = "forbidden" if isinstance(problem, Forbidden) else "error"
             return Failure(str(problem), ERROR, {"outcome": outcome, "problem": str(problem)})
+
+
+def _how_to_find_out(problem: OutcomeUnknown) -> str:
+    ask = f"Ask a little later with `{shell_command('raftstore outcome', problem.op_id)}`"
+    if problem.session_id is None:
+        return ask
+    look = shell_command("raftstore session get", problem.session_id)
+    took_several_operations = not problem.op_id.seq
+    return f"Look with `{look}`, or run this again" if took_several_operations else f"{ask} or `{look}`"
 
 
 def _rejected(problem: Rejected) -> Failure:

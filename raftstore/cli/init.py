@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +20,7 @@ from raftstore.config.wireguard import read_typed_keys
 from raftstore.manage.bundles.writing import has_own_machine, how_to_install
 from raftstore.manage.cluster import OPERATOR
 from raftstore.manage.new_cluster import CA_NAME, CONFIG_NAME, NewCluster, create_cluster, is_on_loopback, node_tables
+from raftstore.system.shell import quoted
 from raftstore.system.text_files import expanded
 from raftstore.system.wording import counted
 from raftstore.wireguard.server_files.reading import read_key_file, read_server_file
@@ -168,7 +168,7 @@ def _check_gateway_options(wireguard: bool, given: dict[str, Any], key_file: str
 
 
 def _as_typed(old_file: str) -> str:
-    return "FILE" if old_file == STDIN else shlex.quote(str(expanded(old_file).absolute()))
+    return "FILE" if old_file == STDIN else quoted(expanded(old_file).absolute())
 
 
 def _import_command(old_file: str) -> str:
@@ -184,7 +184,7 @@ def _say_how_to_replace(gateways: WireguardTable, old_file: str, config_option: 
     )
     click.echo(
         "Stop the old server, and keep it from starting again. Its clients wait from now until the import. With "
-        f"wg-quick:\n  systemctl disable --now {shlex.quote(f'wg-quick@{device}')}"
+        f"wg-quick:\n  systemctl disable --now {quoted(f'wg-quick@{device}')}"
     )
     if gateways.address:
         click.echo(f"Take {gateways.address} away from its machine, because the gateways answer for that address.")
@@ -193,7 +193,7 @@ def _say_how_to_replace(gateways: WireguardTable, old_file: str, config_option: 
 def _say_what_next(directory: Path, made: NewCluster, old_file: str | None) -> None:
     config, is_marked = made
     path = directory / CONFIG_NAME
-    option = f" --config {shlex.quote(str(path))}"
+    option = f" --config {quoted(path)}"
     has_bundles = all(has_own_machine(config, node_id) for node_id in config.node_ids)
     if config.wireguard is not None:
         click.echo(f"\nFirst, make sure that outer, inner and networks in {path} fit your machines.")

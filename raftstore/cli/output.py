@@ -126,7 +126,23 @@ def long_table(cells: Cells, widths: Widths) -> list[Table | str]:
     columns = [_fitted(texts, widths[heading], screen) for heading, texts in cells.items()]
     blanks = [" " * widths[heading] for heading in cells]
     lines = [line for row in zip(*columns, strict=True) for line in _side_by_side(row, blanks)]
-    return [headings, "\n".join(lines)] if lines else [headings]
+    # Letters that the locale lacks are escaped, as in other tables. click would write UTF-8 to an ASCII terminal.
+    body = "\n".join(lines).encode(screen.encoding, "backslashreplace").decode(screen.encoding)
+    return [headings, body] if lines else [headings]
+
+
+def fitted_table(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> list[Table | str]:
+    """Return a `long_table` with all of these columns, folded to the width of the terminal."""
+    cells = {heading: [shown(row[place]) for row in rows] for place, heading in enumerate(headings)}
+    return long_table(cells, narrowed(full_widths(cells), console().width))
+
+
+def full_widths(cells: Cells) -> Widths:
+    """Return the widths with which no cell is folded."""
+    return {
+        heading: max(cell_len(line) for text in {heading, *texts} for line in text.split("\n"))
+        for heading, texts in cells.items()
+    }
 
 
 def narrowed(widths: Widths, width: int) -> Widths:

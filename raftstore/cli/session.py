@@ -31,6 +31,7 @@ from raftstore.manage.views import NOT_IN_FILE, Unanswered
 from raftstore.ops import NUMBER_MAX, SESSION_VALUE_BYTES_MAX, is_id
 from raftstore.status import Explanation, SessionJson
 from raftstore.system.durations import format_exact_duration
+from raftstore.system.shell import quoted
 from raftstore.system.text_files import expanded
 from raftstore.system.time_options import Duration
 from raftstore.types import POLICIES, Binding, Reason, SessionState
@@ -198,7 +199,7 @@ def list_(target: Target, owner: str | None, state: SessionState | None, limit: 
     table = table_of(SESSION_HEADINGS, (session_row(placed.session) for placed in found))
     show(target.output, {"sessions": [placed.as_dict() for placed in found], "next": more}, table)
     if more is not None and target.output != "json":
-        click.echo(f"There may be more sessions. To see them, add --after {more}", err=True)
+        click.echo(f"There may be more sessions. To see them, add --after {quoted(more)}", err=True)
 
 
 @session.command()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shlex
 import sys
 from collections import Counter
 from contextlib import redirect_stdout
@@ -27,6 +26,7 @@ from raftstore.manage.backup.saving import SavedState, UnreadBackup, download_ba
 from raftstore.ops import NUMBER_MAX
 from raftstore.store.ownership.records import STATE_NAMES
 from raftstore.store.storage.wal_format import digest16
+from raftstore.system.shell import quoted
 
 _STDIN = ("-", "/dev/stdin")
 _STDOUT = ("-", "/dev/stdout")
@@ -193,7 +193,7 @@ def _redirected(stream: TextIO | None, name: str) -> IO[bytes]:
 def _start_command(target: Target) -> str:
     if service := service_of(target):
         return f"systemctl start {service}"
-    config = "" if target.config_path == default_config() else f" --config {shlex.quote(str(target.config_path))}"
+    config = "" if target.config_path == default_config() else f" --config {quoted(target.config_path)}"
     return f"raftstore run --node {target.node_id}{config}"
 
 

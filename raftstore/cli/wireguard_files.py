@@ -7,7 +7,7 @@ import asyncio
 import click
 
 from raftstore.cli.exits import DEGRADED
-from raftstore.cli.output import print_progress, show, table_of
+from raftstore.cli.output import fitted_table, print_progress, show
 from raftstore.cli.target import Target, api_command, file_or_stdin
 from raftstore.manage.wireguard.server_files import (
     WireguardImport,
@@ -42,7 +42,7 @@ def import_(target: Target, file: str, dry_run: bool) -> None:
     """
     if dry_run:
         result = preview_wireguard_import(file_or_stdin(file))
-        parts = [table_of(HEADINGS, (_row(peer, result) for peer in result.peers))]
+        parts = fitted_table(HEADINGS, [_row(peer, result) for peer in result.peers])
     else:
         result = asyncio.run(import_wireguard_clients(target, file_or_stdin(file), progress=print_progress))
         parts = []
@@ -90,7 +90,8 @@ def export(target: Target, local: bool) -> None:
     """Print a file for wg-quick, with which one plain server serves all clients.
 
     It holds the private key of the gateways and all preshared keys, so let nobody else read it. Disabled clients are
-    commented out, and `raftstore wireguard import` reads them back.
+    commented out, and `raftstore wireguard import` reads them back. A stored value that would stop wg-quick, such as
+    an impossible endpoint, is left out and named.
 
     Without a majority, type it on a gateway with --local. That reads the node's disk, so the node need not run.
 

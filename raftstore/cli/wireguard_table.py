@@ -5,10 +5,9 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping, Sequence
 
-from rich.cells import cell_len
 from rich.table import Table
 
-from raftstore.cli.output import GAP, PIPED_WIDTH, Cells, Widths, long_table, narrowed, shown
+from raftstore.cli.output import GAP, PIPED_WIDTH, Widths, full_widths, long_table, narrowed, shown
 from raftstore.manage.wireguard.listing import WireguardClient
 from raftstore.system.durations import format_duration
 from raftstore.system.times import format_time
@@ -26,7 +25,7 @@ def client_table(found: Sequence[WireguardClient], width: int) -> list[Table | s
     if not any(each.expires_at for each in found):
         del cells["EXPIRES"]
     if width >= PIPED_WIDTH:
-        return long_table(cells, _full_widths(cells))
+        return long_table(cells, full_widths(cells))
     cells["ADDRESS"] = [text.replace(" ", "\n") for text in cells["ADDRESS"]]
     cells["LAST MOVE"] = [shown(_last_move(each)) for each in found]
     if "EXPIRES" in cells:
@@ -34,7 +33,7 @@ def client_table(found: Sequence[WireguardClient], width: int) -> list[Table | s
     if not any(each.label for each in found):
         del cells["LABEL"]
     remarks = [f"{each.client} {_problem(each)}" for each in found if each.problem]
-    widths = _full_widths(cells)
+    widths = full_widths(cells)
     if left_out := _leave_out(widths, width):
         remarks.append(f"With `| less -S` you also see {', '.join(left_out)}.")
     cells = {heading: cells[heading] for heading in widths}
@@ -65,13 +64,6 @@ def _folded(widths: Widths, width: int) -> Widths:
 def _needed(widths: Widths) -> int:
     least = (min(full, FOLDED_WIDTH) if heading in FOLDED else full for heading, full in widths.items())
     return sum(least) + GAP * (len(widths) - 1)
-
-
-def _full_widths(cells: Cells) -> Widths:
-    return {
-        heading: max(cell_len(line) for text in {heading, *texts} for line in text.split("\n"))
-        for heading, texts in cells.items()
-    }
 
 
 def _problem(found: WireguardClient) -> str | None:

@@ -64,6 +64,7 @@ from raftstore.status import (
     TransferAnswer,
     UndrainAnswer,
 )
+from raftstore.system.shell import shell_command
 from raftstore.types import Binding, OpId, Session, SessionState, Table
 
 TIMEOUT_S = 10.0
@@ -552,7 +553,8 @@ class _NodeConnector(aiohttp.TCPConnector):
         if self._node_id not in ("", who):
             problem = f"{who} answers there, and not {self._node_id} (check its address)"
         elif tls.is_revoked(shown, who, self._revoked):
-            problem = f"the certificate of {who} is revoked ('raftstore cert renew {who}' makes a new one)"
+            renewal = shell_command("raftstore cert renew", who)
+            problem = f"the certificate of {who} is revoked ('{renewal}' makes a new one)"
         else:
             return connection
         if transport is not None:

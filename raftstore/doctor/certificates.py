@@ -20,6 +20,7 @@ from raftstore.store.transport.tls import (
     server_context,
     why_refused,
 )
+from raftstore.system.shell import shell_command
 
 
 def check_certificates(config: ClusterConfig, node: NodeConfig) -> Iterator[Check]:
@@ -38,7 +39,8 @@ def check_certificates(config: ClusterConfig, node: NodeConfig) -> Iterator[Chec
 def check_certificate(config: ClusterConfig, node: NodeConfig) -> Check:
     """Check whether other nodes accept the node's certificate."""
     now = datetime.now(UTC)
-    renew = f"Run `raftstore cert renew {node.id}` where ca.key is, and copy the files here."
+    renewal = shell_command("raftstore cert renew", node.id)
+    renew = f"Run `{renewal}` where ca.key is, and copy the files here."
     try:
         checked = check_contents(TlsFiles(config.ca_path, node.cert, node.key), config.cluster, node.id, now)
         certificate = certificates_in(node.cert)[0]

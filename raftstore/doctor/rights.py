@@ -10,6 +10,7 @@ from pathlib import Path
 
 from raftstore.config import WireguardTable
 from raftstore.doctor.report import AS_ROOT, Check, Verdict
+from raftstore.system.shell import quoted
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.client_addresses import proxy_settings
 from raftstore.wireguard.kernel.inspection import exits
@@ -87,7 +88,7 @@ def check_sysctls(settings: WireguardTable) -> Iterator[Check]:
     if not is_read_only(kernel.SETTINGS):
         yield Check("rights", Verdict.OK, f"{kernel.SETTINGS} is writable")
     elif unmet := _unmet_sysctls(settings):
-        words = " ".join(f"{_dotted(name)}={value}" for name, value in unmet.items())
+        words = " ".join(quoted(f"{_dotted(name)}={value}") for name, value in unmet.items())
         remedy = (
             "Make it writable, as by `--security-opt unmask=/proc/sys` of Podman or `systempaths=unconfined` of "
             f"Docker. Or set these from outside, where they may make the machine a router: `sysctl {words}`."

@@ -27,6 +27,7 @@ from raftstore.members import WITNESS
 from raftstore.service.options import RunOptions
 from raftstore.status import Status
 from raftstore.store.storage.identity import FILE_NAME as IDENTITY
+from raftstore.system.shell import shell_command
 from raftstore.system.steps import PlannedStep, take_steps
 from raftstore.wireguard.kernel.removal import present_sysctls
 
@@ -136,9 +137,8 @@ class _Plan:
         places.check_allowed(brought, brought.node(node_id), self._machine, allowed)
         directory = self._machine.directory
         if directory.exists() and directory.stat().st_uid != self._machine.owner:
-            raise InstallError(
-                f"{directory} must belong to root, or the node cannot write. Type: chown -R root {directory}"
-            )
+            remedy = shell_command("chown -R root", directory)
+            raise InstallError(f"{directory} must belong to root, or the node cannot write. Type: {remedy}")
 
     def check_is_not_older(self) -> None:
         """Raise InstallError if the bundle would undo a newer one."""

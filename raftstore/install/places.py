@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -13,6 +12,7 @@ from raftstore.install.record import record_path
 from raftstore.manage.bundles.file_format import AUTHORITY, CERTIFICATE, KEY, REVOKED, SERVER_KEY
 from raftstore.members import WITNESS
 from raftstore.store.transport.revocations import revoked_path
+from raftstore.system.shell import quoted
 
 _OURS = ("var/lib/raftstore", "var/log/raftstore", "run/raftstore")  # beside /etc/raftstore
 
@@ -47,7 +47,7 @@ def check_allowed(config: ClusterConfig, node: NodeConfig, machine: Machine, all
             directory = path.parent if what in file_places(config, node) else path
             raise InstallError(
                 f"{config.source} puts {what} at {path}, which is outside of {', '.join(map(str, ours))}. If you mean "
-                f"that, add --allow-path {shlex.quote(str(directory))}"
+                f"that, add --allow-path {quoted(directory)}"
             )
 
 

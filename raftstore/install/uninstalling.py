@@ -18,6 +18,7 @@ from raftstore.install.systemd import Service, is_replaceable
 from raftstore.manage.bundles.file_format import SERVER_KEY
 from raftstore.manage.progress import Progress, silent
 from raftstore.members import VOTER, WITNESS
+from raftstore.system.shell import shell_command
 from raftstore.system.steps import PlannedStep, take_steps
 from raftstore.wireguard.kernel.removal import removal_steps
 
@@ -136,4 +137,5 @@ def _notes(machine: Machine, config: ClusterConfig, node: NodeConfig) -> Iterato
         yield f"{machine.unit_path} stays, because it was edited on this machine."
     for directory in sorted(machine.unit_path.parent.glob("raftstore@*.service.d")):
         yield f"Your own settings stay in {directory}."
-    yield f"If {node.id} is gone for good and still a member, type: raftstore member remove {node.id} --lost"
+    removal = shell_command("raftstore member remove", node.id, options="--lost")
+    yield f"If {node.id} is gone for good and still a member, type: {removal}"

@@ -34,6 +34,7 @@ from raftstore.manage.views import (
     member_ids,
 )
 from raftstore.status import Status
+from raftstore.system.shell import quoted
 from raftstore.system.text_files import expanded
 
 if TYPE_CHECKING:
@@ -213,7 +214,7 @@ class Cluster:
         reasons = [f"{name} ({unanswered.reason})" for name, unanswered in silent.items()]
         if any(unanswered.certificate_expired for unanswered in silent.values()):
             raise NoNodeAnswersError(reasons, RENEW)
-        advice = f"Start one with `raftstore run -c {self.config_path} --node ID`"
+        advice = f"Start one with `raftstore run -c {quoted(self.config_path)} --node ID`"
         lacks_socket = any(isinstance(unanswered, NobodyAtSocket) for unanswered in silent.values())
         raise NoNodeAnswersError(reasons, f"{advice}. {EMBEDDED}" if lacks_socket else advice)
 

@@ -25,6 +25,7 @@ from raftstore.manage.views import (
 )
 from raftstore.status import Status
 from raftstore.system.durations import format_duration
+from raftstore.system.shell import shell_command
 from raftstore.system.wording import counted
 
 CROWD = 0.7  # `raftstore status` warns when living sessions take more than this part of sessions.sessions_max
@@ -122,7 +123,8 @@ def _about_certificate(name: str, status: Status) -> Iterator[str]:
         yield f"The CA of {name} expires soon. Replace it: raftstore cert rotate-ca."
     elif (status.get("certificate_renew_ms") or end_ms - CERTIFICATE_SOON_MS) <= now_ms:
         end = f"{datetime.fromtimestamp(end_ms / 1_000, UTC):%Y-%m-%d %H:%M} UTC"
-        yield f"The certificate of {name} is valid until {end}. Renew it: raftstore cert renew {name}."
+        renewal = shell_command("raftstore cert renew", name)
+        yield f"The certificate of {name} is valid until {end}. Renew it: {renewal}."
 
 
 def _about_former_gateways(status: Status) -> str:

@@ -37,6 +37,7 @@ from raftstore.manage.views import (
     why_not_serving,
 )
 from raftstore.status import LeaseStatus, ProbeStep, Status
+from raftstore.system.shell import shell_command
 from raftstore.system.wording import counted, sessions_wait, stop_vpn_first
 
 # Clients can be connected to a gateway that fails these steps of the probe, and still reach nothing.
@@ -117,7 +118,7 @@ def problems(views: Views, config: ClusterConfig | None = None) -> Iterator[Prob
 def _expired_certificates(views: Views) -> Iterator[Problem]:
     if expired := [name for name, view in views.items() if _certificate_has_expired(view)]:
         sentence = "Certificates have expired. Type this where ca.key is, and copy the new files to their nodes"
-        yield Problem(Cause.CERTIFICATE_EXPIRED, sentence, f"raftstore cert renew {' '.join(expired)}")
+        yield Problem(Cause.CERTIFICATE_EXPIRED, sentence, shell_command("raftstore cert renew", *expired))
 
 
 def _certificate_has_expired(view: View) -> bool:
@@ -274,7 +275,7 @@ def _troubled_nodes(views: Views) -> Iterator[Problem]:
     for row in sorted(troubled, key=lambda row: (row.state == GONE, row.sessions or 0), reverse=True):
         if not row.sessions and _may_be_shut_out(row, answers(views)):
             sentence = f"{row.node} is away, and a certificate of its name is revoked. If it has no newer one, type"
-            yield Problem(Cause.NODE_AWAY, sentence, f"raftstore cert renew {row.node}")
+            yield Problem(Cause.NODE_AWAY, sentence, shell_command("raftstore cert renew", row.node))
         elif not row.sessions and row.node in not_rejoined(views):
             yield Problem(Cause.NODE_AWAY, about_former_node(row.node))
         else:

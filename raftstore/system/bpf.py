@@ -22,6 +22,7 @@ import sys
 
 from raftstore.system.platform import require_linux
 from raftstore.system.programs import CommandError
+from raftstore.system.shell import quoted
 
 INSTRUCTION_BYTES = 8
 NO_MAP = -1  # in place of a descriptor, for numbers that the kernel need not see
@@ -189,7 +190,9 @@ def check_bpffs(bpffs: str) -> None:
     require_linux()
     about = ctypes.create_string_buffer(256)
     if _LIBC.statfs(os.fsencode(bpffs), about) or int.from_bytes(about.raw[:4], "little") != _BPF_FS_MAGIC:
-        raise GateError(f"{bpffs} is not a bpffs; run `mount -t bpf bpf {bpffs}`, which needs a kernel with BPF")
+        raise GateError(
+            f"{bpffs} is not a bpffs; run `mount -t bpf bpf {quoted(bpffs)}`, which needs a kernel with BPF"
+        )
 
 
 def create_map(value_bytes: int) -> int:

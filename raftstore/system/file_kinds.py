@@ -9,11 +9,11 @@ from __future__ import annotations
 import codecs
 import os
 import re
-import shlex
 import zlib
 from typing import NamedTuple
 
 from raftstore.errors import ConfigError
+from raftstore.system.shell import quoted
 
 HEAD_BYTES = 4096  # how much of a file's beginning decides its kind
 
@@ -135,7 +135,7 @@ def mismatch(kind: FileKind, wanted: FileKind, source: str) -> str:
 
 def as_argument(path: str) -> str:
     """Return a path as a word for the shell, which no program takes for an option."""
-    return shlex.quote(f"./{path}" if path.startswith("-") else path)
+    return quoted(f"./{path}" if path.startswith("-") else path)
 
 
 def _advice(kind: FileKind, source: str) -> str:

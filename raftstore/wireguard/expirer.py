@@ -14,11 +14,11 @@ warns of clients that have expired although their date lies ahead.
 
 from __future__ import annotations
 
-import shlex
 import time
 from collections.abc import Iterable
 
 from raftstore.store.gateway_api import GatewayApi
+from raftstore.system.shell import shell_command
 from raftstore.system.wording import counted
 from raftstore.types import Table
 from raftstore.wireguard.clients.batches import batches
@@ -75,7 +75,8 @@ class Expirer:
         names = ", ".join(early[:EARLY_NAMED_MAX])
         if len(early) > EARLY_NAMED_MAX:
             names += f" and {len(early) - EARLY_NAMED_MAX} more"
-        command = shlex.join(("raftstore", "wireguard", "enable", early[0] if len(early) == 1 else "--expired-early"))
+        enable = "raftstore wireguard enable"
+        command = shell_command(enable, *early) if len(early) == 1 else f"{enable} --expired-early"
         what = f"{counted(len(early), 'client has', 'clients have')} expired although the date lies ahead ({names})"
         return [f"{what}. Check the clocks of all gateways, and then run: {command}"]
 

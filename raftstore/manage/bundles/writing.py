@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -31,6 +30,7 @@ from raftstore.store.transport.revocations import with_lines
 from raftstore.store.transport.signatures import belongs_to
 from raftstore.store.transport.tls import own_certificates, uris_in
 from raftstore.system.atomic_files import write_atomically
+from raftstore.system.shell import quoted, shell_command
 from raftstore.system.text_files import expanded
 from raftstore.wireguard.clients.keys import read_key
 
@@ -50,8 +50,8 @@ def has_own_machine(config: ClusterConfig, node_id: str) -> bool:
 
 def how_to_install(config: ClusterConfig, node_id: str) -> str:
     """Return the command that brings a node's bundle to its machine and installs it."""
-    path = shlex.quote(str(bundle_path(config, node_id)))
-    return f"ssh {config.node(node_id).peer.host} sudo raftstore install - < {path}"
+    path = quoted(bundle_path(config, node_id))
+    return f"ssh {quoted(config.node(node_id).peer.host)} sudo raftstore install - < {path}"
 
 
 def write_bundle(config_path: Path, node_id: str) -> Path:
@@ -112,7 +112,8 @@ def _collect(config: ClusterConfig, node_id: str) -> Bundle:
     node = config.node(node_id)
     certificates = own_certificates(node.cert)
     if uris_in(certificates[0]) != [node_uri(config.cluster, node_id)]:
-        raise ProcedureError(f"{node.cert} is not the certificate of {node_id}. Type: raftstore cert renew {node_id}")
+        renewal = shell_command("raftstore cert renew", node_id)
+        raise ProcedureError(f"{node.cert} is not the certificate of {node_id}. Type: {renewal}")
     key = key_block_in(node.key, node.cert)
     if not belongs_to(signing_key(key), certificates[0]):
         raise foreign_key(node.key, node.cert)

@@ -10,6 +10,7 @@ from raftstore.config import Address, ClusterConfig, NodeConfig
 from raftstore.config.file import ConfigFile, with_keys
 from raftstore.errors import ConfigError
 from raftstore.manage.cluster import Cluster
+from raftstore.system.shell import shell_command
 from raftstore.system.text_files import expanded
 
 Keys = dict[str, str | int | None]  # new values for the [[node]] table of one node. None deletes a key.
@@ -74,7 +75,8 @@ def steps_to_move(cluster: Cluster, node_id: str, peer: Address, change: TableCh
     if change is None:
         steps.append(f"Change peer and api of {node_id} in a {files} that names it.")
     if change is None or missing_hosts(change.node):
-        steps.append(f"Make a certificate that names the new address, where ca.key is: raftstore cert renew {node_id}")
+        renewal = shell_command("raftstore cert renew", node_id)
+        steps.append(f"Make a certificate that names the new address, where ca.key is: {renewal}")
         files += f", {node_id}.pem and {node_id}.key"
     if not peer.is_loopback():
         bundle = bundle_path(cluster.config, node_id)

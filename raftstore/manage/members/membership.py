@@ -30,6 +30,7 @@ from raftstore.manage.progress import Progress, reporting, silent
 from raftstore.manage.views import best_of, lease_of
 from raftstore.manage.wireguard.hosts import check_no_client_covers
 from raftstore.members import LEARNER, VOTER, ClusterMap, Member, addressed, why_no_public_addresses
+from raftstore.system.shell import quoted, shell_command
 
 SEAT_WAIT_S = 600.0  # how long a new node may take to start and to copy the state of the cluster
 POLL_S = 0.2
@@ -170,9 +171,10 @@ async def replace_member(
     new node has not caught up after ten minutes. `force` is as for `remove_member`.
     """
     if old == node_id:
+        update = shell_command("raftstore member update", old, options=f"--address {quoted(address)}")
         raise RefusedError(
             f"{old} cannot take its own place. If only its disk was replaced, start it with an empty data directory. "
-            f"If its address has changed, use `raftstore member update {old} --address {address}`."
+            f"If its address has changed, use `{update}`."
         )
     wanted = _new_member(cluster, Member(node_id, address))
     async with _connect(cluster, avoid=old) as client:

@@ -19,6 +19,7 @@ from raftstore.manage.cluster import Cluster
 from raftstore.manage.progress import Progress, silent
 from raftstore.members import VOTER, WITNESS, Member
 from raftstore.members.revoked_names import NOBODY
+from raftstore.system.shell import shell_command
 from raftstore.system.text_files import expanded
 
 
@@ -85,7 +86,8 @@ def prepare(
             config = ClusterConfig.load(file)  # which names the node now
             certify(after_revocations(read_ca(config, progress=progress), revoked), config, node_id)
         except (RaftstoreError, OSError):
-            steps.append(f"Make its certificate, where ca.key is: raftstore cert renew {node_id}")
+            renewal = shell_command("raftstore cert renew", node_id)
+            steps.append(f"Make its certificate, where ca.key is: {renewal}")
     command = offer_bundle(file, node_id)
     refresh_bundles(file)  # They hold cluster.conf. The others need not install them, because the map tells them.
     if command is not None:
@@ -118,7 +120,8 @@ def forget(cluster: Cluster, node_id: str) -> str:
         found = ConfigFile.read(file)
         if changed := found.without_node(node_id):
             found.saved.overwrite(expanded(file), changed)
-            return f"{file} does not name {node_id} any more. {refresh_bundles(file)}".rstrip()
+            kept = " Its table is commented out, to keep your comments." if found.has_comments_on(node_id) else ""
+            return f"{file} does not name {node_id} any more.{kept} {refresh_bundles(file)}".rstrip()
     return f"Delete its [[node]] table in {file}."
 
 

@@ -21,6 +21,8 @@ from raftstore.manage.wireguard.hosts import hosts_in_use, statuses_in_reach
 from raftstore.manage.wireguard.server_key import check_server_key
 from raftstore.members import SHORT_LEASE, ClusterMap, why_level_too_low
 from raftstore.store.ownership.table_room import room_left, room_needed
+from raftstore.system.reprs import repr_without
+from raftstore.system.shell import shell_command
 from raftstore.system.times import format_time
 from raftstore.types import Reason, Session, SessionState
 from raftstore.wireguard.clients import entry as clients
@@ -52,6 +54,9 @@ class NewWireguardClient(NamedTuple):
     """Its public key."""
     configuration: str
     """The file for its WireGuard program. The private key in it is stored nowhere else."""
+
+    def __repr__(self) -> str:
+        return repr_without(self, "configuration")
 
 
 async def add_wireguard_client(
@@ -351,7 +356,7 @@ async def _withdraw(cluster: Cluster, name: str, edit: Edit, *, reason: str, out
         if problem is not None:
             raise RefusedError(
                 f"{name} is {outcome}, but its session has not ended yet: {problem}. Its gateway ends it when it can. "
-                f"`raftstore session get {name}` tells whether it has."
+                f"`{shell_command('raftstore session get', name)}` tells whether it has."
             )
 
 

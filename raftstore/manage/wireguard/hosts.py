@@ -19,6 +19,7 @@ from raftstore.manage.errors import RefusedError
 from raftstore.manage.views import answers
 from raftstore.members import ClusterMap
 from raftstore.status import Status
+from raftstore.system.shell import shell_command
 from raftstore.wireguard.clients.entry import CLIENTS, Host, Network, printable
 from raftstore.wireguard.clients.hosts import HostsInUse, NamedHosts
 from raftstore.wireguard.kernel.client_setup import prefixes_of
@@ -63,5 +64,5 @@ async def check_no_client_covers(cluster: Cluster, client: Client, node_id: str,
                 name = printable(name)
                 raise RefusedError(
                     f"{node_id} cannot have the address {host}, because {network} belongs to the client {name}. "
-                    f"Choose another address, or run `raftstore wireguard remove {name}` first."
+                    f"Choose another address, or run `{shell_command('raftstore wireguard remove', name)}` first."
                 )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shlex
 import time
 from collections.abc import Container, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -29,6 +28,7 @@ from raftstore.ops import TABLE_ENTRIES_MAX, TableChanges
 from raftstore.store.ownership.gateway_reports import GATEWAYS
 from raftstore.store.ownership.table_room import room_left
 from raftstore.system.programs import CommandError
+from raftstore.system.shell import shell_command
 from raftstore.types import Reason
 from raftstore.wireguard.clients import entry as clients
 from raftstore.wireguard.clients.batches import Changes, batches
@@ -39,6 +39,7 @@ from raftstore.wireguard.clients.hosts import HostsInUse
 from raftstore.wireguard.clients.keys import PresharedKeySeal, new_key, public_key, read_key
 from raftstore.wireguard.clients.roster import LABEL_CHARS_MAX, Roster, check_endpoint, check_level, in_usual_form
 from raftstore.wireguard.server_files.dates import written_date
+from raftstore.wireguard.server_files.exportable import ExportableTable, names_to_resolve
 from raftstore.wireguard.server_files.model import Note, Server, ServerPeer
 from raftstore.wireguard.server_files.reading import read_server_file
 from raftstore.wireguard.server_files.rules import changes_for_packets, newly_translated_cards
@@ -148,6 +149,9 @@ async def export_wireguard_server(cluster: Cluster, *, local: bool = False, prog
     So are those that have expired. A plain server knows no expiry dates, so `progress` hears of each that is to come.
     The dates stand in comments, from which an import gets them back.
 
+    A stored value that would stop `wg-quick` is left out, and so is a client that cannot be served at all. `progress`
+    and a comment at the top of the file name each.
+
     It holds the gateways' private key and all preshared keys. The key file of the gateways must be on this machine.
 
     With `local` the clients come from the data directory of a node on this machine, which needs no majority and no
@@ -157,10 +161,14 @@ async def export_wireguard_server(cluster: Cluster, *, local: bool = False, prog
     private_key = read_key(gateways.key)
     seal = PresharedKeySeal(private_key)
     entries = await asyncio.to_thread(_own_entries, cluster, progress) if local else await _agreed_entries(cluster)
-    peers = [_as_peer(stored, seal) for stored in _as_of_now(entries, progress)]
+    table = ExportableTable(entries, gateways, private_key)
+    peers = [_as_peer(stored, seal) for stored in _as_of_now(table.entries, progress)]
+    remarks = [*table.remarks, *names_to_resolve(peers)]
+    for remark in remarks:
+        progress(remark)
     with suppress(CommandError):  # The endpoint stands only in a comment, which must not prevent moving out.
         gateways = replace(gateways, endpoint=for_files(gateways, entries).endpoint)
-    return wg_quick_file(gateways, private_key, sorted(peers, key=lambda peer: peer.name))
+    return wg_quick_file(gateways, private_key, sorted(peers, key=lambda peer: peer.name), remarks)
 
 
 def _as_of_now(entries: Mapping[str, bytes], progress: Progress) -> Iterator[_Stored]:
@@ -329,7 +337,8 @@ class _Planner:
         if client.is_disabled != peer.is_disabled:
             state, command = ("disabled", "enable") if client.is_disabled else ("enabled", "disable")
             problem = f"the client {client.name} is {state} in the cluster, and stays so"
-            raise InvalidArgument("peer", f"{problem}; `raftstore wireguard {command} {client.name}` changes that")
+            remedy = shell_command(f"raftstore wireguard {command}", client.name)
+            raise InvalidArgument("peer", f"{problem}; `{remedy}` changes that")
 
 
 def _about_other_date(name: str, at_s: int) -> str:
@@ -337,7 +346,8 @@ def _about_other_date(name: str, at_s: int) -> str:
     problem = f"the client {name} does not have this expiry date in the cluster, and stays so"
     if at_s <= time.time():
         return problem
-    return f"{problem}; `raftstore wireguard set {shlex.quote(name)} --expires {written_date(at_s)}` changes that"
+    remedy = shell_command("raftstore wireguard set", name, options=f"--expires {written_date(at_s)}")
+    return f"{problem}; `{remedy}` changes that"
 
 
 class _Writer:

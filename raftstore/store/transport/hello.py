@@ -33,6 +33,7 @@ from raftstore.members.lineage import is_successor
 from raftstore.store.codec import is_u64
 from raftstore.store.formats import DATA_FORMAT, FIRST_DATA_FORMAT, UPGRADE
 from raftstore.store.transport.tls import PeerName
+from raftstore.system.shell import shell_command
 
 PROTOCOL_VERSION = 1  # of the hello itself
 REFUSAL_DETAIL_MAX = 400  # how many characters a reason may have
@@ -281,7 +282,7 @@ def _no_common_level(hello: Hello, local: LocalIdentity, known: KnownMap) -> Ref
 def _not_a_member(hello: Hello, local: LocalIdentity, known: KnownMap, founders: Collection[str]) -> Refusal | None:
     """Refuse a node that certainly does not belong to the cluster. If its map may be newer than this one, accept it."""
     node_id = hello.node_id
-    add = f"raftstore member add {node_id} ADDRESS"
+    add = shell_command("raftstore member add", node_id, "ADDRESS")
     if node_id in known.members:
         return None
     if hello.cluster_id:

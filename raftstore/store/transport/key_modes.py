@@ -6,6 +6,8 @@ import os
 import stat
 from pathlib import Path
 
+from raftstore.system.shell import shell_command
+
 
 def advice_on_mode(key: str | Path) -> str | None:
     """Return what to do if other users can access this key, or None if it is private. Raises OSError.
@@ -21,4 +23,4 @@ def advice_on_mode(key: str | Path) -> str | None:
     reads_through_group = status.st_uid != os.geteuid() and status.st_gid in (os.getegid(), *os.getgroups())
     if shared == stat.S_IRGRP and (is_read_only or reads_through_group):
         return None
-    return "Mount it with mode 0400 or 0440." if is_read_only else f"Run `chmod 600 {key}`."
+    return "Mount it with mode 0400 or 0440." if is_read_only else f"Run `{shell_command('chmod 600', key)}`."

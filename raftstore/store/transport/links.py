@@ -47,6 +47,7 @@ from raftstore.store.transport.sockets import Resolver, in_words
 from raftstore.store.transport.stalls import CHECK_MTU, Stalls
 from raftstore.store.transport.tls import TlsContexts, TlsFiles, start_of
 from raftstore.system.clock import Clock
+from raftstore.system.shell import shell_command
 
 log = logging.getLogger("raftstore.transport")
 
@@ -414,7 +415,8 @@ class PeerLinks:
         if self.tls is None or self.tls.user(connection.tls) is not None:
             return False
         name = connection.certified.name if connection.certified else "this node"
-        detail = f"the certificate of {name} is revoked ('raftstore cert renew {name}' makes a new one)"
+        renewal = shell_command("raftstore cert renew", name if connection.certified else "ID")
+        detail = f"the certificate of {name} is revoked ('{renewal}' makes a new one)"
         self._refuse(connection, Refusal(RefusalReason.REVOKED, detail))
         return True
 

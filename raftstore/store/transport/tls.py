@@ -42,6 +42,7 @@ from raftstore.store.transport.revocations import (
     revoked_path,
     told_names,
 )
+from raftstore.system.shell import shell_command
 from raftstore.system.text_files import expanded
 
 log = logging.getLogger("raftstore.transport")
@@ -367,7 +368,8 @@ def _chain(files: TlsFiles, authorities: Sequence[x509.Certificate], node_id: st
     """Return the trusted CA, any intermediate CAs, and last the node's certificate."""
     chain = chain_to(authorities, own_certificates(files.cert))
     if not chain:
-        advice = f"'raftstore cert renew {node_id}' makes one; an intermediate CA must follow it in its file"
+        renewal = shell_command("raftstore cert renew", node_id)
+        advice = f"'{renewal}' makes one; an intermediate CA must follow it in its file"
         raise TransportError(f"{files.cert}: this certificate was not signed by {files.ca} ({advice})")
     cert, *intermediates, ca = chain
     renew = f"renew {node_id}"
@@ -425,11 +427,11 @@ def renewal_of(cert: x509.Certificate) -> str:
     """Return the arguments of `raftstore cert` that make the next certificate with the same name and role."""
     for uri in uris_in(cert):
         if node := NODE_URI.match(uri):
-            return f"renew {node[2]}"
+            return shell_command("renew", node[2])
         if client := CLIENT_URI.match(uri):
             _cluster, name, role, gateway_at = client.groups()
             rights = f"{GATEWAY} --node {gateway_at}" if gateway_at else role or "ROLE"
-            return f"client {name} new/ --role {rights}"  # The command overwrites no file.
+            return shell_command("client", name, "new/", options=f"--role {rights}")  # The command overwrites no file.
     return "client NAME new/ --role ROLE"
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import shlex
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -14,11 +13,14 @@ from pathlib import Path
 from raftstore.config import WireguardTable
 from raftstore.config.addresses import Address
 from raftstore.system.programs import CommandError
+from raftstore.system.shell import quoted
 from raftstore.wireguard.clients.entry import ClientEntry, Host, Network
 from raftstore.wireguard.clients.keys import check_key
+from raftstore.wireguard.clients.long_lines import list_lines
 
 KEEPALIVE_S = 25  # Most NATs forget a client that is silent for longer than 30 seconds.
 OWN_KEY_PLACEHOLDER = "YOUR-PRIVATE-KEY"  # in the file of a client that keeps its private key for itself
+QR_CODE_BYTES_MAX = 2_953  # A QR code holds no more. In a client's file, only a longer list takes several lines.
 
 
 def client_file(
@@ -113,23 +115,35 @@ def configuration(
     """
     interface = {
         "PrivateKey": OWN_KEY_PLACEHOLDER if private_key is None else check_key(private_key),
-        "Address": ", ".join(addresses),
+        "Address": list(addresses),
         "ListenPort": listen_port,
-        "DNS": ", ".join(dns),
+        "DNS": list(dns),
         "MTU": mtu,
     }
     peer = {
         "PublicKey": check_key(server_key),
         "PresharedKey": preshared_key,
         "Endpoint": endpoint,
-        "AllowedIPs": ", ".join(networks),
+        "AllowedIPs": list(networks),
         "PersistentKeepalive": KEEPALIVE_S,
     }
     return f"[Interface]\n{_lines(interface)}\n[Peer]\n{_lines(peer)}"
 
 
 def _lines(section: Mapping[str, object]) -> str:
-    return "".join(f"{key} = {value}\n" for key, value in section.items() if value)
+    return "".join(f"{line}\n" for key, value in section.items() if value for line in _setting(key, value))
+
+
+def _setting(key: str, value: object) -> Iterable[str]:
+    """Only a very long list repeats its key.
+
+    `wg-quick` and the WireGuard apps add up such lines. But they take room in a QR code, and an importer that reads
+    each key once would lose networks.
+    """
+    if not isinstance(value, list):
+        return [f"{key} = {value}"]
+    line = f"{key} = {', '.join(value)}"
+    return [line] if len(line) <= QR_CODE_BYTES_MAX else list_lines(f"{key} = ", value)
 
 
 def qr_code(text: str) -> str:
@@ -150,4 +164,4 @@ def _pip() -> str:
     """Return the command for the pip of this Python. That in PATH installs for another one."""
     pip = Path(sys.prefix, "bin", "pip")
     is_own = sys.prefix != sys.base_prefix and pip.exists()
-    return shlex.join([str(pip)] if is_own else [sys.executable, "-m", "pip"])
+    return quoted(pip) if is_own else f"{quoted(sys.executable)} -m pip"

@@ -13,6 +13,7 @@ import orjson
 from raftstore.errors import InvalidArgument
 from raftstore.members import LEVEL_MIN
 from raftstore.system.programs import CommandError
+from raftstore.system.shell import shell_command
 
 CLIENTS = "wireguard/"  # The names of the clients' entries in the shared table begin with this.
 DISABLED = "wireguard-off/"  # The entry of a disabled client stands under this name instead, which no gateway reads.
@@ -25,6 +26,14 @@ Host = IPv4Address | IPv6Address
 Network = IPv4Network | IPv6Network
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,47}")
+_UNSAFE = re.compile(
+    r"""[\x00-\x1f\x7f-\x9f]                             # control characters
+      | [\u2028\u2029]                                  # line and paragraph separators
+      | [\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069]  # bidirectional controls
+      | [\ud800-\udfff]                                 # surrogates, which cannot be encoded
+    """,
+    re.VERBOSE,
+)
 
 
 class ClientEntry(NamedTuple):
@@ -111,12 +120,15 @@ def all_clients_in(entries: Mapping[str, bytes]) -> dict[str, ClientEntry]:
 def unreadable(name: str) -> CommandError:
     """Return the error for a client whose entry is damaged. Other programs may write into the table, too."""
     problem = f"nobody can read what the shared table says about {name}"
-    return CommandError(f"{problem}; type `raftstore wireguard remove {name}`")
+    return CommandError(f"{problem}; type `{shell_command('raftstore wireguard remove', name)}`")
 
 
 def printable(text: str) -> str:
-    """Return free text, such as a label, as one line that cannot steer a terminal. The rest is escaped as in Python."""
-    return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
+    """Return free text, such as a label, as one line that cannot steer a terminal. What could is escaped as in Python.
+
+    `str.isprintable` is too strict for this, because ordinary text has joiners and spaces of other widths.
+    """
+    return _UNSAFE.sub(lambda found: found[0].encode("unicode_escape").decode(), text)
 
 
 def check_name(name: str) -> str:

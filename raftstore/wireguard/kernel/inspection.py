@@ -18,6 +18,7 @@ from raftstore.errors import ConfigError
 from raftstore.gate import BpfDeniedError, GateError, find_obstacle
 from raftstore.system import error_texts
 from raftstore.system.programs import CommandError, NotReadyYet, run
+from raftstore.system.shell import quoted
 from raftstore.wireguard.clients.keys import public_key, read_key
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.findings import Finding, Severity
@@ -66,7 +67,7 @@ def check_device(settings: WireguardTable, node_id: str, read_links: ReadLinks =
     remedy = "set wireguard.device in cluster.conf to a name that is free"
     if link.alias.startswith(ALIAS):
         why = f"belongs to the gateway {link.alias.removeprefix(ALIAS)}"
-        remedy += f", or run `ip link del {link.name}` if that one is gone for good"
+        remedy += f", or run `ip link del {quoted(link.name)}` if that one is gone for good"
     else:
         why = _why_foreign(link, settings)
     return [Finding(Severity.REFUSES, f"the device {link.name} exists already and {why}", remedy)] if why else []
@@ -105,7 +106,7 @@ def check_links(settings: WireguardTable, read_links: ReadLinks = kernel.links) 
             remedy = f"if it does not appear, set wireguard.{key} to one of {', '.join(sorted(links))}"
             found.append(Finding(Severity.WAITS, f"there is no network device {name}", remedy))
         elif not kernel.has_link(name):
-            remedy = "check its cable" if links[name].is_up else f"run `ip link set {name} up`"
+            remedy = "check its cable" if links[name].is_up else f"run `ip link set {quoted(name)} up`"
             found.append(Finding(Severity.UNHEALTHY, f"{name} has no link", remedy))
     found += _check_virtual_ip(settings, links.values()) + _check_outer(settings, links.values())
     addresses = (settings.address, *settings.clients, *settings.tunnel_addresses)
@@ -159,7 +160,7 @@ def check_port(settings: WireguardTable, node_id: str) -> list[Finding]:
                     return []
             except CommandError as problem:
                 if link.alias == ALIAS + node_id:  # Of another device, `check_device` tells.
-                    return [Finding(Severity.WAITS, str(problem), f"find out why `wg show {link.name}` fails")]
+                    return [Finding(Severity.WAITS, str(problem), f"find out why `wg show {quoted(link.name)}` fails")]
     remedy = "stop what `ss -ulpn` or `wg` shows there, or set wireguard.port on all gateways to a port that is free"
     return [Finding(Severity.REFUSES, f"UDP port {settings.port} is in use", remedy)]
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import re
 
-from raftstore.wireguard.clients.entry import printable
-
 HIDDEN = "(hidden)"
 SHOWN_CHARS_MAX = 2_000  # of one wrong value in a message
 KEY_CHARS = 42  # A key has 43 characters before its "=", and one of them may have got lost.
@@ -22,13 +20,18 @@ def holds_key(text: str) -> bool:
 
 def shown(text: str) -> str:
     """Return free text of the file, such as a command, as a message may show it. Nothing is cut off."""
-    return printable(_BASE64.sub(lambda found: HIDDEN if _is_like_key(found[0]) else found[0], text))
+    return _visible(_BASE64.sub(lambda found: HIDDEN if _is_like_key(found[0]) else found[0], text))
 
 
 def shown_value(text: str) -> str:
     """Return a wrong value as a message may show it. No right one has a long word, so each of those is hidden."""
     text = _LONG_WORD.sub(HIDDEN, text)
-    return f'"{printable(text[:SHOWN_CHARS_MAX])}{"..." if len(text) > SHOWN_CHARS_MAX else ""}"'
+    return f'"{_visible(text[:SHOWN_CHARS_MAX])}{"..." if len(text) > SHOWN_CHARS_MAX else ""}"'
+
+
+def _visible(text: str) -> str:
+    """Escape more than a label needs, because an invisible character may be the very mistake."""
+    return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
 
 
 def _is_like_key(word: str) -> bool:

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from ipaddress import ip_address, ip_network
 
 from raftstore.config import Address, WireguardTable
+from raftstore.wireguard.clients.long_lines import list_lines
 from raftstore.wireguard.server_files.dates import date_comments
 from raftstore.wireguard.server_files.model import ServerPeer
 from raftstore.wireguard.server_files.peer_names import own_comment
@@ -15,9 +16,12 @@ _NAT_TABLE = "inet nat-%i"  # wg-quick puts the name of the device for %i.
 _FORWARDING = {4: "ipv4/ip_forward", 6: "ipv6/conf/all/forwarding"}
 
 
-def wg_quick_file(gateways: WireguardTable, private_key: str, peers: Sequence[ServerPeer]) -> str:
-    """Return the text of the file. Of the peers, only name and label may be free text."""
-    parts = [_head(gateways), _interface(gateways, private_key, peers), *map(_peer, peers)]
+def wg_quick_file(
+    gateways: WireguardTable, private_key: str, peers: Sequence[ServerPeer], remarks: Sequence[str] = ()
+) -> str:
+    """Return the text of the file. Of the peers, only name and label may be free text. Each remark is one line."""
+    head = [*_head(gateways), *(f"# {remark}" for remark in remarks)]
+    parts = [head, _interface(gateways, private_key, peers), *map(_peer, peers)]
     return "\n\n".join("\n".join(lines) for lines in parts) + "\n"
 
 
@@ -33,8 +37,8 @@ def _interface(gateways: WireguardTable, private_key: str, peers: Sequence[Serve
     yield "[Interface]"
     yield f"PrivateKey = {private_key}"
     yield f"ListenPort = {gateways.port}"
-    if gateways.tunnel_addresses:
-        yield f"Address = {', '.join(_with_prefix(each, gateways.clients) for each in gateways.tunnel_addresses)}"
+    own_addresses = dict.fromkeys(gateways.tunnel_addresses)  # wg-quick fails on one that it has added already.
+    yield from list_lines("Address = ", (_with_prefix(each, gateways.clients) for each in own_addresses))
     if gateways.mtu:
         yield f"MTU = {gateways.mtu}"
     versions = {ip_network(text).version for text in gateways.clients}
@@ -85,23 +89,24 @@ def _neighbour_proxy(gateways: WireguardTable, peers: Sequence[ServerPeer]) -> I
     if any(address.version == 6 for address in addresses):
         yield _switch_on("ipv6/conf/all/proxy_ndp")
         yield _switch_on(f"ipv6/conf/{gateways.inner}/proxy_ndp")
-    listed = " ".join(map(str, addresses))
     for hook, verb in (("PostUp", "replace"), ("PostDown", "del")):
-        yield f"{hook} = printf 'neigh {verb} proxy %s dev {gateways.inner}\\n' {listed} | ip -force -batch - || true"
+        start = f"{hook} = printf 'neigh {verb} proxy %s dev {gateways.inner}\\n' "
+        yield from list_lines(start, addresses, " ", " | ip -force -batch - || true")
 
 
 def _peer(peer: ServerPeer) -> list[str]:
-    settings = {
-        "PublicKey": peer.public_key,
-        "PresharedKey": peer.preshared_key,
-        "AllowedIPs": ", ".join(map(str, peer.allowed_ips)),
-        "Endpoint": peer.endpoint,
-        "PersistentKeepalive": peer.keepalive,
-    }
     lines = [
         "[Peer]",
         own_comment(peer),
         *date_comments(peer),
-        *(f"{name} = {value}" for name, value in settings.items() if value),
+        *_setting("PublicKey", peer.public_key),
+        *_setting("PresharedKey", peer.preshared_key),
+        *list_lines("AllowedIPs = ", peer.allowed_ips),
+        *_setting("Endpoint", peer.endpoint),
+        *_setting("PersistentKeepalive", peer.keepalive),
     ]
     return [f"{DISABLED_MARK} {line}" for line in lines] if peer.is_disabled else lines
+
+
+def _setting(name: str, value: object) -> list[str]:
+    return [f"{name} = {value}"] if value else []

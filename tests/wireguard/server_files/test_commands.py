@@ -379,11 +379,105 @@ def test_an_export_has_the_settings_of_the_gateways(gateways):
     assert (list(map(str, server.addresses)), server.endpoint) == (["192.0.2.1/24"], "vpn.example.org:443")
 
 
-def test_what_another_program_has_stored_does_not_become_a_line(gateways):
-    entry = ClientEntry(key(2), ("192.0.2.2",), public_key(PRIVATE), endpoint="a:1\n[Interface]\nPostUp = id")
+SITE = ClientEntry(key(2), ("192.0.2.2",), public_key(PRIVATE), "North", None, ("172.16.7.0/24",), "198.51.100.7:1", 25)
+
+
+def export_with(gateways, value):
+    """Export a table with a sound client and with this value for the client "odd". Returns its peer, and stderr."""
+    sound = ClientEntry(key(3), ("192.0.2.3",), public_key(PRIVATE))
+    gateways.node.shared_table = Table(1, {CLIENTS + "odd": value, CLIENTS + "sound": sound.pack()})
+    result = gateways.run("wireguard", "export")
+    assert result.exit_code == 0, result.output
+    assert "\nPostUp = id" not in result.stdout
+    peers = {each.name: each for each in read(result.stdout).peers}
+    assert peers["sound"].allowed_ips == [ip_network("192.0.2.3/32")]
+    assert all(f"\n# {line}\n" in result.stdout for line in result.stderr.splitlines())
+    return peers.get("odd"), result.stderr
+
+
+@pytest.mark.parametrize(
+    ("field", "wrong", "kept", "part"),
+    [
+        ("endpoint", "203.0.113.256:51820", None, "Endpoint"),
+        ("endpoint", "010.0.0.1:51820", None, "Endpoint"),
+        ("endpoint", "10.0.1:51820", None, "Endpoint"),
+        ("endpoint", "0.0.0.0:51820", None, "Endpoint"),
+        ("endpoint", "203.0.113.l:51820", None, "Endpoint"),
+        ("endpoint", "site..example.org:51820", None, "Endpoint"),
+        ("endpoint", "172.16.7.1:51820", None, "Endpoint"),
+        ("endpoint", "a:1\n[Interface]\nPostUp = id", None, "Endpoint"),
+        ("keepalive", 65_536, None, "PersistentKeepalive"),
+        ("networks", ("172.16.7.0/24", "172.16.8.0/33"), SITE.networks, "AllowedIPs"),
+        ("networks", ("0.0.0.0/0", "172.16.7.0/24"), SITE.networks, "AllowedIPs"),
+        ("addresses", ("192.0.2.2", 7), SITE.addresses, "AllowedIPs"),
+        ("label", 7, None, "label"),
+    ],
+)
+def test_an_export_leaves_out_a_stored_part_that_cannot_be_used(gateways, field, wrong, kept, part):
+    exported, said = export_with(gateways, SITE._replace(**{field: wrong}).pack())
+    assert said.startswith(f"a part of odd is left out: {part}: ") and said.count("\n") == 1
+    assert (exported, "") == export_with(gateways, SITE._replace(**{field: kept}).pack())
+
+
+def test_an_export_leaves_out_ipv6_if_its_mtu_is_too_small_for_that(gateways):
+    """The kernel refuses the route, and then wg-quick deletes the device."""
+    gateways.path.write_text(gateways.path.read_text().replace(', "2001:db8::/32"', "") + "mtu = 1200\n")
+    exported, said = export_with(gateways, SITE._replace(networks=("fd00:7::/64",)).pack())
+    assert exported.allowed_ips == [ip_network("192.0.2.2/32")] and "fd00:7::/64 needs an MTU" in said
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        b"damaged",
+        SITE._replace(key="short").pack(),
+        SITE._replace(addresses=("nowhere",), networks=()).pack(),
+        SITE._replace(sealed_key=PresharedKeySeal(PRIVATE).seal(SECRET, key("another client"))).pack(),
+    ],
+    ids=["entry", "key", "addresses", "preshared key"],
+)
+def test_one_client_that_cannot_be_served_does_not_prevent_an_export(gateways, value):
+    exported, said = export_with(gateways, value)
+    assert exported is None and said.startswith("odd is left out: ")
+
+
+def test_an_export_with_the_wrong_key_file_does_not_drop_the_clients_with_preshared_keys(gateways):
+    entry = SITE._replace(sealed_key=PresharedKeySeal(PRIVATE).seal(SECRET, SITE.key))
     gateways.node.shared_table = Table(1, {CLIENTS + "odd": entry.pack()})
+    gateways.key_file.write_text(key("another server"))
     result = gateways.run("wireguard", "export")
     assert (result.exit_code, result.stdout) == (1, "") and "the client odd: " in result.stderr
+
+
+def test_an_export_warns_that_wg_quick_needs_to_resolve_an_endpoint(gateways):
+    exported, said = export_with(gateways, SITE._replace(endpoint="site.example.org:1").pack())
+    assert exported.endpoint == "site.example.org:1"
+    assert said.startswith("wg-quick does not start unless it can resolve site.example.org")
+
+
+@pytest.mark.parametrize(
+    ("label", "printed"),
+    [
+        *(
+            (label, label)
+            for label in ("会議室\u3000東", "میز\u200cتحریر", "Lab \U0001f469\u200d\U0001f527", "Room\xa012")
+        ),
+        *((label, label) for label in ("Dru\xadcker", "N°\u202f7", "\uf8ff Mac", "\U0001faea of a later Unicode")),
+        ("\x1b[31m\u202ered", r"\x1b[31m\u202ered"),
+        ("a\u2028b\x85c\td\u2066e\u061cf\x9b", r"a\u2028b\x85c\td\u2066e\u061cf\x9b"),
+    ],
+)
+def test_a_label_prints_as_typed_unless_it_could_steer_the_terminal(gateways, label, printed):
+    assert gateways.run("wireguard", "add", "laptop", "--label", label).exit_code == 0
+    assert printed in gateways.run("wireguard", "list").stdout
+    assert printed in gateways.import_(gateways.export(), "--dry-run").stdout
+
+
+def test_a_dry_run_gives_no_row_to_rich(gateways, monkeypatch):
+    """It takes a millisecond for each."""
+    monkeypatch.setattr("rich.table.Table.add_row", lambda *_: pytest.fail("a row went to rich"))
+    heading, first, second, _ = gateways.import_(many(2), "--dry-run").stdout.splitlines()
+    assert heading.index("ALLOWED IPS") == first.index("10.8.0.1/32") == second.index("10.8.0.2/32")
 
 
 def init(directory, *options):

@@ -1,0 +1,112 @@
+"""Decides what of the shared table can go into an export.
+
+`wg-quick` gives up at the first value that it cannot use, and then serves nobody. Earlier releases stored such values,
+and other programs may write into the table too. So a bad value costs only itself, and a bad entry only its client.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from ipaddress import ip_network
+from typing import Any
+
+from raftstore.config import Address, WireguardTable
+from raftstore.config.tables import IPV6_MTU_MIN
+from raftstore.errors import InvalidArgument
+from raftstore.system.programs import CommandError
+from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, LABELS, ClientEntry, clients_in, printable
+from raftstore.wireguard.clients.keys import PresharedKeySeal, check_key, public_key
+from raftstore.wireguard.clients.roster import check_endpoint, in_usual_form
+from raftstore.wireguard.server_files.model import ServerPeer
+
+_LISTS = ("addresses", "networks")
+_PARTS = {  # the fields that a client can do without, and their names in messages
+    **dict.fromkeys(_LISTS, "AllowedIPs"),
+    "endpoint": "Endpoint",
+    "keepalive": "PersistentKeepalive",
+    "label": "label",
+}
+
+
+class ExportableTable:
+    """`entries` is the shared table without what cannot be exported, and `remarks` name each thing that is missing."""
+
+    def __init__(self, entries: Mapping[str, bytes], gateways: WireguardTable, private_key: str) -> None:
+        self.entries = dict(entries)
+        self.remarks: list[str] = []
+        self._gateways = gateways
+        self._server_key = public_key(private_key)
+        self._seal = PresharedKeySeal(private_key)
+        for prefix in (CLIENTS, DISABLED):
+            for name in (place.removeprefix(prefix) for place in entries if place.startswith(prefix)):
+                try:
+                    self._examine(prefix, name)
+                except (CommandError, InvalidArgument) as problem:
+                    del self.entries[prefix + name]
+                    self.remarks.append(printable(f"{name} is left out: {problem}"))
+
+    def _examine(self, prefix: str, name: str) -> None:
+        own = {place: self.entries[place] for place in (prefix + name, LABELS + name) if place in self.entries}
+        entry = clients_in(own, prefix)[name]
+        self._check_keys(entry)
+        if self._objection(entry):
+            self.entries[prefix + name] = self._usable_parts(name, entry).pack()
+            self.entries.pop(LABELS + name, None)  # The entry has that label now, if it can be used.
+
+    def _check_keys(self, entry: ClientEntry) -> None:
+        """Keys are never left out.
+
+        A preshared key that was sealed with another key is not judged here. The key file is probably the wrong one
+        then, and the export must fail as a whole.
+        """
+        if not isinstance(entry.key, str) or not isinstance(entry.sealed_key, str | None):
+            raise InvalidArgument("key", "it is not stored as text")
+        check_key(entry.key)
+        if entry.sealed_key and entry.server_key == self._server_key:
+            self._seal.open(entry.sealed_key, entry.key)
+
+    def _usable_parts(self, name: str, whole: ClientEntry) -> ClientEntry:
+        """Add one part after the other to a bare entry. Raises InvalidArgument if no address or network is usable."""
+        kept = ClientEntry(whole.key, (), whole.server_key, sealed_key=whole.sealed_key)
+        remarks = []
+        for field, value in _parts(whole):
+            change: dict[str, Any] = {field: (*getattr(kept, field), value) if field in _LISTS else value}
+            if objection := self._objection(kept._replace(**change)):
+                remarks.append(printable(f"a part of {name} is left out: {_PARTS[field]}: {objection}"))
+            else:
+                kept = kept._replace(**change)
+        if not (kept.addresses or kept.networks):
+            raise InvalidArgument("address", "it has no address or network that can be used")
+        self.remarks += remarks
+        return kept
+
+    def _objection(self, entry: ClientEntry) -> str | None:
+        try:
+            entry = in_usual_form(entry)
+            if entry.endpoint:
+                check_endpoint(entry.endpoint)
+        except InvalidArgument as refusal:
+            return refusal.problem
+        except (AttributeError, TypeError):
+            return "the stored value has the wrong type"
+        if 0 < self._gateways.mtu < IPV6_MTU_MIN:  # Such a device takes no IPv6 route.
+            for text in (*entry.addresses, *entry.networks):
+                if ip_network(text).version == 6:
+                    return f"{text} needs an MTU of at least {IPV6_MTU_MIN}, and wireguard.mtu is {self._gateways.mtu}"
+        return None
+
+
+def _parts(entry: ClientEntry) -> Iterator[tuple[str, object]]:
+    for field in _PARTS:
+        if value := getattr(entry, field):
+            yield from ((field, item) for item in (value if field in _LISTS else [value]))
+
+
+def names_to_resolve(peers: Iterable[ServerPeer]) -> Iterator[str]:
+    """Yield a warning for each endpoint that is a host name. Only the new server can tell whether it resolves."""
+    for peer in peers:
+        if peer.endpoint and not peer.is_disabled and (endpoint := Address.parse(peer.endpoint)).ip is None:
+            yield printable(
+                f"wg-quick does not start unless it can resolve {endpoint.host}. "
+                f"If it cannot, delete the Endpoint of {peer.name}."
+            )
