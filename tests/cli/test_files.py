@@ -402,7 +402,7 @@ def test_audit_verify_proves_the_chain(ran: ClusterConfig) -> None:
 def test_audit_verify_finds_a_changed_event(ran: ClusterConfig, tmp_path: Path) -> None:
     """The output names the file with the changed line."""
     data = copied(ran, tmp_path)
-    file = next((data / "audit").iterdir())
+    file = min((data / "audit").iterdir())
     file.write_text(file.read_text().replace(',"a",', ',"x",'))
     result = cli("audit", "verify", str(data / "audit"))
     assert result.exit_code == 1

@@ -189,7 +189,8 @@ async def enable_wireguard_client(cluster: Cluster, name: str) -> None:
                 raise unknown_client(name)
             expiry = expiry_of(entries, name)
             if expiry is not None and expiry.at_s <= time.time():
-                remedy = f"`raftstore wireguard set {name} --expires` gives it more time"
+                command = shell_command("raftstore wireguard set", name, options="--expires")
+                remedy = f"`{command}` gives it more time"
                 raise RefusedError(f"{name} has expired at {format_time(expiry.at_s * 1_000)}. {remedy}.")
             others = {place: value for place, value in entries.items() if place != DISABLED + name}
             return enabling(entries, name, Roster(others, cluster.config, hosts), applied)

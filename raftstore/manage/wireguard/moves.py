@@ -15,6 +15,7 @@ from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, reporting, silent
 from raftstore.manage.views import Unanswered
 from raftstore.manage.wireguard.clients import POLL_S, gateways_of, living_session, unknown_client
+from raftstore.system.shell import shell_command
 from raftstore.types import Reason, Session
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
 
@@ -46,7 +47,8 @@ async def move_wireguard_client(cluster: Cluster, name: str, to: str, *, progres
         entries = (await client.read_table()).entries
         if CLIENTS + name not in entries:
             if DISABLED + name in entries:
-                raise RefusedError(f"{name} is disabled. Type `raftstore wireguard enable {name}` first.")
+                remedy = shell_command("raftstore wireguard enable", name)
+                raise RefusedError(f"{name} is disabled. Type `{remedy}` first.")
             raise unknown_client(name)
         session = await living_session(client, name)
         if session is None:
